@@ -56,14 +56,14 @@ from kvnode.views.pasting import (
 
 _CLUSTER_FILE: Final = "cluster.toml"
 _UNFINISHED_CLUSTER_FILE: Final = "cluster.toml.unfinished"
-_REWRITTEN_CLUSTER_FILE: Final = "cluster.toml.rewritten"
+_DRAFT_CLUSTER_FILE: Final = "cluster.toml.rewritten"
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 OPERATOR_FILE: Final = "operator.stele"
 #: Suffixes of files that give access to a cluster. Without TLS, cluster.toml is enough.
 _CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
 _REPLACED_DIRECTORY_PREFIX: Final = "replaced-"
 _NAMES_CREATED_BY_STELE: Final = (
-    *(_CLUSTER_FILE, _UNFINISHED_CLUSTER_FILE, _REWRITTEN_CLUSTER_FILE, _SECRET_FILE),
+    *(_CLUSTER_FILE, _UNFINISHED_CLUSTER_FILE, _DRAFT_CLUSTER_FILE, _SECRET_FILE),
     *("nodes", "log", "run"),
 )
 
@@ -138,7 +138,7 @@ class ClusterDirectory:
             path.rename(aside / path.name)
         return aside
 
-    def replaced_directories(self, node: str) -> list[Path]:
+    def archived_database_directories(self, node: str) -> list[Path]:
         """Return the old databases that ``stele replace`` has kept for a node, oldest first."""
         renamed = sorted((self.root / "nodes").glob(f"{node}.{_REPLACED_DIRECTORY_PREFIX}*"))
         return [*renamed, *sorted(self.node_directory(node).glob(f"{_REPLACED_DIRECTORY_PREFIX}*"))]
@@ -164,7 +164,7 @@ class ClusterDirectory:
     def edge_config_file(self) -> Path:
         return self.root / "run" / "edge.json"
 
-    def identifying_path(self, name: str) -> Path:
+    def process_identifying_path(self, name: str) -> Path:
         """Return the path by which a process is recognised in a list of command lines.
 
         For a node, this is its data directory. For the load balancer, it is the configuration file.
@@ -189,7 +189,7 @@ class ClusterDirectory:
         text = replace_node_tables(read_text(self.cluster_file), before, settings.node)
         # If the file is a symlink, for example into a repository, replace its target.
         target = self.cluster_file.resolve()
-        draft = target.with_name(_REWRITTEN_CLUSTER_FILE)
+        draft = target.with_name(_DRAFT_CLUSTER_FILE)
         write_synced(draft, text)
         try:
             if read_cluster_file(draft) != settings:
@@ -274,7 +274,7 @@ class ClusterDirectory:
                 "with --var DIR."
             )
         for name in _NAMES_CREATED_BY_STELE:
-            _remove(self.root / name)
+            _remove_path(self.root / name)
         write_synced(unfinished, render_cluster_file(settings))
         for name in ("nodes", "log", "run"):
             (self.root / name).mkdir(mode=0o700)
@@ -313,7 +313,7 @@ class ClusterDirectory:
         kept = [path.resolve() for path in paths if path.is_symlink() and path.exists()]
         # The cluster file goes last, so that an interrupted removal can be repeated.
         for name in reversed(_NAMES_CREATED_BY_STELE):
-            _remove(self.root / name)
+            _remove_path(self.root / name)
         # The directory stays if it has other files or is a mount point.
         with suppress(OSError):
             self.root.rmdir()
@@ -342,7 +342,7 @@ def has_database(directory: Path) -> bool:
     return any(next(directory.glob(name), None) for name in files)
 
 
-def _remove(path: Path) -> None:
+def _remove_path(path: Path) -> None:
     """Remove a file, a symlink (not its target) or a directory tree, if the path exists."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)

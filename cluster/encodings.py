@@ -6,7 +6,7 @@ Rules
    so joining them restores the text.
 2. A line that exceeds the size limit is truncated to slightly more than the limit, so callers still
    see that it is too long. Reading continues with the next line. Reading stops if there is no line
-   break within ``LINE_SEARCH_BYTES_MAX``.
+   break within ``LINE_BREAK_SEARCH_BYTES_MAX``.
 """
 
 import codecs
@@ -20,12 +20,18 @@ from kvnode.config.encodings import UTF_8, Unreadable
 #: The size limit of a line, row or object. ``input_record_bytes_max`` raises it for large
 #: documents.
 INPUT_RECORD_BYTES_MAX: Final = 64 * 1024
-LINE_SEARCH_BYTES_MAX: Final = 16 * 1024 * 1024
+LINE_BREAK_SEARCH_BYTES_MAX: Final = 16 * 1024 * 1024
 #: A line's number, counted from 1, and its bytes.
 Line = tuple[int, bytes]
 _SHOWN_VALUE_CHARS_MAX: Final = 40
 #: Python codecs that are not file encodings, or that would interpret escapes in the text.
-_NON_FILE_CODECS: Final = ("idna", "punycode", "raw-unicode-escape", "unicode-escape", "undefined")
+_CODECS_UNSUITABLE_FOR_FILES: Final = (
+    "idna",
+    "punycode",
+    "raw-unicode-escape",
+    "unicode-escape",
+    "undefined",
+)
 
 
 def input_record_bytes_max(content_bytes_max: int) -> int:
@@ -54,7 +60,7 @@ def canonical_encoding(name: str | None) -> str | None:
         bytes(4).decode(canonical, errors="replace")
     except (LookupError, ValueError, UnicodeError):
         canonical = "undefined"
-    if canonical in _NON_FILE_CODECS:
+    if canonical in _CODECS_UNSUITABLE_FOR_FILES:
         raise UsageError(
             f"--encoding {format_value(name)} is not a known encoding. Use a name such as utf-8 "
             "or cp1252."
@@ -105,10 +111,10 @@ def split_lines(blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX) ->
                 continue
             partial_line = line[: limit + 1]
             dropped += len(line) - len(partial_line)
-            if dropped > LINE_SEARCH_BYTES_MAX:
+            if dropped > LINE_BREAK_SEARCH_BYTES_MAX:
                 raise Unreadable(
-                    f"no line break within {LINE_SEARCH_BYTES_MAX:,} bytes; check that this is a "
-                    "text file",
+                    f"no line break within {LINE_BREAK_SEARCH_BYTES_MAX:,} bytes; check that "
+                    "this is a text file",
                     number,
                 )
     if partial_line:

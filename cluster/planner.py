@@ -35,7 +35,7 @@ _EDGE_PORT_OFFSET, _NODE_PORT_OFFSET = 80, 100
 _REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
 
 
-def describe_up_option(name: str) -> str:
+def format_up_option_name(name: str) -> str:
     """Format an option's name for a message, as ``--port-base (PORT_BASE for `make up`)``."""
     return f"--{name.replace('_', '-')} ({name.upper()} for `make up`)"
 
@@ -52,14 +52,14 @@ def plan_cluster(
     if not 1 <= regions <= REGIONS_MAX:
         raise UsageError(
             f"a cluster can have 1 to {REGIONS_MAX} regions, not {regions}. "
-            f"Change {describe_up_option('regions')}."
+            f"Change {format_up_option_name('regions')}."
         )
     nodes_max = NODES_MAX // regions
     if not 1 <= nodes <= nodes_max:
         explanation = "" if regions == 1 else f", because a cluster has at most {NODES_MAX}"
         raise UsageError(
             f"a region can have 1 to {nodes_max} nodes, not {nodes}{explanation}. "
-            f"Change {describe_up_option('nodes')}."
+            f"Change {format_up_option_name('nodes')}."
         )
     block = _round_up(nodes + 1, _REGION_PORT_STRIDE)
     listener_offset = _round_up(_NODE_PORT_OFFSET + block * regions, _LISTENER_PORT_STRIDE)
@@ -67,7 +67,7 @@ def plan_cluster(
     if not 1 <= port_base <= highest:
         raise UsageError(
             f"{regions} x {nodes} nodes need a port base from 1 to {highest}, not {port_base}. "
-            f"Change {describe_up_option('port_base')}."
+            f"Change {format_up_option_name('port_base')}."
         )
     first = port_base + _NODE_PORT_OFFSET
     members = [

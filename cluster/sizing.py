@@ -126,19 +126,19 @@ def node_usage(workload: Workload, nodes: int) -> NodeUsage:
         _coefficient("answer") + workload.content_bytes
     ) + created * _coefficient("answer")
     return NodeUsage(
-        cores=cores(workload, nodes),
+        cores=cpu_cores_per_node(workload, nodes),
         memory_bytes=_coefficient("process")
         + _coefficient("engine")
         + _coefficient("index") * disk_bytes,
         disk_bytes=disk_bytes,
-        network_bytes=response_bytes + sent_bytes(workload, nodes),
+        network_bytes=response_bytes + peer_bytes_sent_per_s(workload, nodes),
         rebuild_s=max(
             documents / _coefficient("rebuilt"), disk_bytes / _coefficient("repair rate")
         ),
     )
 
 
-def cores(workload: Workload, nodes: int) -> float:
+def cpu_cores_per_node(workload: Workload, nodes: int) -> float:
     """Return the CPU cores that each node uses.
 
     Requests are spread over all nodes, so a larger cluster forwards more reads. Each open
@@ -155,7 +155,7 @@ def cores(workload: Workload, nodes: int) -> float:
     return work_us / 1e6 + _coefficient("rest") + _coefficient("link") * links
 
 
-def sent_bytes(workload: Workload, nodes: int) -> float:
+def peer_bytes_sent_per_s(workload: Workload, nodes: int) -> float:
     """Return the bytes per second that a node sends to peers, for reads and replication."""
     reads, created, arriving = _node_request_rates(workload, nodes)
     forwarded = reads * _forwarded_fraction(workload, nodes)

@@ -121,7 +121,7 @@ def _stderr_width() -> int:
     return _DEFAULT_WIDTH
 
 
-def printable(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     """Escape control characters, so that untrusted text is safe to print on a terminal."""
     if text.isprintable():
         return text

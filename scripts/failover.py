@@ -17,7 +17,7 @@ import aiohttp
 import msgspec
 from rich.console import Console
 
-from cluster.commands.tables import FittingTable
+from cluster.commands.tables import AutoFitTable
 from scripts.command import run
 from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, balancer_for, missing
 from scripts.stage.cluster import LocalCluster
@@ -191,7 +191,7 @@ def inject_fault(
 def measure() -> None:
     """Inject faults behind each installed load balancer, and print the effect on clients."""
     numbers = ("requests", "failed", "keyless failed", "slowest", "disrupted")
-    table = FittingTable(("edge", "fault", *numbers), numbers=numbers)
+    table = AutoFitTable(("edge", "fault", *numbers), numbers=numbers)
     with (
         tempfile.TemporaryDirectory() as directory,
         closing(LocalCluster(Path(directory), regions=2, edge=True)) as cluster,

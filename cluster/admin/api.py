@@ -89,7 +89,7 @@ def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSett
     return settings
 
 
-def copy_node(node: NodeSettings, **changes: object) -> NodeSettings:
+def copy_node_settings(node: NodeSettings, **changes: object) -> NodeSettings:
     """Copy a node's settings with some changes, keeping its credentials."""
     other = msgspec.structs.replace(node, **changes)
     if _TLS_CONTEXTS_ATTRIBUTE in node.__dict__:
@@ -108,7 +108,7 @@ def client_tls_context(node: NodeSettings) -> ssl.SSLContext | None:
     return None if contexts is None else contexts.http_api_context
 
 
-def url(node: NodeSettings, port: int) -> str:
+def base_url(node: NodeSettings, port: int) -> str:
     """Return the base URL of one of a node's ports."""
     return f"{'https' if is_secure(node) else 'http'}://{host_and_port(node.host, port)}"
 

@@ -41,12 +41,12 @@ def _show_progress(console: Console, advice: str, poll: Callable[[], JobProgress
             time.sleep(_POLL_INTERVAL_S)
 
 
-def current_layout(settings: ClusterSettings, region: str) -> LayoutView:
+def fetch_current_layout(settings: ClusterSettings, region: str) -> LayoutView:
     """Return a region's newest layout, as its nodes report it. Raises Unreachable."""
-    return newest_view(layout_views(settings, region))
+    return newest_layout_view(fetch_layout_views(settings, region))
 
 
-def newest_view(views: Sequence[LayoutView]) -> LayoutView:
+def newest_layout_view(views: Sequence[LayoutView]) -> LayoutView:
     """Return the node report that has a region's newest layout (assignment of data to nodes).
 
     Reports from nodes that are not members of the region are used only if no member responded.
@@ -57,7 +57,7 @@ def newest_view(views: Sequence[LayoutView]) -> LayoutView:
     )
 
 
-def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
+def fetch_layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
     """Fetch a region's layout from each of its responding nodes. Raises Unreachable.
 
     In a large region, only one node with the newest layout sends it in full. The others send a
@@ -65,16 +65,18 @@ def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
     """
     nodes = settings.region_nodes(region)
     if len(nodes) <= LARGE_CLUSTER_THRESHOLD:
-        return list(Responses(nodes, routes.layout).received.values())
+        return list(Responses(nodes, routes.layout_request).received.values())
     views = Responses(nodes, api.get("/admin/layout?brief", LayoutView)).received
-    best_node = newest_view(list(views.values())).node
-    views |= Responses([node for node in nodes if node.id == best_node], routes.layout).received
+    best_node = newest_layout_view(list(views.values())).node
+    views |= Responses(
+        [node for node in nodes if node.id == best_node], routes.layout_request
+    ).received
     return list(views.values())
 
 
 def layout_change_initiator(settings: ClusterSettings, region: str) -> NodeSettings:
     """Return the node that starts a region's layout changes. Raises Unreachable or UsageError."""
-    return find_node(settings, current_layout(settings, region).initiating_node)
+    return find_node(settings, fetch_current_layout(settings, region).initiating_node)
 
 
 def follow_layout_change(
@@ -87,15 +89,15 @@ def follow_layout_change(
     """
 
     def poll_progress() -> JobProgress | None:
-        views = layout_views(settings, region)
-        view = newest_view(views)
+        views = fetch_layout_views(settings, region)
+        view = newest_layout_view(views)
         if view.own_layout.is_stable and view.own_layout.epoch > after:
             return None
         total = max(view.moves_total for view in views)
         return f"region {region}: {describe_phase(view)}", count_moved_replicas(views), total
 
     _show_progress(console, "`stele layout --watch` shows the progress", poll_progress)
-    return current_layout(settings, region)
+    return fetch_current_layout(settings, region)
 
 
 def follow_jobs(

@@ -25,25 +25,25 @@ from kvnode.views.traces import TracesView
 # The routes ---------------------------------------------------------------------------------------
 
 
-readiness = get("/readyz", Readiness)
+readiness_request = get("/readyz", Readiness)
 #: The hints that the node holds for other nodes.
-hints = get("/admin/hints", HintsView)
+hints_request = get("/admin/hints", HintsView)
 #: The replicas of each partition.
-ring = get("/admin/ring", RingView)
+ring_request = get("/admin/ring", RingView)
 #: The node's view of every region's layout.
-layout = get("/admin/layout", LayoutView)
+layout_request = get("/admin/layout", LayoutView)
 #: The node's view of regions that were declared gone or readmitted.
-regions = get("/admin/regions", RegionsView)
+regions_request = get("/admin/regions", RegionsView)
 #: Issued and revoked tokens, and tenant quotas.
-access = get("/admin/tokens", AccessView)
+tokens_and_quotas_request = get("/admin/tokens", AccessView)
 
 
-def node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) -> NodeStatus:
+def fetch_node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) -> NodeStatus:
     """Fetch a node's status. With ``brief``, healthy members are omitted."""
     return get(f"/admin/status{'?brief' if brief else ''}", NodeStatus)(node, timeout_s)
 
 
-def settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
+def fetch_node_settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
     """Fetch a node's settings as {TOML table: {key: value}}.
 
     Raises NoResponse for nodes of older releases, which lack this route.
@@ -52,12 +52,12 @@ def settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
     return request(node, timeout_s)["tables"]
 
 
-def traces(query: str) -> Request[TracesView]:
+def traces_request(query: str) -> Request[TracesView]:
     """Build a request to ``/admin/traces``. ``query`` is a subpath or query string to append."""
     return get(f"/admin/traces{query}", TracesView)
 
 
-def owners(document_id: str, tenant: str) -> Request[OwnersView]:
+def owners_request(document_id: str, tenant: str) -> Request[OwnersView]:
     """Build the request that lists a document's replicas.
 
     If ``tenant`` is given, ``document_id`` is the id that the tenant's clients use. Otherwise it is
@@ -66,7 +66,7 @@ def owners(document_id: str, tenant: str) -> Request[OwnersView]:
     return get(_tenant_path(tenant, "owners", document_id), OwnersView)
 
 
-def recover(document_id: str, tenant: str, user: str) -> Request[RecoveredDocumentView]:
+def recover_request(document_id: str, tenant: str, user: str) -> Request[RecoveredDocumentView]:
     """Build the request to recover a deleted document. ``user`` is recorded in the log."""
     return post(_tenant_path(tenant, "recover", document_id), RecoveredDocumentView, {"by": user})
 
@@ -75,22 +75,22 @@ def _tenant_path(tenant: str, *path: str) -> str:
     return "/".join(["/admin", *(("tenants", quote(tenant, safe="")) if tenant else ()), *path])
 
 
-def new_token(name: str, allow: Sequence[str], tenant: str, days: float) -> Request[Token]:
+def new_token_request(name: str, allow: Sequence[str], tenant: str, days: float) -> Request[Token]:
     """Build the request that issues a token with the scopes in ``allow``."""
     body = {"name": name, "tenant": tenant, "allow": list(allow), "days": days}
     return post("/admin/tokens", Token, body)
 
 
-def revoke(name: str) -> Request[AccessView]:
+def revoke_token_request(name: str) -> Request[AccessView]:
     """Build the request that revokes all tokens with this name."""
     return post(f"/admin/tokens/{quote(name, safe='')}", AccessView, method="DELETE")
 
 
-def set_quota(tenant: str, quota: Quota) -> Request[AccessView]:
+def set_quota_request(tenant: str, quota: Quota) -> Request[AccessView]:
     """Build the request that sets a tenant's rate limits."""
     return post(f"/admin/tenants/{quote(tenant, safe='')}", AccessView, quota)
 
 
-def restore_access(entries: Sequence[Entry]) -> Request[dict[str, Any]]:
+def restore_tokens_and_quotas_request(entries: Sequence[Entry]) -> Request[dict[str, Any]]:
     """Build the request that restores tokens and tenant quotas from a backup."""
     return post("/admin/access", dict[str, Any], entries)

@@ -52,7 +52,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import ERASED_FAMILY, Index, RecordDigests
+from cluster.backup.index import ERASED_IDS_FAMILY, Index, RecordDigests
 from cluster.backup.manifest import describe_cluster_mismatch
 from cluster.backup.nodes import NodeFailed, Nodes
 from cluster.backup.reading import Backup, decode_line
@@ -83,11 +83,11 @@ _RANGES_PER_REQUEST_MAX: Final = 1024
 CLOCK_SKEW_MS: Final = 10_000
 #: If the backup has no complete layer, its documents are assumed to have been alive at this time.
 #: It is earlier than any deletion, but later than 1970 by more than any request timeout.
-_DEFAULT_KNOWN_ALIVE_AT_MS: Final = 86_400_000
+_TIME_BEFORE_ANY_DELETE_MS: Final = 86_400_000
 #: The number of partitions that ``compare`` processes at a time.
 _PARTITIONS_PER_GROUP: Final = 16
 #: The limit on missing documents that are listed by id.
-_LISTED_IDS_MAX: Final = 10
+_LISTED_MISSING_IDS_MAX: Final = 10
 
 
 @dataclass
@@ -107,7 +107,7 @@ class Comparison:
     def __post_init__(self) -> None:
         self._cluster_info = self.nodes.cluster_info
         self._digests_by_partition = {
-            partition: self.index.digests(partition) for partition in self.partitions
+            partition: self.index.range_digests(partition) for partition in self.partitions
         }
         self._records_by_range: dict[TreeRange, RecordDigests] = {}
         #: The ids of the tombstones in the loaded tree ranges.
@@ -116,13 +116,15 @@ class Comparison:
         self._erased_ids: set[bytes] = set()
         self._changed_ranges: set[TreeRange] = set()
         #: By partition and family, the first bucket that has not ended.
-        self._first_current_bucket: Counter[tuple[int, int]] = Counter()
+        self._oldest_retained_time_bucket: Counter[tuple[int, int]] = Counter()
         #: By partition, the nodes that were read completely.
         self.nodes_read_by_partition: dict[int, list[str]] = {}
         #: The nodes that could not be read completely, each with the reason.
         self.errors_by_node: dict[str, str] = {}
         #: By tree range, the ids that the backup has and nodes lack, with a count of those nodes.
-        self._absence_counts_by_range: defaultdict[TreeRange, Counter[bytes]] = defaultdict(Counter)
+        self._nodes_lacking_record_counts: defaultdict[TreeRange, Counter[bytes]] = defaultdict(
+            Counter
+        )
         #: The ids of expired documents that were not added to the backup (rule 5).
         self._expired_ids: set[bytes] = set()
         #: The tree range of each record that nodes returned in this run.
@@ -130,7 +132,7 @@ class Comparison:
         #: The ids of documents that the cluster has lost (rule 4).
         self.lost_ids: set[bytes] = set()
         #: The partitions with documents whose state the replicas could not determine.
-        self.undetermined_partitions: set[int] = set()
+        self.partitions_with_unresolved_documents: set[int] = set()
 
     async def run(self) -> None:
         """Compare the backup with the nodes, and pass each new line to ``write_line``.
@@ -138,8 +140,8 @@ class Comparison:
         Call it again to retry after a node has failed.
         """
         self.nodes_read_by_partition = {partition: [] for partition in self._digests_by_partition}
-        self.undetermined_partitions.clear()
-        self._absence_counts_by_range.clear()
+        self.partitions_with_unresolved_documents.clear()
+        self._nodes_lacking_record_counts.clear()
         self.lost_ids.clear()
         hinted = await self._fetch_hinted_records()
         trees = {}
@@ -183,7 +185,7 @@ class Comparison:
         return [
             partition
             for partition, read in self.nodes_read_by_partition.items()
-            if partition in self.undetermined_partitions or not has_quorum(read)
+            if partition in self.partitions_with_unresolved_documents or not has_quorum(read)
         ]
 
     def changed_ranges(self) -> dict[TreeRange, RecordDigests]:
@@ -191,7 +193,7 @@ class Comparison:
         return {
             tree_range: {
                 document_id: digest
-                for document_id, digest in self._backup_records(tree_range).items()
+                for document_id, digest in self._load_backup_records(tree_range).items()
                 if tree_range.family != EXPIRING or document_id not in self._expired_ids
             }
             for tree_range in sorted(self._changed_ranges)
@@ -265,7 +267,9 @@ class Comparison:
                 (DELETED, tree.first_unpurged_tombstone_bucket),
             ):
                 bucket = tree.partition, family
-                self._first_current_bucket[bucket] = max(first, self._first_current_bucket[bucket])
+                self._oldest_retained_time_bucket[bucket] = max(
+                    first, self._oldest_retained_time_bucket[bucket]
+                )
         for digests in self._digests_by_partition.values():
             for tree_range in [
                 tree_range for tree_range in digests if not self._is_current_range(tree_range)
@@ -274,7 +278,7 @@ class Comparison:
                 self._changed_ranges.add(tree_range)
                 del digests[tree_range]
                 if tree_range.family == DELETED and self.index.record_count(
-                    erased_range := _erased_ids_range(tree_range)
+                    erased_range := _index_key_for_erased_ids(tree_range)
                 ):
                     self._records_by_range[erased_range] = {}
                     self._changed_ranges.add(erased_range)
@@ -282,7 +286,8 @@ class Comparison:
     def _is_current_range(self, tree_range: TreeRange) -> bool:
         """Return False for a time bucket that the nodes have dropped, and True for other ranges."""
         return (
-            tree_range.number >= self._first_current_bucket[tree_range.partition, tree_range.family]
+            tree_range.number
+            >= self._oldest_retained_time_bucket[tree_range.partition, tree_range.family]
         )
 
     async def _read_new_partitions(self, trees: dict[str, list[Tree]]) -> None:
@@ -326,7 +331,7 @@ class Comparison:
         # Load the tombstones first, so that a stale live copy on this node cannot undo a delete.
         for tree_range in differing:
             if tree_range.family == DELETED:
-                self._backup_records(tree_range)
+                self._load_backup_records(tree_range)
         for start in range(0, len(differing), _RANGES_PER_REQUEST_MAX):
             ranges = differing[start : start + _RANGES_PER_REQUEST_MAX]
             listed: dict[TreeRange, RecordDigests] = {tree_range: {} for tree_range in ranges}
@@ -335,8 +340,8 @@ class Comparison:
                     listed.setdefault(self._range_of_row(row), {})[row.id] = row.digest
             differing_ids: list[bytes] = []
             for tree_range, on_node in listed.items():
-                in_backup = self._backup_records(tree_range)
-                self._absence_counts_by_range[tree_range].update(
+                in_backup = self._load_backup_records(tree_range)
+                self._nodes_lacking_record_counts[tree_range].update(
                     document_id for document_id in in_backup if document_id not in on_node
                 )
                 differing_ids += [
@@ -355,13 +360,13 @@ class Comparison:
         #: The ids to query, by node and by the time up to which the backup has every deletion.
         queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
         old_ranges_by_id: defaultdict[bytes, list[TreeRange]] = defaultdict(list)
-        for tree_range, absence_counts in self._absence_counts_by_range.items():
+        for tree_range, absence_counts in self._nodes_lacking_record_counts.items():
             read = self.nodes_read_by_partition[tree_range.partition]
             # Purged content is removed from the backup, so a cluster that has lost its disks must
             # not be mistaken for one that has purged, even without a complete layer.
             alive_ms = max(
                 self.index.deletions_complete_to_ms(tree_range.partition),
-                _DEFAULT_KNOWN_ALIVE_AT_MS,
+                _TIME_BEFORE_ANY_DELETE_MS,
             )
             if tree_range.family == DELETED:
                 alive_ms = 0
@@ -391,7 +396,7 @@ class Comparison:
             current_range = self._current_range_by_id.get(document_id)
             for tree_range in ranges:
                 is_gone = document_id in purged or current_range not in (None, tree_range)
-                if is_gone and document_id in self._backup_records(tree_range):
+                if is_gone and document_id in self._load_backup_records(tree_range):
                     self._set_record_digest(tree_range, document_id, None)
 
     def _range_digests(self, tree: Tree) -> dict[TreeRange, int]:
@@ -436,7 +441,7 @@ class Comparison:
                 *response.lost_ids,
                 *(row.id for row in response.rows),
             }
-            self.undetermined_partitions |= {
+            self.partitions_with_unresolved_documents |= {
                 self._partition_of(document_id)
                 for document_id in ids
                 if document_id not in resolved
@@ -451,7 +456,7 @@ class Comparison:
     def _range_of_row(self, row: Row) -> TreeRange:
         return TreeRange(self._partition_of(row.id), row.family, row.number)
 
-    def _backup_records(self, tree_range: TreeRange) -> RecordDigests:
+    def _load_backup_records(self, tree_range: TreeRange) -> RecordDigests:
         """Return the backup's records in a Merkle tree range, loading them on first use.
 
         The result is the cached dictionary, which the caller may modify.
@@ -460,11 +465,13 @@ class Comparison:
             self._records_by_range[tree_range] = self.index.records(tree_range)
             if tree_range.family == DELETED:
                 self._deleted_ids.update(self._records_by_range[tree_range])
-                self._erased_ids.update(self._backup_records(_erased_ids_range(tree_range)))
+                self._erased_ids.update(
+                    self._load_backup_records(_index_key_for_erased_ids(tree_range))
+                )
         return self._records_by_range[tree_range]
 
     def _is_in_backup(self, row: Row) -> bool:
-        return self._backup_records(self._range_of_row(row)).get(row.id) == row.digest
+        return self._load_backup_records(self._range_of_row(row)).get(row.id) == row.digest
 
     def _add_record(self, row: Row) -> None:
         """Add a record to the backup, unless the backup has it already or has a newer state."""
@@ -488,14 +495,15 @@ class Comparison:
             self._set_record_digest(tree_range, row.id, row.digest)
             if is_erased:
                 self._erased_ids.add(row.id)
-                self._backup_records(_erased_ids_range(tree_range))[row.id] = 0
-                self._changed_ranges.add(_erased_ids_range(tree_range))
+                self._load_backup_records(_index_key_for_erased_ids(tree_range))[row.id] = 0
+                self._changed_ranges.add(_index_key_for_erased_ids(tree_range))
 
     def _is_expired_and_not_in_backup(self, row: Row) -> bool:
         """Return whether a document has expired and is not in the backup yet."""
         now_ms = self._cluster_info.now_ms
-        if row.number > now_ms // self._cluster_info.bucket_ms or row.id in self._backup_records(
-            self._range_of_row(row)
+        if (
+            row.number > now_ms // self._cluster_info.bucket_ms
+            or row.id in self._load_backup_records(self._range_of_row(row))
         ):
             return False
         return decode_line(row.line).expires_at_ms <= now_ms
@@ -509,7 +517,7 @@ class Comparison:
             changed: Whether the range must be written to the backup's index.
         """
         records, digests = (
-            self._backup_records(tree_range),
+            self._load_backup_records(tree_range),
             self._digests_by_partition[tree_range.partition],
         )
         before = records.pop(document_id, 0)
@@ -522,9 +530,9 @@ class Comparison:
             self._changed_ranges.add(tree_range)
 
 
-def _erased_ids_range(bucket: TreeRange) -> TreeRange:
+def _index_key_for_erased_ids(bucket: TreeRange) -> TreeRange:
     """Return the index key that lists the erased documents among a bucket of tombstones."""
-    return replace(bucket, family=ERASED_FAMILY)
+    return replace(bucket, family=ERASED_IDS_FAMILY)
 
 
 class Differences(msgspec.Struct):
@@ -544,7 +552,7 @@ class Differences(msgspec.Struct):
     unread: dict[str, str] = {}
 
 
-async def compare(
+async def compare_with_cluster(
     nodes: Nodes, backup: Backup, report: Callable[[int], None] = lambda _: None
 ) -> Differences:
     """Compare a backup with the live cluster, without changing either.
@@ -571,7 +579,7 @@ async def compare(
             differences.changed += 1
         else:
             differences.missing += 1
-            if len(differences.first) < _LISTED_IDS_MAX:
+            if len(differences.first) < _LISTED_MISSING_IDS_MAX:
                 differences.first.append(line.id)
 
     for first in range(0, manifest.partitions, _PARTITIONS_PER_GROUP):
@@ -580,6 +588,6 @@ async def compare(
         await comparison.run()
         differences.lost += len(comparison.lost_ids)
         differences.doubtful += len(comparison.incomplete_partitions())
-        differences.unread |= comparison.errors_by_node | nodes.failed
+        differences.unread |= comparison.errors_by_node | nodes.errors_by_node
         report(len(partitions))
     return differences

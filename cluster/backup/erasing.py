@@ -31,7 +31,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import ERASED_FAMILY, Index, IndexWriter, RecordDigests, read_ranges
+from cluster.backup.index import ERASED_IDS_FAMILY, Index, IndexWriter, RecordDigests, read_ranges
 from cluster.backup.manifest import File, Layer, Manifest, Part
 from cluster.backup.reading import Backup, check_file, document_id_of, read_lines
 from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, BackupError, Storage
@@ -41,7 +41,7 @@ from kvnode.replica.hashtree import digest_of, tail_of
 from kvnode.services.backup.lines import line_to_record
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, Line, TreeRange
 
-_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
+_FILE_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
 _NO_DIGESTS: Final[frozenset[int]] = frozenset()
 
 
@@ -61,7 +61,7 @@ def remove_obsolete_content(
         else layer
         for layer in manifest.layers
     ]
-    return layers, erasure.removed_count
+    return layers, erasure.removed_content_count
 
 
 class _ObsoleteContentRemover:
@@ -77,7 +77,7 @@ class _ObsoleteContentRemover:
         self._index = Index(storage, self._layers)
         self._current_bucket = now_ms // manifest.bucket_ms
         #: For documents with obsolete records, the digests of the records to keep.
-        self._kept_digests_by_id: dict[bytes, frozenset[int]] = {}
+        self._digests_to_keep_by_id: dict[bytes, frozenset[int]] = {}
         #: The expired documents of the current time bucket. Earlier buckets are cleared as a whole.
         self._expired_ids: set[bytes] = set()
         #: The names of files to rewrite. An outdated index file lists a superseded record, so its
@@ -85,8 +85,8 @@ class _ObsoleteContentRemover:
         self._outdated_index_files: set[str] = set()
         self._files_to_rewrite: set[str] = set()
         #: By data file, its next ``review_at_ms``.
-        self._next_expiry_check_ms_by_file: dict[str, int] = {}
-        self.removed_count = 0
+        self._next_expiry_check_ms_by_data_file: dict[str, int] = {}
+        self.removed_content_count = 0
 
     def plan(self) -> None:
         """Find the files that hold erased, expired or purged content, without changing any."""
@@ -101,10 +101,10 @@ class _ObsoleteContentRemover:
                     keep[document_id_of(line)] = digests
                     is_removal |= line.content is None
                 if line.purged:
-                    self._kept_digests_by_id[document_id_of(line)] = _NO_DIGESTS
+                    self._digests_to_keep_by_id[document_id_of(line)] = _NO_DIGESTS
             # A superseded record has left its tree range, so a new layer changed that range. But a
             # replica that missed an erasure keeps the live record in its bucket.
-            buckets = self._index.buckets(partition, None if is_removal else changed)
+            buckets = self._index.time_buckets(partition, None if is_removal else changed)
             self._mark_outdated_index_files(partition, keep, buckets)
         for part in (part for layer in self._layers for part in layer.parts):
             if part.review_at_ms is None or 0 < part.review_at_ms <= self._now_ms:
@@ -124,10 +124,10 @@ class _ObsoleteContentRemover:
         """
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in keep}
         for tree_range in [*leaves, *buckets] if keep else ():
-            for name, records in self._index.history(tree_range):
+            for name, records in self._index.range_history(tree_range):
                 for document_id in records.keys() & keep.keys():
                     if records[document_id] not in keep[document_id]:
-                        self._kept_digests_by_id[document_id] = keep[document_id]
+                        self._digests_to_keep_by_id[document_id] = keep[document_id]
                         self._outdated_index_files.add(name)
 
     def _mark_expired_and_purged_documents(self, part: Part) -> None:
@@ -156,11 +156,11 @@ class _ObsoleteContentRemover:
                     self._expired_ids.add(document_id_of(line))
             if purged:
                 self._mark_versions_of_purged_documents(partition, purged)
-        self._next_expiry_check_ms_by_file[part.data.name] = review_at_ms
+        self._next_expiry_check_ms_by_data_file[part.data.name] = review_at_ms
 
     def _mark_versions_of_purged_documents(self, partition: int, purged: set[bytes]) -> None:
         """Schedule the removal of all earlier versions of the ``purged`` documents."""
-        buckets = self._index.buckets(partition)
+        buckets = self._index.time_buckets(partition)
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in purged}
         for tree_range in [*leaves, *buckets]:
             # A document that is still in the index has a key that was reused.
@@ -169,11 +169,11 @@ class _ObsoleteContentRemover:
 
     def _mark_index_files_with_expired_records(self) -> None:
         for partition in range(self._manifest.partitions):
-            for tree_range in self._index.buckets(partition):
+            for tree_range in self._index.time_buckets(partition):
                 if self._is_obsolete_bucket(tree_range):
                     self._files_to_rewrite.update(self._index.index_files_with_records(tree_range))
                 elif self._expired_ids and self._is_current_expiry_bucket(tree_range):
-                    for name, records in self._index.history(tree_range):
+                    for name, records in self._index.range_history(tree_range):
                         if not self._expired_ids.isdisjoint(records):
                             self._files_to_rewrite.add(name)
 
@@ -203,7 +203,9 @@ class _ObsoleteContentRemover:
         Files that change are written under new names. Returns the part's new entry for the
         manifest.
         """
-        review_at_ms = self._next_expiry_check_ms_by_file.get(part.data.name, part.review_at_ms)
+        review_at_ms = self._next_expiry_check_ms_by_data_file.get(
+            part.data.name, part.review_at_ms
+        )
         part = replace(part, review_at_ms=review_at_ms)
         has_outdated_index = part.index.name in self._outdated_index_files
         if part.data.name in self._files_to_rewrite or (
@@ -222,7 +224,7 @@ class _ObsoleteContentRemover:
         for partition, line, text in read_lines(
             self._storage, part.data, self._manifest.partitions
         ):
-            keep = self._kept_digests_by_id.get(document_id_of(line))
+            keep = self._digests_to_keep_by_id.get(document_id_of(line))
             is_obsolete = line.content is not None and (
                 self._is_expired_or_purged(partition, line)
                 or (keep is not None and _record_digest(line) not in keep)
@@ -238,7 +240,7 @@ class _ObsoleteContentRemover:
         with self._storage.create(name) as file:
             compressor = zstd.ZstdCompressor()
             for line, text, is_obsolete in self._lines_with_obsolete_flag(part):
-                self.removed_count += is_obsolete
+                self.removed_content_count += is_obsolete
                 kept = _tombstone_json(line) if is_obsolete else text
                 count += bool(kept)
                 file.write(compressor.compress(kept))
@@ -249,12 +251,12 @@ class _ObsoleteContentRemover:
         self._require_intact(index)
         writer = IndexWriter()
         for tree_range, records in read_ranges(self._storage, index):
-            writer.add({tree_range: self._kept_records(tree_range, records)})
+            writer.add({tree_range: self._records_to_keep(tree_range, records)})
         name = _next_revision_name(index.name, INDEX_SUFFIX)
         return write_file(self._storage, name, writer.content())
 
-    def _kept_records(self, tree_range: TreeRange, records: RecordDigests) -> RecordDigests:
-        if tree_range.family == ERASED_FAMILY:
+    def _records_to_keep(self, tree_range: TreeRange, records: RecordDigests) -> RecordDigests:
+        if tree_range.family == ERASED_IDS_FAMILY:
             return records
         if self._is_obsolete_bucket(tree_range):
             return {}
@@ -263,7 +265,7 @@ class _ObsoleteContentRemover:
             document_id: digest
             for document_id, digest in records.items()
             if document_id not in expired
-            and digest in self._kept_digests_by_id.get(document_id, (digest,))
+            and digest in self._digests_to_keep_by_id.get(document_id, (digest,))
         }
 
     def _require_intact(self, file: File) -> None:
@@ -316,6 +318,6 @@ def _tombstone_json(line: Line) -> bytes:
 
 def _next_revision_name(name: str, suffix: str) -> str:
     """Return the next name of a rewritten file: 000.index, then 000.r1.index, then 000.r2.index."""
-    match = _REVISION_PATTERN.fullmatch(name.removesuffix(suffix))
+    match = _FILE_REVISION_PATTERN.fullmatch(name.removesuffix(suffix))
     assert match is not None
     return f"{match[1]}.r{int(match[2] or 0) + 1}{suffix}"

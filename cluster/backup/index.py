@@ -13,8 +13,8 @@ Rules
 2. The digest of a range is the XOR of the digests of its records (``kvnode.replica.hashtree``).
 3. An entry without records means that the range has become empty.
 4. A range's *family* is its kind, such as DELETED for a time bucket of tombstones. Backups have one
-   extra family, ERASED_FAMILY. Range N of that family lists which tombstones in DELETED bucket N
-   belong to erased documents. This keeps a stale replica from bringing their content back.
+   extra family, ERASED_IDS_FAMILY. Range N of that family lists which tombstones in DELETED bucket
+   N belong to erased documents. This keeps a stale replica from bringing their content back.
 
     file    := count(4) range*count record*
     range   := family(1) partition(2) number(8) digest(8) records(4)
@@ -27,12 +27,12 @@ from functools import reduce
 from operator import xor
 from typing import Final, NamedTuple
 
-from cluster.backup.manifest import File, Layer, deletion_coverage_lookup
+from cluster.backup.manifest import File, Layer, make_deletions_complete_to_lookup
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, TreeRange
 
 #: The family of ranges that list erased documents (rule 4).
-ERASED_FAMILY: Final = 3
+ERASED_IDS_FAMILY: Final = 3
 _RANGE_COUNT_STRUCT: Final = struct.Struct(">I")
 _RANGE_STRUCT: Final = struct.Struct(">BHQQI")
 _RECORD_STRUCT: Final = struct.Struct(">16sQ")
@@ -58,19 +58,19 @@ class Index:
     def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
         self._storage = storage
         self._entries_by_partition: dict[int, dict[TreeRange, _RangeEntry]] = {}
-        self.deletions_complete_to_ms = deletion_coverage_lookup(layers)
+        self.deletions_complete_to_ms = make_deletions_complete_to_lookup(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
             for tree_range, entry in _read_entries(storage, part.index):
                 entries = self._entries_by_partition.setdefault(tree_range.partition, {})
                 previous = entries.get(tree_range)
                 entries[tree_range] = entry._replace(previous=previous) if previous else entry
 
-    def digests(self, partition: int) -> dict[TreeRange, int]:
+    def range_digests(self, partition: int) -> dict[TreeRange, int]:
         """Return the digest of each non-empty Merkle tree range in a partition."""
         return {
             tree_range: entry.digest
             for tree_range, entry in self._entries_by_partition.get(partition, {}).items()
-            if entry.record_count and tree_range.family != ERASED_FAMILY
+            if entry.record_count and tree_range.family != ERASED_IDS_FAMILY
         }
 
     def records_by_range(self, partitions: Iterable[int]) -> dict[TreeRange, RecordDigests]:
@@ -81,7 +81,9 @@ class Index:
             for tree_range in sorted(self._entries_by_partition.get(partition, ()))
         }
 
-    def buckets(self, partition: int, changed_in: Collection[str] | None = None) -> list[TreeRange]:
+    def time_buckets(
+        self, partition: int, changed_in: Collection[str] | None = None
+    ) -> list[TreeRange]:
         """Return a partition's time buckets, including empty ones.
 
         A time bucket groups documents by expiry time, or tombstones by purge time.
@@ -106,7 +108,7 @@ class Index:
         entry = next(self._entries_newest_first(tree_range), None)
         return {} if entry is None else _read_records(self._storage, entry)
 
-    def history(self, tree_range: TreeRange) -> Iterator[tuple[str, RecordDigests]]:
+    def range_history(self, tree_range: TreeRange) -> Iterator[tuple[str, RecordDigests]]:
         """Yield each version of a Merkle tree range, newest first, as (index file, records)."""
         for entry in self._entries_newest_first(tree_range):
             yield entry.file, _read_records(self._storage, entry)
@@ -175,12 +177,12 @@ def _read_records(storage: Storage, entry: _RangeEntry) -> RecordDigests:
         return {}
     packed = storage.read_at(entry.file, entry.offset, entry.record_count * _RECORD_STRUCT.size)
     records = dict(_RECORD_STRUCT.iter_unpack(packed))
-    if len(records) != entry.record_count or digest_of(records) != entry.digest:
+    if len(records) != entry.record_count or range_digest(records) != entry.digest:
         raise _unusable_index_error(storage, entry.file, "is corrupt")
     return records
 
 
-def digest_of(records: RecordDigests) -> int:
+def range_digest(records: RecordDigests) -> int:
     """Return the digest of a Merkle tree range: the XOR of the digests of its records."""
     return reduce(xor, records.values(), 0)
 
@@ -197,7 +199,7 @@ class IndexWriter:
 
     def add(self, ranges: Mapping[TreeRange, RecordDigests]) -> None:
         for tree_range, records in ranges.items():
-            digest = digest_of(records)
+            digest = range_digest(records)
             self._packed_ranges += _RANGE_STRUCT.pack(
                 tree_range.family, tree_range.partition, tree_range.number, digest, len(records)
             )

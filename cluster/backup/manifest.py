@@ -16,10 +16,10 @@ from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (
 from cluster.backup.storage import Storage
 from kvnode.views.backup import BackupInfo, Entry
 
-MANIFEST: Final = "manifest.json"
+MANIFEST_FILE: Final = "manifest.json"
 #: The newest format version that this release reads. A backup has the lowest version that holds its
 #: lines, so older releases can use it until it has a record of version 2.
-VERSION: Final = 2
+MANIFEST_VERSION_MAX: Final = 2
 
 
 class File(msgspec.Struct, frozen=True):
@@ -145,7 +145,7 @@ def checksum_file(name: str, file: IO[bytes]) -> File:
     return File(name, file.tell(), digest.hexdigest())
 
 
-def deletion_coverage_lookup(layers: Sequence[Layer]) -> Callable[[int], int]:
+def make_deletions_complete_to_lookup(layers: Sequence[Layer]) -> Callable[[int], int]:
     """Return a function that reports how current a partition's backed-up deletes are.
 
     Given a partition, the function returns a time in Unix milliseconds. The backup has every delete
@@ -165,18 +165,18 @@ def deletion_coverage_lookup(layers: Sequence[Layer]) -> Callable[[int], int]:
 def read_manifest(location: Location) -> Manifest | None:
     """Return the manifest of a backup, or None if there is none. Raises BackupError."""
     storage = storage_at(location)
-    path = f"{storage}/{MANIFEST}"
+    path = f"{storage}/{MANIFEST_FILE}"
     try:
-        with storage.open(MANIFEST) as stream:
+        with storage.open(MANIFEST_FILE) as stream:
             manifest = msgspec.json.decode(stream.read(), type=Manifest)
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BackupError(f"{path} is not a valid backup manifest: {error}.") from error
-    if not 1 <= manifest.version <= VERSION:
+    if not 1 <= manifest.version <= MANIFEST_VERSION_MAX:
         raise BackupError(
             f"{path} has format version {manifest.version}, but this release reads only up to "
-            f"version {VERSION}. Use a newer stele."
+            f"version {MANIFEST_VERSION_MAX}. Use a newer stele."
         )
     for file in manifest.files():
         if file.name.startswith("/") or ".." in Path(file.name).parts:
@@ -196,5 +196,5 @@ def write_manifest(location: Location, manifest: Manifest) -> Manifest:
     versions = (part.record_version for layer in manifest.layers for part in layer.parts)
     manifest = msgspec.structs.replace(manifest, version=max(versions, default=1))
     content = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
-    storage_at(location).replace(MANIFEST, content + b"\n")
+    storage_at(location).replace(MANIFEST_FILE, content + b"\n")
     return manifest

@@ -37,7 +37,7 @@ _BACKUP_API_PATH: Final = "/admin/backup"
 #: Nodes pause between pages, so a response may be slow, especially under load.
 _TIMEOUT_S: Final = 30.0
 _SKIP_FAILED_NODE_S: Final = 10.0
-_INFO_TIMEOUT_S: Final = 5.0
+_CLUSTER_INFO_TIMEOUT_S: Final = 5.0
 #: The limit on concurrent requests, over all nodes.
 _CONCURRENT_REQUESTS_MAX: Final = 16
 _Response = TypeVar("_Response")
@@ -69,11 +69,11 @@ class Nodes(AbstractContextManager["Nodes"]):
             record_version=max(info.record_version for info in reports),
         )
         #: The error of each node that did not respond.
-        self.failed = {name: str(error) for name, error in responses.errors.items()}
+        self.errors_by_node = {name: str(error) for name, error in responses.errors.items()}
         for name in self.cluster_info.members.keys() - self._nodes.keys():
-            self.failed[name] = "the node is not in the cluster file"
+            self.errors_by_node[name] = "the node is not in the cluster file"
         now_s = time.monotonic()
-        self._skip_until_s = dict.fromkeys(responses.errors, now_s + _SKIP_FAILED_NODE_S)
+        self._skip_node_until_s = dict.fromkeys(responses.errors, now_s + _SKIP_FAILED_NODE_S)
         #: By node, the idle keep-alive connections.
         self._idle_connections: dict[str, list[http.client.HTTPConnection]] = {
             name: [] for name in self._nodes
@@ -89,7 +89,7 @@ class Nodes(AbstractContextManager["Nodes"]):
     def available_nodes(self) -> list[str]:
         """Return the nodes that have not failed recently."""
         now_s = time.monotonic()
-        return [name for name in self._nodes if self._skip_until_s.get(name, 0.0) <= now_s]
+        return [name for name in self._nodes if self._skip_node_until_s.get(name, 0.0) <= now_s]
 
     async def restore(self, node: str, batch: RestoreBatch) -> RestoreResult:
         """Send a batch to a node, which writes it to all replicas. Raises RestoreError."""
@@ -113,8 +113,8 @@ class Nodes(AbstractContextManager["Nodes"]):
             # The node is up and may accept the next request, so it is not skipped.
             raise NodeFailed(f"{name}: {error}") from error
         except (NoResponse, msgspec.MsgspecError) as error:
-            self.failed[name] = str(error)
-            self._skip_until_s[name] = time.monotonic() + _SKIP_FAILED_NODE_S
+            self.errors_by_node[name] = str(error)
+            self._skip_node_until_s[name] = time.monotonic() + _SKIP_FAILED_NODE_S
             raise NodeFailed(f"{name}: {error}") from error
 
     async def _post(self, name: str, path: str, body: bytes) -> bytes:
@@ -146,4 +146,4 @@ class Nodes(AbstractContextManager["Nodes"]):
 
 def fetch_backup_info(node: NodeSettings, timeout_s: float) -> BackupInfo:
     """Fetch the cluster's identity, clock and limits from a node."""
-    return api.get(_BACKUP_API_PATH, BackupInfo)(node, min(timeout_s, _INFO_TIMEOUT_S))
+    return api.get(_BACKUP_API_PATH, BackupInfo)(node, min(timeout_s, _CLUSTER_INFO_TIMEOUT_S))

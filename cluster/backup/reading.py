@@ -29,7 +29,7 @@ from typing import IO, Final
 import msgspec
 
 from cluster.backup.locations import Location, storage_at
-from cluster.backup.manifest import MANIFEST, File, Manifest, checksum_file, read_manifest
+from cluster.backup.manifest import MANIFEST_FILE, File, Manifest, checksum_file, read_manifest
 from cluster.backup.storage import BackupError, Storage
 from cluster.zstd import zstd
 from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
@@ -184,12 +184,13 @@ def open_backup(location: Location) -> Backup:
     manifest = read_manifest(storage)
     if manifest is None:
         raise BackupError(
-            f"{storage} has no {MANIFEST}: it is not a backup, or its first run has not finished."
+            f"{storage} has no {MANIFEST_FILE}: it is not a backup, or its first run has not "
+            "finished."
         )
     return Backup(storage, manifest, may_change_concurrently=True)
 
 
-def unpack(stream: BufferedReader, directory: Path) -> Backup:
+def unpack_tar_backup(stream: BufferedReader, directory: Path) -> Backup:
     """Extract a backup from a tar stream into an empty directory, and open it.
 
     The stream may be compressed, and the backup may be in a subdirectory. Raises BackupError.
@@ -206,9 +207,11 @@ def unpack(stream: BufferedReader, directory: Path) -> Backup:
         raise BackupError(
             f"the input is not a complete tar archive of a backup: {error}."
         ) from error
-    directories = [path.parent for path in directory.rglob(MANIFEST)]
+    directories = [path.parent for path in directory.rglob(MANIFEST_FILE)]
     if not directories:
-        raise BackupError(f"the input has no {MANIFEST}: it is not a backup, or it is truncated.")
+        raise BackupError(
+            f"the input has no {MANIFEST_FILE}: it is not a backup, or it is truncated."
+        )
     if len(directories) > 1:
         raise BackupError(
             f"the input contains {len(directories)} backups. Unpack it, and pass one of them."

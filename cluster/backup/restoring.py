@@ -20,14 +20,14 @@ from typing import Final
 
 import msgspec
 
-from cluster.backup.manifest import deletion_coverage_lookup
+from cluster.backup.manifest import make_deletions_complete_to_lookup
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
 from kvnode.views.backup import LINES_PER_BATCH_MAX, Line, RestoreBatch, RestoreResult
 
 #: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
-_BATCH_BYTES: Final = 256 * 1024
+_BATCH_BYTES_MAX: Final = 256 * 1024
 #: Batches in flight per node. The next batch is read while the previous one is being synced.
 _BATCHES_IN_FLIGHT_PER_NODE: Final = 2
 _CONCURRENCY_MAX: Final = 16
@@ -59,7 +59,7 @@ def restore_phases(backup: Backup) -> tuple[Iterator[RestoreItem], Iterator[Rest
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """
-    complete_to = deletion_coverage_lookup(backup.manifest.layers)
+    complete_to = make_deletions_complete_to_lookup(backup.manifest.layers)
 
     def restore_items(*, deleted: bool) -> Iterator[RestoreItem]:
         for line in backup.newest_lines():
@@ -78,7 +78,7 @@ def _partition_of_line(line: Line, partitions: int) -> int:
     return partition_of(document_id, partitions)
 
 
-def batches(
+def batch_by_replicas(
     items: Iterable[RestoreItem], owners: Sequence[Sequence[str]]
 ) -> Iterator[tuple[Sequence[str], RestoreBatch]]:
     """Group consecutive documents that have the same replicas into batches.
@@ -93,10 +93,10 @@ def batches(
         batch_key = tuple(owners[_partition_of_line(item.line, len(owners))]), item.complete_to_ms
         line = item.line
         size = len(msgspec.json.encode(line))
-        if size > _BATCH_BYTES and not line.encoding:
+        if size > _BATCH_BYTES_MAX and not line.encoding:
             # JSON escapes can make text six times as long, and Base64 only a third longer.
             line = line.with_base64_content(line.data)
-        is_full = len(lines) == LINES_PER_BATCH_MAX or length + size > _BATCH_BYTES
+        is_full = len(lines) == LINES_PER_BATCH_MAX or length + size > _BATCH_BYTES_MAX
         if lines and (is_full or batch_key != last):
             yield last[0], RestoreBatch(lines, last[1])
             lines, length = [], 0
@@ -122,7 +122,7 @@ class Restorer:
     duty_cycle: float = 1.0
     total: RestoreResult = field(default_factory=RestoreResult)
     #: By node, the time until which it is avoided after a failed batch.
-    _avoid_until_s: dict[str, float] = field(default_factory=dict)
+    _avoid_node_until_s: dict[str, float] = field(default_factory=dict)
     _last_progress_at_s: float = 0.0
 
     async def run(self, *phases: Iterable[RestoreItem]) -> None:
@@ -136,7 +136,7 @@ class Restorer:
         for phase in phases:
             self._last_progress_at_s = time.monotonic()
             await for_each_concurrently(
-                self._deliver_batch, batches(phase, self.owners), concurrency
+                self._deliver_batch, batch_by_replicas(phase, self.owners), concurrency
             )
 
     async def _deliver_batch(self, routed_batch: tuple[Sequence[str], RestoreBatch]) -> None:
@@ -145,7 +145,9 @@ class Restorer:
         while True:
             started_s = time.monotonic()
             # Prefer the first replica, unless it has failed recently.
-            node = min(owners, key=lambda name: max(self._avoid_until_s.get(name, 0.0), started_s))
+            node = min(
+                owners, key=lambda name: max(self._avoid_node_until_s.get(name, 0.0), started_s)
+            )
             response = await self.send(node, batch)
             now_s = time.monotonic()
             if not response.failed:
@@ -159,5 +161,5 @@ class Restorer:
                 raise RestoreError(f"{response.reason}: free some space, or add nodes")
             if now_s - self._last_progress_at_s > self.retry_for_s:
                 raise RestoreError(response.reason)
-            self._avoid_until_s[node] = now_s + _AVOID_FAILED_NODE_S
+            self._avoid_node_until_s[node] = now_s + _AVOID_FAILED_NODE_S
             await asyncio.sleep(_RETRY_DELAY_S)

@@ -175,17 +175,17 @@ class RemoteStorage(Storage):
         self._cache_file = TemporaryFile()  # noqa: SIM115 (closed by the finalizer)
         weakref.finalize(self, self._cache_file.close)
         #: By file name, the offset and length of its content in the cache.
-        self._cache_extents: dict[str, tuple[int, int]] = {}
+        self._cached_offset_and_size_by_name: dict[str, tuple[int, int]] = {}
 
     @abstractmethod
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:
         """Upload the content of ``file``, whose read position is 0, under ``name``."""
 
     def read_at(self, name: str, offset: int, size: int) -> bytes:
-        if name not in self._cache_extents:
+        if name not in self._cached_offset_and_size_by_name:
             with self.open(name) as file:
                 self._add_to_cache(name, file)
-        start, length = self._cache_extents[name]
+        start, length = self._cached_offset_and_size_by_name[name]
         self._cache_file.seek(start + offset)
         return self._cache_file.read(max(0, min(size, length - offset)))
 
@@ -203,7 +203,7 @@ class RemoteStorage(Storage):
     def _add_to_cache(self, name: str, file: IO[bytes]) -> None:
         start = self._cache_file.seek(0, os.SEEK_END)
         shutil.copyfileobj(file, self._cache_file)
-        self._cache_extents[name] = start, self._cache_file.tell() - start
+        self._cached_offset_and_size_by_name[name] = start, self._cache_file.tell() - start
 
 
 class TarStream(RemoteStorage):
@@ -212,20 +212,20 @@ class TarStream(RemoteStorage):
     def __init__(self, archive: tarfile.TarFile) -> None:
         super().__init__()
         self._archive = archive
-        self._deferred_files: dict[str, bytes] = {}
+        self._files_to_write_at_finish: dict[str, bytes] = {}
 
     def __str__(self) -> str:
         return "the stream"
 
     def finish(self) -> None:
-        for name, content in self._deferred_files.items():
+        for name, content in self._files_to_write_at_finish.items():
             self._upload(name, BytesIO(content), len(content))
 
     def open(self, name: str) -> IO[bytes]:
         raise FileNotFoundError(name)
 
     def replace(self, name: str, content: bytes) -> None:
-        self._deferred_files[name] = content
+        self._files_to_write_at_finish[name] = content
 
     def top_level_names(self) -> set[str]:
         return set()

@@ -36,7 +36,7 @@ from cluster.backup.erasing import remove_obsolete_content
 from cluster.backup.index import Index
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.manifest import (
-    MANIFEST,
+    MANIFEST_FILE,
     Layer,
     Manifest,
     describe_cluster_mismatch,
@@ -45,7 +45,7 @@ from cluster.backup.manifest import (
 )
 from cluster.backup.nodes import Nodes
 from cluster.backup.storage import LAYER_SUFFIX, LAYER_SUFFIXES, BackupError, Locked, Storage
-from cluster.backup.writing import LayerWriter, PartitionGroup, layers_to_merge, merge
+from cluster.backup.writing import LayerWriter, PartitionGroup, layers_to_merge, merge_layers
 from kvnode.views.backup import (
     TREES_PER_REQUEST_MAX,
     V1_CONTENT_BYTES_MAX,
@@ -54,17 +54,17 @@ from kvnode.views.backup import (
 )
 
 #: The number of groups that are read concurrently.
-_CONCURRENT_GROUPS: Final = 4
+_CONCURRENT_PARTITION_GROUPS: Final = 4
 #: The approximate number of records per group, which limits memory use.
-_RECORDS_PER_GROUP: Final = 40_000
+_RECORDS_PER_PARTITION_GROUP: Final = 40_000
 #: The minimum number of groups in a run, so that the progress bar moves.
-_GROUPS_MIN: Final = 16
+_PARTITION_GROUPS_MIN: Final = 16
 #: The number of attempts for a group in which too few replicas were read.
 _READ_ATTEMPTS: Final = 2
 #: How long a run waits for the lock. Another run finishes quickly unless much has changed.
 _LOCK_WAIT_S: Final = 300.0
 #: The files that an interrupted first run may leave, including runs of older releases.
-_INTERRUPTED_RUN_FILE_SUFFIXES: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST}.new")
+_INTERRUPTED_RUN_FILE_SUFFIXES: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST_FILE}.new")
 
 
 class RunResult(msgspec.Struct, frozen=True):
@@ -93,7 +93,7 @@ async def take_backup(
             the number of records written for them.
     """
     storage = storage_at(location)
-    async with _locked(storage):
+    async with _backup_write_lock(storage):
         before = _read_or_create_manifest(storage, nodes.cluster_info)
         before = replace(
             before, access=merge_access_entries(before.access, nodes.cluster_info.access_entries)
@@ -132,21 +132,23 @@ async def _read_all_partitions(
     """Read all partitions from the nodes, several groups at a time, and write them in order."""
     total = nodes.cluster_info.partitions
     # Groups are spooled to disk, so they have fewer records where documents may be large.
-    records = _RECORDS_PER_GROUP * V1_CONTENT_BYTES_MAX // nodes.cluster_info.content_bytes_max
+    records = (
+        _RECORDS_PER_PARTITION_GROUP * V1_CONTENT_BYTES_MAX // nodes.cluster_info.content_bytes_max
+    )
     size = min(
         TREES_PER_REQUEST_MAX,
         records // max(1, nodes.cluster_info.records_per_partition),
-        total // _GROUPS_MIN,
+        total // _PARTITION_GROUPS_MIN,
     )
     group_starts = deque(range(0, total, max(1, size)))
     running: deque[asyncio.Task[PartitionGroup]] = deque()
     try:
         while group_starts or running:
-            while group_starts and len(running) < _CONCURRENT_GROUPS:
+            while group_starts and len(running) < _CONCURRENT_PARTITION_GROUPS:
                 partitions = range(
                     group_starts.popleft(), group_starts[0] if group_starts else total
                 )
-                reading = _read_group(nodes, index, writer.storage, partitions)
+                reading = _read_partition_group(nodes, index, writer.storage, partitions)
                 running.append(asyncio.ensure_future(reading))
             group = await running[0]
             running.popleft()
@@ -161,7 +163,7 @@ async def _read_all_partitions(
                 outcome.close()
 
 
-async def _read_group(
+async def _read_partition_group(
     nodes: Nodes, index: Index, storage: Storage, partitions: range
 ) -> PartitionGroup:
     group = PartitionGroup(storage.temp_directory, partitions.stop)
@@ -176,7 +178,7 @@ async def _read_group(
         group.close()
         raise
     group.changed_ranges, group.lost_count = comparison.changed_ranges(), len(comparison.lost_ids)
-    group.errors_by_node = comparison.errors_by_node | nodes.failed
+    group.errors_by_node = comparison.errors_by_node | nodes.errors_by_node
     return group
 
 
@@ -224,7 +226,9 @@ def _merge_small_layers(storage: Storage, manifest: Manifest) -> Manifest:
     layers = [*manifest.layers]
     if any(layer.kind != "records" for layer in layers) or not (chosen := layers_to_merge(layers)):
         return manifest
-    merged = merge(storage, manifest, chosen, _new_layer_name(manifest, chosen[-1].complete_to_ms))
+    merged = merge_layers(
+        storage, manifest, chosen, _new_layer_name(manifest, chosen[-1].complete_to_ms)
+    )
     position = layers.index(chosen[0])
     layers[position : position + len(chosen)] = [merged]
     return _commit_layers(storage, manifest, layers)
@@ -256,7 +260,7 @@ def _remove_unused_files(storage: Storage, manifest: Manifest) -> None:
 
 
 @asynccontextmanager
-async def _locked(storage: Storage) -> AsyncIterator[None]:
+async def _backup_write_lock(storage: Storage) -> AsyncIterator[None]:
     """Hold the backup's write lock, waiting for another run if needed. Raises BackupError."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + _LOCK_WAIT_S

@@ -42,9 +42,9 @@ from kvnode.views.backup import TreeRange
 PART_TARGET_BYTES: Final = 32 * 1024 * 1024
 LAYERS_MAX: Final = 16
 #: How much is compressed into one frame. A group that is larger is spooled to disk.
-_FRAME_BYTES: Final = 2 * 1024 * 1024
+_ZSTD_FRAME_INPUT_BYTES: Final = 2 * 1024 * 1024
 #: The number of groups into which a merge divides the partitions, to limit memory use.
-_MERGE_GROUP_COUNT: Final = 64
+_PARTITION_GROUPS_PER_MERGE: Final = 64
 
 
 @dataclass
@@ -72,45 +72,45 @@ class PartitionGroup:
         self._buffers: defaultdict[int, bytearray] = defaultdict(bytearray)
         self._buffered_bytes = 0
         self._spool = SpooledTemporaryFile(  # noqa: SIM115 (``close`` closes it)
-            _FRAME_BYTES, dir=str(self.temp_directory) if self.temp_directory else None
+            _ZSTD_FRAME_INPUT_BYTES, dir=str(self.temp_directory) if self.temp_directory else None
         )
         #: By partition, the offset and length of each frame in the spool.
-        self._frame_extents: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+        self._frame_offsets_and_lengths: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
         self._document_ids: set[str] = set()
         #: By partition and id, the number of lines that a later line supersedes (rule 5).
-        self._superseded_counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        self._superseded_line_counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
 
     def write(self, partition: int, text: bytes) -> None:
         """Add a JSON line, without its newline."""
         line = decode_line(text)
         if line.id in self._document_ids:
-            self._superseded_counts[partition][line.id] += 1
+            self._superseded_line_counts[partition][line.id] += 1
         self._document_ids.add(line.id)
         self.line_count = len(self._document_ids)
         self.record_version = max(self.record_version, line.record_version)
         self.review_at_ms = earliest_nonzero_time(self.review_at_ms, line.removable_at_ms)
         self._buffers[partition] += text + b"\n"
         self._buffered_bytes += len(text)
-        if self._buffered_bytes >= _FRAME_BYTES:
-            self._compress()
+        if self._buffered_bytes >= _ZSTD_FRAME_INPUT_BYTES:
+            self._compress_buffers_to_spool()
 
-    def _compress(self) -> None:
+    def _compress_buffers_to_spool(self) -> None:
         for partition, lines in self._buffers.items():
             frame = zstd.compress(lines)
-            self._frame_extents[partition].append((self._spool.tell(), len(frame)))
+            self._frame_offsets_and_lengths[partition].append((self._spool.tell(), len(frame)))
             self._spool.write(frame)
         self._buffers.clear()
         self._buffered_bytes = 0
 
-    def drain_frames(self) -> Iterator[bytes]:
+    def drain_compressed_frames(self) -> Iterator[bytes]:
         """Yield the buffered lines as compressed zstd frames, and then close this group."""
-        if self._frame_extents:
-            self._compress()
-            for partition, frames in sorted(self._frame_extents.items()):
+        if self._frame_offsets_and_lengths:
+            self._compress_buffers_to_spool()
+            for partition, frames in sorted(self._frame_offsets_and_lengths.items()):
                 for offset, length in frames:
                     self._spool.seek(offset)
                     frame = self._spool.read(length)
-                    if partition in self._superseded_counts:
+                    if partition in self._superseded_line_counts:
                         frame = zstd.compress(
                             self._drop_superseded_lines(partition, zstd.decompress(frame))
                         )
@@ -130,7 +130,7 @@ class PartitionGroup:
 
         The caller must pass a partition's blocks of lines in the order in which they were written.
         """
-        superseded = self._superseded_counts.get(partition)
+        superseded = self._superseded_line_counts.get(partition)
         if superseded is None:
             return lines
         kept = []
@@ -177,7 +177,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         self._data_file: IO[bytes] | None = None
         self._index_writer = IndexWriter()
         self._first_partition, self._line_count_before_part = self.next_partition, self.line_count
-        self._record_version, self._review_at_ms = 1, 0
+        self._record_version, self._earliest_expiry_or_purge_ms = 1, 0
 
     def add(self, group: PartitionGroup) -> None:
         """Add the next group of partitions."""
@@ -186,7 +186,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         try:
             if group.line_count or group.changed_ranges:
                 data = data or self.storage.create(self._part_name + DATA_FILE_SUFFIX)
-                data.writelines(group.drain_frames())
+                data.writelines(group.drain_compressed_frames())
         except BaseException:
             if data is not None:
                 data.close()
@@ -196,7 +196,9 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         self.line_count += group.line_count
         self._index_writer.add(group.changed_ranges)
         self._record_version = max(self._record_version, group.record_version)
-        self._review_at_ms = earliest_nonzero_time(self._review_at_ms, group.review_at_ms)
+        self._earliest_expiry_or_purge_ms = earliest_nonzero_time(
+            self._earliest_expiry_or_purge_ms, group.review_at_ms
+        )
         self.layer = replace(
             self.layer,
             doubtful=[*self.layer.doubtful, *group.incomplete_partitions],
@@ -224,7 +226,9 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         )
         self.size_bytes += data.bytes + index.bytes
         partitions = self._first_partition, self.next_partition - 1
-        part = Part(*partitions, lines, data, index, self._record_version, self._review_at_ms)
+        part = Part(
+            *partitions, lines, data, index, self._record_version, self._earliest_expiry_or_purge_ms
+        )
         self.layer = replace(self.layer, parts=[*self.layer.parts, part])
         self.on_part_committed()
 
@@ -274,10 +278,10 @@ def _newest_small_layers(layers: Sequence[Layer]) -> list[Layer]:
     return chosen
 
 
-def merge(storage: Storage, manifest: Manifest, layers: Sequence[Layer], name: str) -> Layer:
+def merge_layers(storage: Storage, manifest: Manifest, layers: Sequence[Layer], name: str) -> Layer:
     """Merge consecutive layers into one, which is written to the new directory ``name``."""
     index, backup = Index(storage, layers), Backup(storage, replace(manifest, layers=[*layers]))
-    size = max(1, manifest.partitions // _MERGE_GROUP_COUNT)
+    size = max(1, manifest.partitions // _PARTITION_GROUPS_PER_MERGE)
     states = groupby(backup.by_partition(), key=lambda entry: entry[0] // size)
     next_group = next(states, None)
     with LayerWriter(storage, name, replace(layers[-1], parts=[])) as writer:

@@ -39,7 +39,7 @@ from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 #: HTTP statuses that mean that the command's arguments or input are invalid.
 _USAGE_ERROR_STATUSES: Final = (400, 413, 415, 422)
 #: Enough time for one attempt.
-_RETRY_FOR_S_MIN: Final = 1.0
+_RETRY_DURATION_MIN_S: Final = 1.0
 _ATTEMPT_TIMEOUT_S: Final = 8.0
 _PROBE_TIMEOUT_S: Final = 1.0
 _TOKEN_LIFETIME_DAYS: Final = 1 / 24
@@ -65,7 +65,7 @@ class _IssuedToken(msgspec.Struct):
     token: str
 
 
-readiness = api.get("/readyz", _Readiness)
+readiness_request = api.get("/readyz", _Readiness)
 
 
 def client_options(retry_for_s: float) -> Options:
@@ -91,7 +91,9 @@ def find_usable_nodes(
             f"{var.root} is not a secure cluster, so it has no tenants. Omit --tenant."
         )
     sample = settings.node[:: -(-len(settings.node) // LARGE_CLUSTER_THRESHOLD)]
-    responding = Responses(sample, lambda node, _: readiness(node, _PROBE_TIMEOUT_S)).received
+    responding = Responses(
+        sample, lambda node, _: readiness_request(node, _PROBE_TIMEOUT_S)
+    ).received
     ready = [name for name, probe in responding.items() if probe.ready]
     nodes = [node for node in sample if node.id in (ready or responding)]
     if tls_context := api.client_tls_context(nodes[0]):
@@ -99,7 +101,7 @@ def find_usable_nodes(
         body = {"name": "stele", "tenant": tenant, "allow": allow, "days": _TOKEN_LIFETIME_DAYS}
         request = api.post("/admin/tokens", _IssuedToken, body)
         options |= {"token": lambda: first_response(nodes, request).token, "ca": tls_context}
-    return {api.url(node, node.http_port): node.id for node in nodes}, options
+    return {api.base_url(node, node.http_port): node.id for node in nodes}, options
 
 
 class DocumentInvocation(Invocation):
@@ -130,7 +132,7 @@ class DocumentInvocation(Invocation):
     ) -> None:
         super().__init__(var, output)
         self._consistency = parse_consistency(consistency)
-        self._tenant, self._retry_for_s = tenant, max(retry_for_s, _RETRY_FOR_S_MIN)
+        self._tenant, self._retry_for_s = tenant, max(retry_for_s, _RETRY_DURATION_MIN_S)
 
     def send_all(self, operations: Iterable[Operation]) -> Iterator[tuple[str, Answer]]:
         """Send operations in order, and yield each response with the id of its node."""

@@ -19,7 +19,7 @@ import typer
 from rich.console import Console
 
 from cluster.admin import api, fanout, routes
-from cluster.backup.comparing import compare
+from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.exporting import is_live
 from cluster.backup.locations import is_url, storage_at
 from cluster.backup.manifest import Layer, Manifest
@@ -75,7 +75,7 @@ def backup(
             "invalid arguments. Use `stele backup TARGET` or `stele backup verify TARGET [--live]`."
         )
     if verifying:
-        _verify(call, storage_at(arguments[-1]), live=live)
+        _verify_backup(call, storage_at(arguments[-1]), live=live)
         return
     started_s, settings = time.monotonic(), call.settings
     if arguments[-1] == _STDOUT_TARGET:
@@ -89,7 +89,9 @@ def backup(
     layer = result.layer
     if layer.is_complete:
         # Record the backup in the cluster, so that `stele doctor` can warn when it is old.
-        request = routes.restore_access([encode_backup_time_entry(layer.complete_to_ms)])
+        request = routes.restore_tokens_and_quotas_request(
+            [encode_backup_time_entry(layer.complete_to_ms)]
+        )
         try:
             fanout.first_response(settings.node, request)
         except (api.Rejected, fanout.Unreachable) as error:
@@ -196,7 +198,7 @@ def _quote_location(location: str) -> str:
     return shlex.quote(location) if is_url(location) else quote_path(Path(location))
 
 
-def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
+def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     """Verify a backup's checksums and, if ``live`` is set, compare the backup with the cluster."""
     opened_backup = open_backup(storage)
     faults = {file.name: fault for file, fault in opened_backup.verify_files() if fault}
@@ -204,7 +206,7 @@ def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
     if live and not faults:
         with Nodes(call.settings) as nodes, progress_bars(call.console) as start_bar:
             report = start_bar("comparing", nodes.cluster_info.partitions)
-            differences = asyncio.run(compare(nodes, opened_backup, report))
+            differences = asyncio.run(compare_with_cluster(nodes, opened_backup, report))
     for line in opened_backup.newest_lines() if not faults else ():
         deleted += line.deleted_at_ms is not None
         alive += is_live(line, at_ms)

@@ -6,7 +6,7 @@ import typer
 
 from cluster import sizing
 from cluster.commands.options import Reporter
-from cluster.commands.tables import FittingTable
+from cluster.commands.tables import AutoFitTable
 from kvnode.record import CONTENT_BYTES_MAX
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
 
@@ -85,7 +85,7 @@ def capacity(
     bottleneck, share = next(iter(shares.items()))
     call.finish(
         value,
-        FittingTable(("", *numbers), rows, numbers),
+        AutoFitTable(("", *numbers), rows, numbers),
         f"{summary} The limiting resource is {bottleneck}, at {share:.0%} of its limit. Replacing "
         f"a lost node transfers {use.disk_bytes / _GB:,.3g} GB.",
     )

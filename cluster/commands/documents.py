@@ -16,7 +16,7 @@ import typer
 import docservice.client as stele
 from cluster.commands.access import DocumentInvocation, explain_client_errors
 from cluster.errors import UsageError
-from cluster.terminal import print_json, print_stderr, printable
+from cluster.terminal import escape_control_characters, print_json, print_stderr
 from docservice.client.wire import (
     Answer,
     about,
@@ -146,7 +146,9 @@ def rm(
                 )
             else:
                 done = "erased" if erase else "deleted"
-                print_stderr(f"{printable(name)} {done} by {node}: {describe_acks(response)}")
+                print_stderr(
+                    f"{escape_control_characters(name)} {done} by {node}: {describe_acks(response)}"
+                )
 
 
 def _check_id_or_key(document: object, key: str | None) -> None:

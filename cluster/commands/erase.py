@@ -10,9 +10,9 @@ import typer
 
 from cluster.admin import api, fanout
 from cluster.commands.options import Invocation, TenantOption, check_document_id
-from cluster.commands.tables import FittingTable, Printable
+from cluster.commands.tables import AutoFitTable, Printable
 from cluster.errors import UsageError
-from cluster.terminal import printable
+from cluster.terminal import escape_control_characters
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 from kvnode.views.formatting import format_size
@@ -21,7 +21,7 @@ _POLL_INTERVAL_S: Final = 0.2
 #: The time that a node may need for the delete and for its peers' responses.
 _REQUEST_TIMEOUT_S: Final = 15.0
 #: How long an unreachable node keeps being polled, in case it was only slow.
-_UNREACHABLE_GRACE_S: Final = 2.0
+_UNREACHABLE_NODE_GRACE_PERIOD_S: Final = 2.0
 _FINISHED_STATES: Final = ("confirmed", "partial")
 
 
@@ -59,7 +59,7 @@ def erase(
     if not all(text.encode(errors="replace").decode() == text for text in (key or "", tenant)):
         raise UsageError("the key or the tenant is not valid UTF-8.")
     request = EraseRequest(document, key, tenant, getpass.getuser())
-    receipt = _wait_for_nodes(call.settings.node, request, timeout_s)
+    receipt = _erase_and_wait_for_receipt(call.settings.node, request, timeout_s)
     is_complete = all(node.state == "confirmed" for node in receipt.nodes)
     pending = [line for node in receipt.nodes for line in _describe_remaining_steps(node)]
     pending.append(_describe_backup_retention(receipt))
@@ -67,7 +67,7 @@ def erase(
     call.finish(value, *_format_receipt(receipt, pending), exit_code=not is_complete)
 
 
-def _wait_for_nodes(
+def _erase_and_wait_for_receipt(
     nodes: Sequence[NodeSettings], request: EraseRequest, timeout_s: float
 ) -> Receipt:
     receipt = _send_erase_request(nodes, request)
@@ -78,7 +78,7 @@ def _wait_for_nodes(
     while (waited_s := time.monotonic() - started_s) < timeout_s:
         states = [node.state for node in receipt.nodes]
         if "running" not in states and (
-            "unreachable" not in states or waited_s > _UNREACHABLE_GRACE_S
+            "unreachable" not in states or waited_s > _UNREACHABLE_NODE_GRACE_PERIOD_S
         ):
             break
         time.sleep(_POLL_INTERVAL_S)
@@ -138,7 +138,7 @@ def _format_receipt(receipt: Receipt, pending: Sequence[str]) -> list[Printable]
         "tenant": receipt.tenant,
         "cluster": receipt.cluster_id,
         "erased at": receipt.erased_at,
-        "requested by": printable(receipt.requested_by),
+        "requested by": escape_control_characters(receipt.requested_by),
     }
     rows = [
         (
@@ -156,10 +156,10 @@ def _format_receipt(receipt: Receipt, pending: Sequence[str]) -> list[Printable]
     return [
         *(f"{name:<13} {fact}" for name, fact in facts.items() if fact),
         "",
-        FittingTable(columns, rows, ("rewritten", "removed from")),
+        AutoFitTable(columns, rows, ("rewritten", "removed from")),
         "",
         f"{confirmed} of {len(rows)} nodes confirmed that the content is gone from their files.",
         "",
         "Pending:",
-        *(f"- {printable(line)}" for line in pending),
+        *(f"- {escape_control_characters(line)}" for line in pending),
     ]

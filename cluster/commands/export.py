@@ -21,7 +21,7 @@ from cluster.commands.backup import (
     warn_if_incomplete,
 )
 from cluster.commands.options import Invocation, path
-from cluster.commands.restore import STANDARD_STREAM, location, open_source
+from cluster.commands.restore import STDIN_OR_STDOUT_PATH, location, open_backup_source
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.terminal import create_console, print_stderr
 
@@ -100,9 +100,9 @@ def export(
         )
     if excel and export_format is not ExportFormat.CSV:
         raise UsageError(f"--excel applies only to CSV, not to {export_format}. Add --format csv.")
-    if target != STANDARD_STREAM and target.exists():
+    if target != STDIN_OR_STDOUT_PATH and target.exists():
         raise UsageError(f"{target} already exists. Choose a new name.")
-    if target == STANDARD_STREAM and export_format is ExportFormat.TEXT:
+    if target == STDIN_OR_STDOUT_PATH and export_format is ExportFormat.TEXT:
         raise UsageError(
             "--format text writes one file per document. Pass a new directory instead of -."
         )
@@ -110,7 +110,7 @@ def export(
     # Standard output may carry the documents, so messages go to standard error.
     call.console = create_console(stderr=True)
     with (
-        _open_source(call, source) as backup,
+        _open_or_take_backup(call, source) as backup,
         open_export(target, export_format, at_ms, with_ids=with_ids, with_bom=excel) as write,
     ):
         counts = Counter(
@@ -118,7 +118,7 @@ def export(
         )
         written, left_out = counts[True], counts[False]
         incomplete = warn_if_incomplete(backup.manifest.newest_layers, call.console)
-    if call.is_json and target != STANDARD_STREAM:
+    if call.is_json and target != STDIN_OR_STDOUT_PATH:
         call.finish({"target": str(target), "written": written, "left_out": left_out})
     else:
         print_stderr(f"{written:,} documents written")
@@ -133,7 +133,7 @@ def export(
 
 
 def _format_from_name(target: Path) -> ExportFormat:
-    if target == STANDARD_STREAM:
+    if target == STDIN_OR_STDOUT_PATH:
         return ExportFormat.JSONL
     try:
         return ExportFormat(target.suffix.removeprefix("."))
@@ -145,10 +145,10 @@ def _format_from_name(target: Path) -> ExportFormat:
 
 
 @contextmanager
-def _open_source(call: Invocation, source: str | None) -> Iterator[Backup]:
+def _open_or_take_backup(call: Invocation, source: str | None) -> Iterator[Backup]:
     """Open the backup at ``source``, or take a temporary backup of the cluster if it is None."""
     if source is not None:
-        with open_source(source) as backup:
+        with open_backup_source(source) as backup:
             yield backup
         return
     with tempfile.TemporaryDirectory(prefix="stele-export-") as directory:

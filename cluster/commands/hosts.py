@@ -20,7 +20,7 @@ from cluster.commands.options import (
     WaitOption,
 )
 from cluster.commands.service import DEFAULT_NODE_FILE
-from cluster.commands.tables import FittingTable, Printable
+from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import OPERATOR_FILE, ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
@@ -28,7 +28,7 @@ from cluster.hosts.files import (
     CA_CERTIFICATE_FILE,
     CA_KEY_FILE,
     ClusterFiles,
-    create,
+    create_cluster_directory,
     read_identity,
 )
 from cluster.hosts.plan import (
@@ -145,7 +145,9 @@ def new(
         secret = identity.secret
     else:
         raise UsageError("no hosts given. Pass them as --node a1=10.0.0.1 --node a2=10.0.0.2.")
-    files = create(directory, settings, hosts, secret, parse_certificate_names(name or ()), signing)
+    files = create_cluster_directory(
+        directory, settings, hosts, secret, parse_certificate_names(name or ()), signing
+    )
     entries = [
         {"file": str(file), "host": host.nodes[0].host, "nodes": [node.id for node in host.nodes]}
         for file, host in zip(files, hosts, strict=True)
@@ -199,7 +201,7 @@ def _describe_new_cluster(
     lines += [f"\nand the same for each of the other {more:,} hosts."] * bool(more)
     lines += [f"\n{_INSTALL_ADVICE}"] * (converted is None)
     status = ClusterDirectory(directory).command("stele status").strip("`")
-    table = FittingTable(("file", "what it does"), entries, more=more)
+    table = AutoFitTable(("file", "what it does"), entries, more=more)
     return [table, *lines, f"\nThen check the cluster:\n\n  {status}"]
 
 
@@ -308,7 +310,7 @@ def renew(
         cluster_files.renew_operator()
         call.report(f"{call.var.cluster_file} has a new certificate")
     settings = api.open_cluster_file(call.var.cluster_file, allow_expired=True)
-    members.sync_files(call.var, settings.node, call.console)
+    members.update_files_from_nodes(call.var, settings.node, call.console)
     candidates = settings.region_nodes(region) if region else settings.node
     selected = nodes_by_name(call.var, nodes) if nodes else candidates
     unreachable = []

@@ -21,7 +21,7 @@ from cluster.commands.options import (
     parse_address,
 )
 from cluster.commands.tables import (
-    FittingTable,
+    AutoFitTable,
     Printable,
     event_line,
     format_range,
@@ -60,7 +60,7 @@ def show_ring(
     owners: dict[str, Sequence[Sequence[str]]] = {}
 
     def request(node: NodeSettings, timeout_s: float) -> RingView:
-        found = routes.ring(node, timeout_s)
+        found = routes.ring_request(node, timeout_s)
         for ring in found.all_regions.values():
             # Nearly all nodes return the same ring, so keep only one copy of it in memory.
             ring.owners = owners.setdefault(ring.digest, ring.owners)
@@ -115,7 +115,7 @@ def _format_ring(ring: RegionRing, *, owners: bool, show_all: bool) -> list[Prin
     ]
     if owners:
         rows = [(", ".join(names), str(number)) for number, names in enumerate(ring.owners)]
-        output += ["", FittingTable(("owners", "partition"), rows, ("partition",))]
+        output += ["", AutoFitTable(("owners", "partition"), rows, ("partition",))]
     output.append(
         f"\nregion {ring.region}, ring {ring.epoch} ({ring.digest}): {ring.partitions} partitions "
         f"with {ring.copies} copies each,\nof which {ring.quorum_share:.0%} have a quorum up"
@@ -135,7 +135,7 @@ def show_owners(
     Exits with code 1 if the copies differ, or if one of these nodes does not respond.
     """
     check_document_id(document)
-    replicas_view = first_response(call.settings.node, routes.owners(document, tenant))
+    replicas_view = first_response(call.settings.node, routes.owners_request(document, tenant))
     owners = [replica for replica in replicas_view.replicas if replica.node in replicas_view.owners]
     are_equal = all(
         replica.has_responded and replica.record == owners[0].record for replica in owners
@@ -160,7 +160,7 @@ def show_hints(call: Invocation, show_all: ShowAllOption = False) -> None:
 
     Exits with code 1 if a node does not respond.
     """
-    responses = Responses(call.settings.node, routes.hints)
+    responses = Responses(call.settings.node, routes.hints_request)
     limit = LARGE_CLUSTER_THRESHOLD * len(responses.received) if show_all else tables.ROWS_MAX
     table = tables.hints_table(responses.received, limit)
     findings = [
@@ -191,7 +191,7 @@ def list_traces(
     Exits with code 1 if a node does not respond.
     """
     query = f"?order={'slowest' if slowest else 'newest'}&limit={limit}"
-    responses = Responses(call.settings.node, routes.traces(query))
+    responses = Responses(call.settings.node, routes.traces_request(query))
     traces = merge_traces(responses.received.values())
     traces.sort(key=lambda trace: trace.duration_us if slowest else trace.started_us, reverse=True)
     for name in responses.errors:
@@ -232,9 +232,9 @@ def show_trace(
         raise UsageError(
             f"{argument} is neither a trace id (32 hexadecimal digits) nor a document id (a UUID)."
         )
-    request = routes.traces(f"?document={document}" if document else f"/{wanted}")
+    request = routes.traces_request(f"?document={document}" if document else f"/{wanted}")
     services = [
-        api.copy_node(nodes[0], id=where, host=host, ops_port=port)
+        api.copy_node_settings(nodes[0], id=where, host=host, ops_port=port)
         for where in at or ()
         for host, port in [parse_address(where, "--at")]
     ]
@@ -287,7 +287,7 @@ def _document_history(
     nodes: Sequence[NodeSettings], document: str, tenant: str
 ) -> tuple[list[dict[str, Any]], OwnersView]:
     """Return the logged events that mention a document, and the state of its replicas."""
-    owners = first_response(nodes, routes.owners(document, tenant))
+    owners = first_response(nodes, routes.owners_request(document, tenant))
     ids = {document, owners.stored_id}
     lines_by_node, _ = poll_events(Poller(nodes))
     events = [

@@ -18,8 +18,8 @@ from cluster.commands.options import (
     WatchOption,
     complete_node,
 )
-from cluster.commands.status import print_lifecycle_result
-from cluster.commands.tables import FittingTable, format_range, node_table
+from cluster.commands.status import print_start_or_stop_result
+from cluster.commands.tables import AutoFitTable, format_range, node_table
 from cluster.directory import nodes_by_name, single_node_by_name
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.hosts import members as changes
@@ -72,9 +72,9 @@ def show_layout(
     def print_once() -> None:
         nonlocal stalled_s
         views_by_region = {
-            name: jobs.layout_views(settings, name) for name in settings.region_names
+            name: jobs.fetch_layout_views(settings, name) for name in settings.region_names
         }
-        best = {region: jobs.newest_view(views) for region, views in views_by_region.items()}
+        best = {region: jobs.newest_layout_view(views) for region, views in views_by_region.items()}
         stalled_s = max(view.stalled_s for view in best.values())
         if call.is_json:
             print_json(best, one_line=keep_watching)
@@ -149,7 +149,7 @@ def stage(
         HostSpec(name, "", "", region or "", zone or "", new_weight or 1.0) for name in add or []
     ]
     settings = call.settings
-    target_region = _common_region(
+    target_region = _require_single_region(
         [*members, *(changes.plan_host(settings, spec).nodes[0] for spec in new)]
     )
     added = changes.add_local_nodes(call.var, new, call.console) if new else []
@@ -170,7 +170,7 @@ def stage(
 def plan(call: Invocation, region: RegionOption = None) -> None:
     """Preview how much data the staged layout change would move."""
     view = send_admin_request(
-        _node_with_staged_change(call.settings, region), "layout/plan", PlanView
+        _node_storing_staged_change(call.settings, region), "layout/plan", PlanView
     )
     extra_columns: dict[str, Callable[[Sequence[MemberPartitionCounts]], str]] = {
         "gains": lambda group: f"{sum(member.partitions_gained for member in group):,}",
@@ -186,7 +186,7 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
     ]
     if reason := uneven_load_note(view):
         lines.append(f"{reason}: `stele layout stage --add NODE --zone ZONE`")
-    _warn_about_zones(call, view.nodes)
+    _warn_about_zone_imbalance(call, view.nodes)
     call.finish(view, table, *lines)
 
 
@@ -195,12 +195,12 @@ def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = Tru
 
     The change cannot be cancelled. It continues even if nodes restart.
     """
-    first = _node_with_staged_change(call.settings, region)
+    first = _node_storing_staged_change(call.settings, region)
     view = send_admin_request(first, "layout/plan", PlanView)
-    _warn_about_zones(call, view.nodes)
+    _warn_about_zone_imbalance(call, view.nodes)
     send_admin_request(first, "layout/commit", JobView, {"epoch": view.epoch})
     call.report(f"region {view.region}: moving {_describe_plan(view)}")
-    _follow_change(call, view.region, view.epoch, wait=wait)
+    _follow_layout_change(call, view.region, view.epoch, wait=wait)
 
 
 def revert(call: Invocation, region: RegionOption = None) -> None:
@@ -209,7 +209,7 @@ def revert(call: Invocation, region: RegionOption = None) -> None:
     Nodes that `stele layout stage --add` has started keep running, but do not join the cluster.
     """
     staged = send_admin_request(
-        _node_with_staged_change(call.settings, region), "layout/revert", StagedChanges
+        _node_storing_staged_change(call.settings, region), "layout/revert", StagedChanges
     )
     call.report("discarded the staged change")
     call.finish(staged)
@@ -222,13 +222,13 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
     """
     leaving, settings = single_node_by_name(call.var, node), call.settings
     node, region = leaving.id, leaving.region
-    if region in changes.gone_regions(settings):
+    if region in changes.fetch_gone_regions(settings):
         region_node_ids = " ".join(node.id for node in settings.region_nodes(region))
         raise CommandError(
             f"region {region} was declared gone, so its nodes have no data to move. Remove its "
             f"nodes with `stele forget {region_node_ids}`."
         )
-    view = jobs.current_layout(settings, region)
+    view = jobs.fetch_current_layout(settings, region)
     found_member = next((member for member in view.own_layout.members if member.id == node), None)
     if found_member is not None:
         if found_member.leaving:
@@ -236,10 +236,10 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
         else:
             staying = [member for member in view.own_layout.members if member is not found_member]
             first = jobs.layout_change_initiator(settings, region)
-            _warn_about_zones(call, [replace(found_member, leaving=True), *staying])
+            _warn_about_zone_imbalance(call, [replace(found_member, leaving=True), *staying])
             job = send_admin_request(first, f"nodes/{node}/leave", JobView)
             call.report(f"{node} is leaving region {region}: moving {job.total} replicas")
-        _follow_change(call, region, view.own_layout.epoch, wait=wait)
+        _follow_layout_change(call, region, view.own_layout.epoch, wait=wait)
     if wait or found_member is None:
         call.report(
             f"{node} holds no more data; run `stele stop {node}`, then `stele forget {node}`"
@@ -252,15 +252,15 @@ def forget(call: Invocation, nodes: NodesArgument) -> None:
     Each node must have been decommissioned with `stele leave`, unless it never joined the cluster.
     """
     changes.forget(call.var, nodes, call.console)
-    print_lifecycle_result(call)
+    print_start_or_stop_result(call)
 
 
-def _warn_about_zones(call: Invocation, members: Sequence[MemberPartitionCounts]) -> None:
+def _warn_about_zone_imbalance(call: Invocation, members: Sequence[MemberPartitionCounts]) -> None:
     if warning := zone_loss_warning(members, call.settings.replication.copies):
         print_stderr(warning)
 
 
-def _follow_change(call: Invocation, region: str, epoch: int, *, wait: bool) -> None:
+def _follow_layout_change(call: Invocation, region: str, epoch: int, *, wait: bool) -> None:
     if not wait:
         call.report(
             "rebalancing continues in the background; `stele layout --watch` shows the progress"
@@ -296,7 +296,7 @@ def _parse_weights(arguments: list[str]) -> tuple[dict[NodeId, float], float | N
     return weights, new_weight
 
 
-def _common_region(nodes: list[NodeSettings]) -> str:
+def _require_single_region(nodes: list[NodeSettings]) -> str:
     regions = list(dict.fromkeys(node.region for node in nodes))
     if len(regions) > 1:
         raise UsageError(
@@ -313,7 +313,7 @@ def check_region(settings: ClusterSettings, region: str) -> str:
     return region
 
 
-def _node_with_staged_change(settings: ClusterSettings, region: str | None) -> NodeSettings:
+def _node_storing_staged_change(settings: ClusterSettings, region: str | None) -> NodeSettings:
     """Return the node that stores a region's staged (not yet committed) layout change.
 
     If ``region`` is None, the region is detected. Only one region may have a staged change then.
@@ -322,7 +322,7 @@ def _node_with_staged_change(settings: ClusterSettings, region: str | None) -> N
     first_members = [jobs.layout_change_initiator(settings, name) for name in regions]
     if len(first_members) == 1:
         return first_members[0]
-    responses = Responses(first_members, routes.layout)
+    responses = Responses(first_members, routes.layout_request)
     staged = [
         node
         for node in first_members
@@ -378,7 +378,7 @@ def _partition_share_table(
     extra_columns: Mapping[str, Callable[[Sequence[_Share]], str]],
     *,
     show_all: bool,
-) -> FittingTable:
+) -> AutoFitTable:
     changing = any(member.partitions_now != member.partitions_after for member in members)
     return node_table(
         members,

@@ -18,7 +18,7 @@ import typer
 
 from cluster.commands.access import client_options, find_usable_nodes, parse_consistency
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
-from cluster.commands.put import MediaTypeOption, attributes_from_options, content_limit_bytes
+from cluster.commands.put import MediaTypeOption, attributes_for_media_type, content_limit_bytes
 from cluster.commands.restore import load_with_ids
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, Interrupted, UsageError, interruptible
 from cluster.loading import sending
@@ -32,7 +32,7 @@ from kvnode.views.formatting import LISTED_NAMES_MAX
 
 _SEPARATORS_BY_NAME: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
 #: The explanations that are printed next to the counts.
-_COUNT_EXPLANATIONS: Final = {
+_RESULT_COUNTER_EXPLANATIONS: Final = {
     "duplicates": "pass --keep-equal to store them separately",
     "expired": "their TTL has passed",
     "refused": "listed above",
@@ -158,7 +158,7 @@ def load(
         raise UsageError(
             "--with-ids cannot be combined with --url, --ids, --dry-run or --keep-equal."
         )
-    _check_writable(ids, dry_run=dry_run)
+    _check_ids_file_writable(ids, dry_run=dry_run)
     if media_type is not None and file_format not in (InputFormat.TEXT, InputFormat.BINARY):
         raise UsageError("--media-type applies only to whole files. Add --format text or binary.")
     if encoding and file_format is InputFormat.BINARY:
@@ -171,7 +171,7 @@ def load(
         column,
         keep_equal,
         limit,
-        attributes_from_options(media_type),
+        attributes_for_media_type(media_type),
     )
     with interruptible("nothing was stored"), ExitStack() as opened:
         sources = find_sources(files, getattr(sys.stdin, "buffer", None))
@@ -190,13 +190,13 @@ def load(
                 nodes, options = find_usable_nodes(call.var, tenant, patience_s)
                 url = url or list(nodes)
             senders = sending.create_clients(url, options)
-            deque(scan.first_pass(), maxlen=0)
+            deque(scan.read_and_count(), maxlen=0)
             loader = sending.Loader(level, patience_s)
             code = _store_documents(call, scan, loader, senders, ids)
     raise typer.Exit(code)
 
 
-def _check_writable(ids: Path | None, *, dry_run: bool) -> None:
+def _check_ids_file_writable(ids: Path | None, *, dry_run: bool) -> None:
     """Check that the ``--ids`` file is writable before anything is stored. Raises UsageError."""
     if ids is None:
         return
@@ -211,7 +211,7 @@ def _check_writable(ids: Path | None, *, dry_run: bool) -> None:
 def _dry_run(call: Invocation, scan: InputScan) -> int:
     """Print the documents for ``--dry-run`` without storing them. Returns the exit code."""
     escape = sys.stdout.encoding.lower() != "utf-8"
-    for document in scan.first_pass():
+    for document in scan.read_and_count():
         if not call.is_json:
             sys.stdout.write(json.dumps(document.as_json(), ensure_ascii=escape) + "\n")
     if call.is_json:
@@ -223,7 +223,7 @@ def _dry_run(call: Invocation, scan: InputScan) -> int:
             f"{scan.document_count:,} documents, {scan.duplicate_count:,} duplicates, "
             f"{scan.rejections.count:,} refused; nothing was stored"
         )
-    return _exit_code(scan, scan.document_count, scan.rejections.count)
+    return _report_failures_and_get_exit_code(scan, scan.document_count, scan.rejections.count)
 
 
 def _store_documents(
@@ -243,7 +243,7 @@ def _store_documents(
                 asyncio.run(loader.store(clients, scan.read(), advance))
         if ids:
             with ids.open("w") as listing:
-                listing.writelines(f"{line}\n" for line in _id_lines(scan, loader))
+                listing.writelines(f"{line}\n" for line in _stored_id_json_lines(scan, loader))
     except KeyboardInterrupt:
         failure, code = "interrupted", Interrupted.default_exit_code
     except sending.LoadError as error:
@@ -260,10 +260,12 @@ def _store_documents(
         )
         return code
     missing = scan.rejections.count + loader.rejections.count + loader.read_back_failures.count
-    return _exit_code(scan, loader.verified_count + loader.expired_count, missing)
+    return _report_failures_and_get_exit_code(
+        scan, loader.verified_count + loader.expired_count, missing
+    )
 
 
-def _exit_code(scan: InputScan, stored: int, missing: int) -> int:
+def _report_failures_and_get_exit_code(scan: InputScan, stored: int, missing: int) -> int:
     """Return the exit code, and print advice if any input was rejected."""
     if not scan.document_count and scan.rejections.count == scan.unreadable_file_count:
         print_stderr("stele: there is no document to store" + (", see above." if missing else "."))
@@ -282,7 +284,7 @@ def _print_rejections(
 ) -> None:
     """Print the first few rejections for each reason, starting each line with ``prefix``."""
     more, by_reason = rejections.count, Counter[str]()
-    for rejection in rejections.first:
+    for rejection in rejections.examples:
         # All lines of a file often fail for the same reason.
         by_reason[rejection.reason] += 1
         if by_reason[rejection.reason] <= LISTED_NAMES_MAX:
@@ -292,7 +294,7 @@ def _print_rejections(
         print_line(f"{prefix} {more:,} more")
 
 
-def _id_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
+def _stored_id_json_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
     """Yield a JSON line with the id, position and key of each stored document."""
     for document in scan.read_with_duplicates():
         if document_id := loader.id_for_key(document.idempotency_key):
@@ -326,7 +328,7 @@ def _print_result(
         # Stream the ids, because there may be millions.
         typer.echo(json.dumps(value, indent=2).removesuffix("\n}"), nl=False)
         between = ',\n  "stored": ['
-        for line in () if failure else _id_lines(scan, loader):
+        for line in () if failure else _stored_id_json_lines(scan, loader):
             typer.echo(f"{between}\n    {line}", nl=False)
             between = ","
         typer.echo("\n  ]\n}" if between == "," else f"{between}]\n}}")
@@ -340,7 +342,7 @@ def _print_result(
         return
     counts["refused"] = scan.rejections.count + loader.rejections.count
     for name, count in counts.items():
-        remark = _COUNT_EXPLANATIONS.get(name, "") if count else ""
+        remark = _RESULT_COUNTER_EXPLANATIONS.get(name, "") if count else ""
         if count or name != "expired":
             call.report(f"{name.replace('_', ' '):<14}{count:>9,}  {remark}".rstrip())
     rate = (loader.created_count + loader.already_stored_count) / seconds
@@ -358,7 +360,7 @@ def _rejections_as_json(**rejections: Rejections) -> dict[str, object]:
                     "line": rejection.position.line or None,
                     "reason": rejection.reason,
                 }
-                for rejection in group.first
+                for rejection in group.examples
             ],
         }
         for name, group in rejections.items()

@@ -20,7 +20,7 @@ from cluster.commands.tables import event_line
 from cluster.directory import resolve_process_names
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.local.logfiles import LogFile
-from cluster.terminal import print_json, print_stderr, printable, watch
+from cluster.terminal import escape_control_characters, print_json, print_stderr, watch
 from kvnode.topology.settings import EDGE
 from kvnode.views.poller import Poller
 
@@ -71,7 +71,7 @@ def _print_lines(
             call.console.print(event_line(line.node, line.event), soft_wrap=True)
         else:
             # Align the text with that of events.
-            call.report(f"{'':12} {line.node:<4} {printable(line.text)}")
+            call.report(f"{'':12} {line.node:<4} {escape_control_characters(line.text)}")
 
 
 def follow_events(

@@ -13,8 +13,8 @@ from cluster.commands.options import (
     ProcessesArgument,
     ReuseIdentityOption,
 )
-from cluster.commands.status import print_lifecycle_result
-from cluster.commands.tables import FittingTable, Printable, http_api_url
+from cluster.commands.status import print_start_or_stop_result
+from cluster.commands.tables import AutoFitTable, Printable, http_api_url
 from cluster.directory import ClusterDirectory
 from cluster.errors import interruptible
 from cluster.hosts.files import read_identity
@@ -52,8 +52,8 @@ def up(
     identity = read_identity(ClusterDirectory(like)) if like is not None else None
     settings = launch.up(call.var, given, config, identity, call.console)
     core = describe_native_core_use(survey.query_nodes(call.var, settings.node))
-    print_lifecycle_result(
-        call, *describe_endpoints(settings, balancer.edge_view(call.var, settings)), *core
+    print_start_or_stop_result(
+        call, *describe_endpoints(settings, balancer.fetch_edge_state(call.var, settings)), *core
     )
 
 
@@ -86,12 +86,12 @@ def describe_endpoints(settings: ClusterSettings, edge: LoadBalancerView | None)
         output.append("")
     head = ("node", "region", "zone", "documents", "operations")
     rows = [
-        (node.id, node.region, node.zone, http_api_url(node), api.url(node, node.ops_port))
+        (node.id, node.region, node.zone, http_api_url(node), api.base_url(node, node.ops_port))
         for node in settings.node
     ]
     return [
         *output,
-        FittingTable(head, rows, optional_columns=("region", "zone")),
+        AutoFitTable(head, rows, optional_columns=("region", "zone")),
         f"\nInteractive API documentation: {first}/docs",
         f"Console: {rows[0][-1]}/ui\n",
         f"Create a document, then read it{where} by the id in the response:",
@@ -113,7 +113,7 @@ def _describe_redis_endpoints(settings: ClusterSettings) -> list[Printable]:
         return []
     return [
         "\nA write-once subset of the Redis protocol:",
-        FittingTable(("node", "Redis URL"), list(urls.items())),
+        AutoFitTable(("node", "Redis URL"), list(urls.items())),
         f"\n  redis-cli -u {urls[settings.node[0].id]} SET greeting 'Hello, Stele'",
         f"  redis-cli -u {urls[settings.node[-1].id]} GET greeting",
     ]
@@ -134,7 +134,7 @@ def clean(call: Invocation) -> None:
 def start(call: Invocation, nodes: ProcessesArgument) -> None:
     """Start the named nodes of a local cluster."""
     nodes = _local_process_names(call, "start", nodes)
-    _start(call, nodes)
+    _start_and_report(call, nodes)
 
 
 def stop(
@@ -148,14 +148,14 @@ def stop(
     """
     nodes = _local_process_names(call, "stop", nodes)
     launch.stop(call.var, nodes, call.console, kill=kill)
-    print_lifecycle_result(call)
+    print_start_or_stop_result(call)
 
 
 def restart(call: Invocation, nodes: ProcessesArgument) -> None:
     """Restart the named nodes, for example to apply changes to cluster.toml."""
     nodes = _local_process_names(call, "restart", nodes)
     stop_for_restart(call, nodes)
-    _start(call, nodes)
+    _start_and_report(call, nodes)
 
 
 def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready: str) -> None:
@@ -184,9 +184,9 @@ def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:
         launch.stop(call.var, nodes, call.console, kill=False)
 
 
-def _start(call: Invocation, nodes: Sequence[str]) -> None:
+def _start_and_report(call: Invocation, nodes: Sequence[str]) -> None:
     unready = launch.start(call.var, nodes, call.console)
     report_readiness(call, unready, f"{', '.join(nodes)} ready")
     if unready and (reason := survey.never_ready_reason(call.var, call.settings)):
         call.report(reason)
-    print_lifecycle_result(call, is_unfinished=bool(unready))
+    print_start_or_stop_result(call, is_unfinished=bool(unready))

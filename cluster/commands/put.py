@@ -30,7 +30,7 @@ from kvnode.record import V1_CONTENT_BYTES_MAX
 
 _RANDOM_KEY_BYTES: Final = 16
 #: How much of the input is read to check whether it is blank.
-_BLANK_CHECK_BYTES: Final = 64 * 1024
+_BLANK_INPUT_CHECK_BYTES: Final = 64 * 1024
 #: A file name in an error message is truncated to this length.
 _FILE_NAME_CHARS_MAX: Final = 60
 
@@ -40,7 +40,7 @@ MediaTypeOption = Annotated[
 ]
 
 
-def attributes_from_options(media_type: str | None) -> dict[str, Any] | None:
+def attributes_for_media_type(media_type: str | None) -> dict[str, Any] | None:
     """Return the document attributes that store the value of ``--media-type``, or None."""
     return None if media_type is None else {"media_type": media_type}
 
@@ -102,7 +102,9 @@ def put(
         raise UsageError("--binary never converts the input. Omit --encoding.")
     input_options = InputOptions(InputFormat.BINARY if binary else InputFormat.TEXT, encoding)
     content = _read_content(file, input_options, call.var, empty=empty)
-    document = stele.NewDocument(content, ttl, key, attributes=attributes_from_options(media_type))
+    document = stele.NewDocument(
+        content, ttl, key, attributes=attributes_for_media_type(media_type)
+    )
     with explain_client_errors(f"retrying with --key {_quote_key(key)} cannot create a duplicate"):
         create = creating(document, InvalidHeader)
         [(node, response)] = call.send_all([create])
@@ -148,7 +150,7 @@ def _read_content(
         if isinstance(item, Document):
             return item.content
         with suppress(OSError), source.open() as stream:
-            if not (text := stream.read(_BLANK_CHECK_BYTES)).strip():
+            if not (text := stream.read(_BLANK_INPUT_CHECK_BYTES)).strip():
                 if empty:
                     return text.decode()
                 raise UsageError(f"{source.name} is empty. Pass --empty to store it anyway.")

@@ -64,7 +64,9 @@ def declare_gone(
         )
     else:
         call.report("the other regions no longer wait for it or queue writes for it")
-    call.finish(_declaration_result(region, "gone", responses, unaware), exit_code=bool(unaware))
+    call.finish(
+        _region_state_change_json(region, "gone", responses, unaware), exit_code=bool(unaware)
+    )
 
 
 def readmit(call: Invocation, region: RegionArgument) -> None:
@@ -82,7 +84,7 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
             "if their disks are lost"
         )
     _wait_for_gossip(settings, responses)
-    if others_gone := [name for name in changes.gone_regions(settings) if name != region]:
+    if others_gone := [name for name in changes.fetch_gone_regions(settings) if name != region]:
         others = ", ".join(f"`stele region back {name}`" for name in others_gone)
         obstacle = f"region {', '.join(others_gone)} was also declared gone; next, run {others}"
     else:
@@ -93,7 +95,8 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
         wait_for_remote_nodes(running, "`stele status` shows the progress", call.console)
         call.report(f"{format_list([node.id for node in running])} rebuilt and ready")
     call.finish(
-        _declaration_result(region, "back", responses, responses.errors), exit_code=bool(obstacle)
+        _region_state_change_json(region, "back", responses, responses.errors),
+        exit_code=bool(obstacle),
     )
 
 
@@ -115,7 +118,7 @@ def _announce_region_state(
     return Responses(others, api.post(path, RegionsView))
 
 
-def _declaration_result(
+def _region_state_change_json(
     region: str, state: str, responses: Responses[RegionsView], unaware: Collection[str]
 ) -> dict[str, object]:
     notified = [name for name in responses.received if name not in unaware]
@@ -130,7 +133,7 @@ def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView
     notified_nodes = [node for node in settings.node if node.id in responses.received]
     deadline_s = time.monotonic() + _GOSSIP_TIMEOUT_S
     while True:
-        views = Responses(notified_nodes, routes.regions).received.values()
+        views = Responses(notified_nodes, routes.regions_request).received.values()
         unaware = list(dict.fromkeys(name for view in views for name in view.outdated_nodes))
         if not unaware or time.monotonic() > deadline_s:
             return unaware

@@ -21,7 +21,7 @@ from cluster.commands.options import (
     WaitOption,
     check_document_id,
 )
-from cluster.commands.status import print_lifecycle_result
+from cluster.commands.status import print_start_or_stop_result
 from cluster.errors import CommandError, interruptible
 from cluster.local import launch, processes
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
@@ -64,7 +64,7 @@ def replace(
         unready = launch.replace(call.var, nodes, call.console)
         was = "was rebuilt and is ready" if len(nodes) == 1 else "were rebuilt and are ready"
         report_readiness(call, unready, f"{', '.join(nodes)} {was}")
-    print_lifecycle_result(call, is_unfinished=bool(unready))
+    print_start_or_stop_result(call, is_unfinished=bool(unready))
 
 
 def repair(
@@ -83,7 +83,7 @@ def repair(
         make_finding("silent", name, why=str(error)) for name, error in responses.errors.items()
     ]
     if wait:
-        _print_results(call, findings)
+        _print_node_results(call, findings)
         started = [node for node in selected if node.id in jobs]
         unreachable += follow_jobs(
             started,
@@ -98,11 +98,11 @@ def repair(
         ]
     else:
         findings += [make_finding("begun", name, count=job.total) for name, job in jobs.items()]
-    _print_results(call, findings)
+    _print_node_results(call, findings)
     call.finish({"nodes": jobs, "silent": unreachable}, exit_code=bool(unreachable))
 
 
-def _print_results(call: Invocation, findings: Sequence[Finding]) -> None:
+def _print_node_results(call: Invocation, findings: Sequence[Finding]) -> None:
     """Print each node's result, merging results that are the same."""
     for finding in group_findings(findings):
         call.report(describe(finding).summary)
@@ -158,7 +158,7 @@ def drain(
             unready, message = [], f"{names} draining; `stele doctor` shows when it has finished"
     if not unready:
         call.report(message)
-    print_lifecycle_result(call, is_unfinished=bool(unready))
+    print_start_or_stop_result(call, is_unfinished=bool(unready))
 
 
 def _describe_drain(job: JobView) -> str:
@@ -194,7 +194,7 @@ def trust(
         call.report(f"{node} serves {count} partitions again; its peers rebuild from it")
     else:
         call.report(f"the data files of {node} are now accepted as current")
-    print_lifecycle_result(call)
+    print_start_or_stop_result(call)
 
 
 def recover(
@@ -219,7 +219,7 @@ def recover(
         return
     check_document_id(document)
     recovered = first_response(
-        call.settings.node, routes.recover(document, tenant, getpass.getuser())
+        call.settings.node, routes.recover_request(document, tenant, getpass.getuser())
     )
     call.write(recovered, recovered.id)
     if not call.is_json:
@@ -266,4 +266,4 @@ def _recover_databases(call: Invocation) -> None:
                 starting, launch.NO_PROGRESS_TIMEOUT_S, console, extend_on_progress=True
             )
     report_readiness(call, unready, "the cluster is ready")
-    print_lifecycle_result(call, is_unfinished=bool(unready))
+    print_start_or_stop_result(call, is_unfinished=bool(unready))

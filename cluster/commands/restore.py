@@ -20,7 +20,7 @@ from cluster.backup.exporting import read_exported_lines
 from cluster.backup.locations import is_url
 from cluster.backup.manifest import Manifest
 from cluster.backup.nodes import Nodes, fetch_backup_info
-from cluster.backup.reading import Backup, open_backup, unpack
+from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
 from cluster.backup.restoring import RestoreError, RestoreItem, Restorer, restore_phases
 from cluster.backup.storage import INDEX_SUFFIX
 from cluster.commands.backup import (
@@ -39,11 +39,11 @@ from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import ACCESS_ENTRIES_PER_REQUEST_MAX, BackupInfo, Entry, RestoreResult
 
 #: Standard input or output.
-STANDARD_STREAM: Final = Path("-")
+STDIN_OR_STDOUT_PATH: Final = Path("-")
 #: The fraction of the time for which ``--gently`` keeps a node busy.
 _THROTTLED_DUTY_CYCLE: Final = 0.25
 #: The labels for the counts in ``RestoreResult``.
-_COUNT_LABELS: Final = {
+_RESULT_COUNTER_LABELS: Final = {
     "restored": "documents restored",
     "known": "documents were already present",
     "deletions": "deletions",
@@ -100,11 +100,13 @@ def restore(
     settings = call.settings
     cluster_info = first_response(settings.node, fetch_backup_info)
     started_s = time.monotonic()
-    with open_source(source) as backup:
+    with open_backup_source(source) as backup:
         manifest = backup.manifest
-        _check_identity(cluster_info, manifest, secure=settings.secure, accepted=new_identity)
-        _check_format(cluster_info, manifest.version)
-        check_intact(backup)
+        _check_cluster_identity(
+            cluster_info, manifest, secure=settings.secure, accepted=new_identity
+        )
+        _check_record_version_supported(cluster_info, manifest.version)
+        check_backup_intact(backup)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _restore_revocations_and_quotas(settings, manifest.access)
         phases, count = restore_phases(backup), manifest.documents + manifest.deletions
@@ -124,7 +126,9 @@ def load_with_ids(call: Invocation, sources: Sequence[Source], *, retry_for_s: f
         versions = Counter(line.record_version for line in read_exported_lines(sources))
     except Unreadable as error:
         raise UsageError(f"{error}.") from error
-    _check_format(first_response(call.settings.node, fetch_backup_info), max(versions, default=1))
+    _check_record_version_supported(
+        first_response(call.settings.node, fetch_backup_info), max(versions, default=1)
+    )
     items = (RestoreItem(line, 0) for line in read_exported_lines(sources))
     total = send_documents(call, [items], versions.total(), retry_for_s=retry_for_s)
     _print_result(call, total, started_s)
@@ -132,23 +136,23 @@ def load_with_ids(call: Invocation, sources: Sequence[Source], *, retry_for_s: f
 
 
 @contextmanager
-def open_source(argument: str | Path) -> Iterator[Backup]:
+def open_backup_source(argument: str | Path) -> Iterator[Backup]:
     """Open the backup in a directory, in S3, in a tar file, or on standard input."""
     source = Path(argument)
-    if is_url(str(argument)) or (source != STANDARD_STREAM and not source.is_file()):
+    if is_url(str(argument)) or (source != STDIN_OR_STDOUT_PATH and not source.is_file()):
         yield open_backup(argument)
         return
     piped: Any = getattr(sys.stdin, "buffer", None)
-    if source == STANDARD_STREAM and (piped is None or sys.stdin.isatty()):
+    if source == STDIN_OR_STDOUT_PATH and (piped is None or sys.stdin.isatty()):
         raise UsageError("there is no input. Pipe a backup into the command, or pass its path.")
     with tempfile.TemporaryDirectory(prefix="stele-restore-") as directory:
-        packed = nullcontext(piped) if source == STANDARD_STREAM else source.open("rb")
+        packed = nullcontext(piped) if source == STDIN_OR_STDOUT_PATH else source.open("rb")
         with packed as stream, explain_write_errors(Path(directory), TEMPORARY_FILES_ADVICE):
-            backup = unpack(stream, Path(directory))
+            backup = unpack_tar_backup(stream, Path(directory))
         yield backup
 
 
-def check_intact(backup: Backup) -> None:
+def check_backup_intact(backup: Backup) -> None:
     """Verify a backup's data files before a restore, so that no corrupt data is restored."""
     for file, fault in backup.verify_files():
         if fault and not file.name.endswith(INDEX_SUFFIX):
@@ -159,7 +163,7 @@ def check_intact(backup: Backup) -> None:
             )
 
 
-def _check_format(cluster_info: BackupInfo, record_version: int) -> None:
+def _check_record_version_supported(cluster_info: BackupInfo, record_version: int) -> None:
     """Raise CommandError if the cluster cannot store records of version ``record_version``.
 
     Current nodes check this themselves, but nodes of older releases would silently drop the fields
@@ -173,7 +177,7 @@ def _check_format(cluster_info: BackupInfo, record_version: int) -> None:
         )
 
 
-def _check_identity(
+def _check_cluster_identity(
     cluster_info: BackupInfo, manifest: Manifest, *, secure: bool, accepted: bool
 ) -> None:
     """Warn or fail if this cluster has a different id or secret than the backed-up cluster."""
@@ -209,7 +213,7 @@ def _restore_revocations_and_quotas(
     for start in range(0, len(access), ACCESS_ENTRIES_PER_REQUEST_MAX):
         entries = access[start : start + ACCESS_ENTRIES_PER_REQUEST_MAX]
         try:
-            first_response(settings.node, routes.restore_access(entries))
+            first_response(settings.node, routes.restore_tokens_and_quotas_request(entries))
         except (Rejected, Unreachable) as error:
             print_stderr(
                 "stele: cannot restore token revocations and tenant quotas "
@@ -235,7 +239,7 @@ def send_documents(
         count: The total number of documents, for the progress bar.
         share: The fraction of the time for which a node is kept busy (1 = no throttling).
     """
-    owners = first_response(call.settings.node, routes.ring).owners
+    owners = first_response(call.settings.node, routes.ring_request).owners
     advice = "restored documents are kept; run the same command to continue"
     with (
         interruptible(advice),
@@ -266,7 +270,9 @@ def _print_result(
     """
     seconds = time.monotonic() - started_s
     by_json_key = msgspec.to_builtins(total)
-    counts = {key: by_json_key[key] for key in _COUNT_LABELS}
-    lines = [f"{count:>11,}  {_COUNT_LABELS[name]}" for name, count in counts.items() if count]
+    counts = {key: by_json_key[key] for key in _RESULT_COUNTER_LABELS}
+    lines = [
+        f"{count:>11,}  {_RESULT_COUNTER_LABELS[name]}" for name, count in counts.items() if count
+    ]
     value = {**counts, **completeness, "seconds": round(seconds, 3)}
     call.finish(value, *lines, f"in {seconds:.1f} s", *more)

@@ -22,7 +22,7 @@ DEFAULT_NODE_FILE: Final = Path("/etc/stele/node.stele")
 #: The data directory of the systemd service.
 DATA_DIRECTORY: Final = Path("/var/lib/stele")
 _UNIT_TEMPLATE: Final = Path(members.__file__).with_name("stele.service")
-#: The program path in the unit's template, which ``unit_text`` replaces.
+#: The program path in the unit's template, which ``systemd_unit_text`` replaces.
 _TEMPLATE_PROGRAM_PATH: Final = "/opt/stele/bin/stele"
 
 
@@ -79,11 +79,13 @@ def unit(
     disks = [
         path for path in (DATA_DIRECTORY, *sorted(DATA_DIRECTORY.glob("*"))) if path.is_mount()
     ]
-    text = unit_text(str(Path(sys.executable).with_name("stele")), file, disks)
+    text = systemd_unit_text(str(Path(sys.executable).with_name("stele")), file, disks)
     call.write({"unit": text}, text)
 
 
-def unit_text(program: str, file: Path = DEFAULT_NODE_FILE, mounted: Sequence[Path] = ()) -> str:
+def systemd_unit_text(
+    program: str, file: Path = DEFAULT_NODE_FILE, mounted: Sequence[Path] = ()
+) -> str:
     """Return the text of the systemd unit.
 
     The service starts only if each path in ``mounted`` is a mount point.

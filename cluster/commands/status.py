@@ -19,7 +19,7 @@ from cluster.commands.options import (
     ZonesOption,
 )
 from cluster.commands.tables import (
-    FittingTable,
+    AutoFitTable,
     Printable,
     findings_json,
     http_api_url,
@@ -70,7 +70,7 @@ _STATE_COLOURS: Final = {
 class HealthSnapshot(NamedTuple):
     """A snapshot of the cluster's health."""
 
-    views: Sequence[NodeView]
+    node_views: Sequence[NodeView]
     edge: LoadBalancerView | None
     findings: Sequence[Finding]
     #: Nodes that the filter options may have excluded.
@@ -78,7 +78,7 @@ class HealthSnapshot(NamedTuple):
 
     @property
     def state(self) -> ClusterState:
-        return cluster_state(self.views, self.edge)
+        return cluster_state(self.node_views, self.edge)
 
 
 def show_status(
@@ -96,25 +96,27 @@ def show_status(
     """
     nodes = call.select_nodes(region, zone, node) if region or zone or node else None
     if keep_watching:
-        raise typer.Exit(_watch(call, nodes, show_all=show_all).value)
-    snapshot = _sync_files_and_survey(call) if nodes is None else survey_cluster(call, nodes)
+        raise typer.Exit(_watch_status(call, nodes, show_all=show_all).value)
+    snapshot = (
+        _survey_with_updated_cluster_files(call) if nodes is None else survey_cluster(call, nodes)
+    )
     output = format_status(call.var, snapshot, show_all=show_all)
     call.finish(status_json(call.var, snapshot), *output, exit_code=snapshot.state.value)
 
 
-def _sync_files_and_survey(call: Invocation, *, full: bool = False) -> HealthSnapshot:
+def _survey_with_updated_cluster_files(call: Invocation, *, full: bool = False) -> HealthSnapshot:
     """Check the cluster's health.
 
     If the operator's local cluster files turn out to be outdated, update them and check again.
     """
     snapshot = survey_cluster(call, full=full)
-    responding = [view.node for view in snapshot.views if view.status]
-    is_complete = len(responding) == len(snapshot.views) and not members_missing_from_file(
-        snapshot.views
+    responding = [view.node for view in snapshot.node_views if view.status]
+    is_complete = len(responding) == len(snapshot.node_views) and not members_missing_from_file(
+        snapshot.node_views
     )
     if is_complete or not responding or not (call.var.is_remote and call.settings.secure):
         return snapshot
-    is_newer = members.sync_files(call.var, responding, call.console)
+    is_newer = members.update_files_from_nodes(call.var, responding, call.console)
     return survey_cluster(call, full=full) if is_newer else snapshot
 
 
@@ -131,7 +133,7 @@ def survey_cluster(
     views = survey.query_nodes(
         call.var, settings.node if nodes is None else nodes, full=call.is_json
     )
-    edge = balancer.edge_view(call.var, settings)
+    edge = balancer.fetch_edge_state(call.var, settings)
     if nodes is None:
         extra_findings = (
             [*_settings_and_certificate_findings(call.var, settings, views)] if full else []
@@ -148,13 +150,13 @@ def _settings_and_certificate_findings(
     if responding := [view.node for view in views if view.status]:
         # Nodes of older releases do not report their settings.
         with suppress(Unreachable):
-            yield from settings_findings(Responses(responding, routes.settings).received)
+            yield from settings_findings(Responses(responding, routes.fetch_node_settings).received)
     if settings.secure:
         expiring = ClusterFiles(var).expiring_certificates(time.time())
         yield from certificate_findings(str(var.cluster_file), expiring)
 
 
-def print_lifecycle_result(
+def print_start_or_stop_result(
     call: Invocation, *output: Printable, is_unfinished: bool = False
 ) -> None:
     """Print the result of a command that has started or stopped nodes.
@@ -169,7 +171,7 @@ def print_lifecycle_result(
     call.finish(state, *output, exit_code=is_unfinished)
 
 
-def _watch(
+def _watch_status(
     call: Invocation, nodes: Sequence[NodeSettings] | None, *, show_all: bool
 ) -> ClusterState:
     # Render on a separate console, or the live display would be captured along with the page.
@@ -195,7 +197,7 @@ def format_status(
     var: ClusterDirectory, snapshot: HealthSnapshot, *, show_all: bool = False
 ) -> list[Printable]:
     """Return the output of ``stele status``: a table of nodes or zones, and any problems."""
-    views = snapshot.views
+    views = snapshot.node_views
     output: list[Printable] = [_node_table(var, views, show_all=show_all)]
     if not var.is_remote and all(view.state is NodeState.DOWN for view in views):
         return [*output, f"\nno node is running; start the cluster with {var.command('stele up')}"]
@@ -236,7 +238,7 @@ def format_status(
 
 def _node_table(
     var: ClusterDirectory, views: Sequence[NodeView], *, show_all: bool
-) -> FittingTable:
+) -> AutoFitTable:
     # Remote processes cannot be inspected. Their cells stay empty, so the columns are omitted.
     placeholder = "" if var.is_remote else "-"
 
@@ -322,13 +324,13 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
             "region": view.node.region,
             "state": view.state.value,
             "http_url": http_api_url(view.node),
-            "ops_url": api.url(view.node, view.node.ops_port),
+            "ops_url": api.base_url(view.node, view.node.ops_port),
             "pid": view.process.pid if view.process else None,
             "advice": _format_advice(var, view.problem)
             or ", ".join(view.status.warnings if view.status else ()),
             "status": view.status,
         }
-        for view in snapshot.views
+        for view in snapshot.node_views
     ]
     edge = snapshot.edge and {
         "url": snapshot.edge.url,
@@ -341,7 +343,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
         "var": str(var.root),
         "state": snapshot.state.name.lower(),
         "edge": edge,
-        "regions": region_pairs(snapshot.views),
+        "regions": region_pairs(snapshot.node_views),
         "nodes": nodes,
         "findings": findings_json(snapshot.findings, var),
     }
@@ -364,7 +366,7 @@ def show_doctor(call: Invocation) -> None:
     Exits with code 1 if a problem has the severity warning or critical. docs/troubleshooting.md
     explains every problem that this command can report.
     """
-    findings = _sync_files_and_survey(call, full=True).findings
+    findings = _survey_with_updated_cluster_files(call, full=True).findings
     if not call.is_json:
         print_findings(findings, call.var, call.console)
     has_problems = any(finding.severity is not Severity.NOTE for finding in findings)

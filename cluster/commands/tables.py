@@ -23,7 +23,7 @@ from rich.table import Table
 from rich.text import Text
 
 from cluster.admin import api
-from cluster.terminal import print_text, printable
+from cluster.terminal import escape_control_characters, print_text
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import Finding, Severity, describe, group_findings
@@ -38,7 +38,7 @@ _ZONE_ROWS_MAX: Final = 24
 
 _LEVEL_COLOURS: Final = {"error": "red", "warning": "yellow"}
 #: Event fields that are shown as the line's prefix or colour.
-_EVENT_PREFIX_FIELDS: Final = ("node", "event", "level", "timestamp")
+_EVENT_FIELDS_SHOWN_IN_PREFIX: Final = ("node", "event", "level", "timestamp")
 
 #: The width of the severity column in front of each finding.
 _INDENT: Final = " " * 9
@@ -52,7 +52,7 @@ Printable = RenderableType | tables.Table
 _Item = TypeVar("_Item")
 
 
-class FittingTable:
+class AutoFitTable:
     """A table that drops optional columns to fit the terminal's width.
 
     Args:
@@ -84,7 +84,10 @@ class FittingTable:
         """Add a row. Markup in strings is not interpreted."""
         assert len(cells) == len(self._headings), cells
         self.rows.append(
-            [Text(printable(cell)) if isinstance(cell, str) else cell for cell in cells]
+            [
+                Text(escape_control_characters(cell)) if isinstance(cell, str) else cell
+                for cell in cells
+            ]
         )
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -133,7 +136,7 @@ def node_table(
     show_all: bool,
     text_columns: Sequence[str] = (),
     optional_columns: Sequence[str] = (),
-) -> FittingTable:
+) -> AutoFitTable:
     """Build a table with one row per node, or one row per zone if the cluster is large.
 
     Args:
@@ -152,7 +155,7 @@ def node_table(
             ([*names, f"{len(group):,}"], group) for names, group in _group_by_zone(items, locate)
         ]
     rows = [(*first, *(cell(group) for cell in columns.values())) for first, group in groups]
-    return FittingTable([*head, *columns], rows, numbers, optional_columns)
+    return AutoFitTable([*head, *columns], rows, numbers, optional_columns)
 
 
 def _group_by_zone(
@@ -180,14 +183,14 @@ def show(console: Console, *parts: Printable) -> None:
         if isinstance(part, str):
             print_text(console, part)
         elif isinstance(part, tables.Table):
-            console.print(FittingTable(*part))
+            console.print(AutoFitTable(*part))
         else:
             console.print(part, soft_wrap=isinstance(part, Text))
 
 
 def http_api_url(node: NodeSettings) -> str:
     """Return the base URL of a node's HTTP API."""
-    return api.url(node, node.http_port)
+    return api.base_url(node, node.http_port)
 
 
 def event_line(node: str, event: Mapping[str, Any]) -> Text:
@@ -198,9 +201,11 @@ def event_line(node: str, event: Mapping[str, Any]) -> Text:
     at = datetime.fromisoformat(event["timestamp"]).astimezone(UTC)
     day = "" if at.date() == datetime.now(UTC).date() else f"{at:%Y-%m-%d} "
     fields = [
-        f"{name}={value}" for name, value in event.items() if name not in _EVENT_PREFIX_FIELDS
+        f"{name}={value}"
+        for name, value in event.items()
+        if name not in _EVENT_FIELDS_SHOWN_IN_PREFIX
     ]
-    message = printable(f"{event['event']:<20} {' '.join(fields)}".rstrip())
+    message = escape_control_characters(f"{event['event']:<20} {' '.join(fields)}".rstrip())
     style = _LEVEL_COLOURS.get(event.get("level", ""), "")
     return Text.assemble((f"{day}{at:%H:%M:%S.%f}"[:-3], "dim"), f" {node:<4} ", (message, style))
 
@@ -215,16 +220,17 @@ def print_findings(findings: Sequence[Finding], style: CommandStyle, console: Co
             describe(finding, style),
         )
         console.print(f"[{colour}]{severity:8}[/] ", end="", soft_wrap=True)
-        summary = _indented(f"{description.subject}: {description.symptom}", console)
+        summary = _indent_and_wrap(f"{description.subject}: {description.symptom}", console)
         print_text(
-            console, f"{summary.removeprefix(_INDENT)}\n{_indented(description.advice, console)}"
+            console,
+            f"{summary.removeprefix(_INDENT)}\n{_indent_and_wrap(description.advice, console)}",
         )
     problems = sum(finding.severity is not Severity.NOTE for finding in merged)
     verdict = f"{problems} problem{'s need' if problems > 1 else ' needs'} attention"
     print_text(console, "\n" * bool(merged) + (verdict if problems else "nothing needs to be done"))
 
 
-def _indented(text: str, console: Console) -> str:
+def _indent_and_wrap(text: str, console: Console) -> str:
     """Indent a text, and wrap it if the console is a terminal."""
     if not console.is_terminal:
         return f"{_INDENT}{text}"

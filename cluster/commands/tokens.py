@@ -9,7 +9,7 @@ from cluster.admin import routes
 from cluster.admin.api import Request
 from cluster.admin.fanout import first_response
 from cluster.commands.options import Invocation
-from cluster.commands.tables import FittingTable, Printable
+from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.files import ClusterFiles
@@ -41,7 +41,7 @@ def revoke_operator(call: Invocation, name: OperatorArgument) -> None:
 
     All existing credentials files for NAME stop working.
     """
-    access = _send_access_request(call, routes.revoke(operator_revocation_name(name)))
+    access = _send_access_request(call, routes.revoke_token_request(operator_revocation_name(name)))
     call.finish(access, f"the files of operator {name} are now revoked")
 
 
@@ -64,7 +64,7 @@ def new_token(
         raise UsageError(f"--allow {allow}: {error}. The scopes are {', '.join(Scope)}.") from None
     if days <= 0:
         raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
-    token = _send_access_request(call, routes.new_token(name, scopes, tenant, days))
+    token = _send_access_request(call, routes.new_token_request(name, scopes, tenant, days))
     if not call.is_json:
         tenant_note = f" for tenant {tenant}" if tenant else ""
         print_stderr(f"{name} may {', '.join(scopes)}{tenant_note} until {token.expires_at}")
@@ -77,12 +77,12 @@ def list_tokens(call: Invocation) -> None:
     The list has each token's name, scopes and dates. It cannot show the secret value, because that
     is not stored. Tokens issued by nodes of earlier releases are not listed.
     """
-    _print_access(call, _send_access_request(call, routes.access))
+    _print_tokens_and_quotas(call, _send_access_request(call, routes.tokens_and_quotas_request))
 
 
 def revoke_token(call: Invocation, name: TokenArgument) -> None:
     """Revoke all existing tokens with this name, on every node."""
-    access = _send_access_request(call, routes.revoke(name))
+    access = _send_access_request(call, routes.revoke_token_request(name))
     message = f"the tokens of {name} are now revoked; the name can be used for a new token"
     call.finish(access, message)
 
@@ -107,7 +107,9 @@ def limit_tenant(
 ) -> None:
     """Set a tenant's rate limits. Requests over a limit get HTTP status 429."""
     quota = Quota(requests_per_s, bytes_per_s)
-    _print_access(call, _send_access_request(call, routes.set_quota(tenant, quota)))
+    _print_tokens_and_quotas(
+        call, _send_access_request(call, routes.set_quota_request(tenant, quota))
+    )
 
 
 def _send_access_request(call: Invocation, request: Request[_Response]) -> _Response:
@@ -121,7 +123,7 @@ def _send_access_request(call: Invocation, request: Request[_Response]) -> _Resp
     return first_response(settings.node, request)
 
 
-def _print_access(call: Invocation, access: AccessView) -> None:
+def _print_tokens_and_quotas(call: Invocation, access: AccessView) -> None:
     """Print the issued tokens, revocations and quotas."""
     issued = [
         (
@@ -137,12 +139,12 @@ def _print_access(call: Invocation, access: AccessView) -> None:
     ]
     output: list[Printable] = []
     if issued:
-        output += [FittingTable(("token", "scopes", "tenant", "issued", "expires"), issued), ""]
+        output += [AutoFitTable(("token", "scopes", "tenant", "issued", "expires"), issued), ""]
     empty_message = "no token is revoked"
     output.append(
-        FittingTable(("revoked", "tokens issued until"), revoked) if revoked else empty_message
+        AutoFitTable(("revoked", "tokens issued until"), revoked) if revoked else empty_message
     )
     if quotas:
         numbers = ("requests/s", "bytes/s")
-        output += ["", FittingTable(("tenant", *numbers), quotas, numbers)]
+        output += ["", AutoFitTable(("tenant", *numbers), quotas, numbers)]
     call.finish(access, *output)

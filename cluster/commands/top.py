@@ -21,7 +21,7 @@ from cluster.commands.options import (
     ShowAllOption,
     ZonesOption,
 )
-from cluster.commands.tables import FittingTable, node_table
+from cluster.commands.tables import AutoFitTable, node_table
 from cluster.terminal import live_display, print_json, watch
 from kvnode.views.poller import PolledNode, Poller
 from kvnode.views.rates import sum_traffic
@@ -50,10 +50,10 @@ def show_top(
     """
     nodes = call.select_nodes(region, zone, node)
     poller = Poller(nodes)
-    _poll_or_fail(poller)
+    _poll_all_nodes(poller)
     if once:
         time.sleep(interval_s)
-        is_complete = _poll_or_fail(poller)
+        is_complete = _poll_all_nodes(poller)
         call.finish(
             _rates_json(poller), _rates_table(poller, show_all=show_all), exit_code=not is_complete
         )
@@ -72,7 +72,7 @@ def show_top(
                 watch(refresh, interval_s, lambda pause_s: wait_for_key(pause_s) == "q")
 
 
-def _poll_or_fail(poller: Poller) -> bool:
+def _poll_all_nodes(poller: Poller) -> bool:
     """Poll every node, and return whether all responded. Raises Unreachable if none did."""
     errors = poll_nodes(poller)
     if len(errors) == len(poller.nodes):
@@ -90,7 +90,7 @@ def _rates_json(poller: Poller) -> dict[str, object]:
     }
 
 
-def _rates_table(poller: Poller, *, show_all: bool) -> FittingTable:
+def _rates_table(poller: Poller, *, show_all: bool) -> AutoFitTable:
     columns = ("requests", "creates", "reads", "deletes", "errors", "p50", "p99", "docs", "hints")
 
     def cell(column: int) -> Callable[[Sequence[PolledNode]], str]:

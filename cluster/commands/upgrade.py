@@ -64,7 +64,7 @@ def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeVi
     lists those nodes as outdated. Raises Unreachable if no node is running.
     """
     nodes = call.settings.node
-    running = Responses(nodes, routes.readiness).received
+    running = Responses(nodes, routes.readiness_request).received
     reachable = [node for node in nodes if node.id in running]
     try:
         return first_response(reachable, lambda node, _: request(node, _TIMEOUT_S))
@@ -83,11 +83,11 @@ def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeVi
 def _lacks_upgrade_route(node: NodeSettings) -> bool:
     """Return whether a node runs a release without ``/admin/upgrade``."""
 
-    def is_missing(node: NodeSettings, timeout_s: float) -> bool:
+    def responds_with_404(node: NodeSettings, timeout_s: float) -> bool:
         with api.open_response(node, "/admin/upgrade", timeout_s) as response:
             return response.status == HTTPStatus.NOT_FOUND
 
-    return fanout.try_request(node, is_missing) is True
+    return fanout.try_request(node, responds_with_404) is True
 
 
 def _describe_blockers(view: UpgradeView) -> str:

@@ -26,7 +26,7 @@ _HTTP2_STREAMS_MAX: Final = 100
 _STREAM_WINDOW_BYTES: Final = 64 * 1024
 _CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
 #: An address that is reserved for documentation (RFC 5737), so no client has it.
-_UNUSED_ADDRESS: Final = {"address_prefix": "192.0.2.0", "prefix_len": 32}
+_CIDR_MATCHING_NO_CLIENT: Final = {"address_prefix": "192.0.2.0", "prefix_len": 32}
 
 
 def _format_duration(seconds: float) -> str:
@@ -38,7 +38,7 @@ _OUTLIER_DETECTION: Final[JsonObject] = {
     "enforcing_consecutive_gateway_failure": 100,
     "enforcing_consecutive_5xx": 0,
     "enforcing_success_rate": 0,
-    "interval": _format_duration(policy.CHECK_INTERVAL_S),
+    "interval": _format_duration(policy.HEALTH_CHECK_INTERVAL_S),
     "base_ejection_time": _format_duration(policy.EJECTION_DURATION_S),
     "max_ejection_time": _format_duration(policy.EJECTION_DURATION_S),
     "max_ejection_percent": policy.EJECTED_PERCENT_MAX,
@@ -143,7 +143,7 @@ def _http_connection_manager(settings: ClusterSettings, listener: Listener) -> J
         # internal clients could control retries through headers. Without a range here, Envoy would
         # treat every private address as internal.
         "use_remote_address": True,
-        "internal_address_config": {"cidr_ranges": [_UNUSED_ADDRESS]},
+        "internal_address_config": {"cidr_ranges": [_CIDR_MATCHING_NO_CLIENT]},
         "request_headers_timeout": _format_duration(http.header_timeout_s),
         "request_timeout": _format_duration(http.header_timeout_s + http.body_timeout_s),
         "stream_idle_timeout": _format_duration(
@@ -256,7 +256,7 @@ def _upstream_cluster(
     if secure:
         # Health checks use the same transport socket, so they use TLS too.
         context = {
-            "trusted_ca": {"filename": secure.authority},
+            "trusted_ca": {"filename": secure.ca_certificate},
             "match_typed_subject_alt_names": [
                 {"san_type": "DNS", "matcher": {"exact": SHARED_NODE_DNS_NAME}},
             ],
@@ -288,7 +288,11 @@ def _upstream_cluster(
                 "outlier_detection": {
                     "error_matcher": {
                         "http_response_headers_match": {
-                            "headers": [header_matcher(":status", str(policy.NODE_LOST["status"]))]
+                            "headers": [
+                                header_matcher(
+                                    ":status", str(policy.NODE_CONNECTION_LOST["status"])
+                                )
+                            ]
                         }
                     }
                 },
@@ -302,13 +306,13 @@ def _upstream_cluster(
         },
         "health_checks": [
             {
-                "interval": _format_duration(policy.CHECK_INTERVAL_S),
-                "no_traffic_interval": _format_duration(policy.CHECK_INTERVAL_S),
+                "interval": _format_duration(policy.HEALTH_CHECK_INTERVAL_S),
+                "no_traffic_interval": _format_duration(policy.HEALTH_CHECK_INTERVAL_S),
                 "no_traffic_healthy_interval": _format_duration(
-                    policy.IDLE_BACKEND_CHECK_INTERVAL_S
+                    policy.IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S
                 ),
-                "timeout": _format_duration(policy.CHECK_TIMEOUT_S),
-                "unhealthy_threshold": policy.CHECK_FAILURES_MAX,
+                "timeout": _format_duration(policy.HEALTH_CHECK_TIMEOUT_S),
+                "unhealthy_threshold": policy.HEALTH_CHECK_FAILURES_MAX,
                 "healthy_threshold": 1,
                 "http_health_check": {
                     "path": policy.SERVING_PATH,

@@ -14,7 +14,10 @@ def reply_mappers(cors_origins: Sequence[str]) -> list[JsonObject]:
 
     They are the ``mappers`` of ``local_reply_config``. Envoy applies the first rule that matches.
     """
-    problems = [_problem_mapper(when, problem, {}) for when, problem in _filters_and_problems()]
+    problems = [
+        _error_reply_mapper(when, problem, {})
+        for when, problem in _failure_filters_with_error_bodies()
+    ]
     return [*_cors_mappers(cors_origins), *problems] if cors_origins else problems
 
 
@@ -28,7 +31,7 @@ def header_matcher(name: str, value: str | None) -> JsonObject:
     )
 
 
-def _filters_and_problems() -> Iterator[tuple[JsonObject, policy.Problem]]:
+def _failure_filters_with_error_bodies() -> Iterator[tuple[JsonObject, policy.Problem]]:
     """Yield (Envoy filter, error response body) for each kind of failure."""
     unreachable = _response_flag_filter("UH", "UF", "URX")
     is_retried_write = _any_of(
@@ -38,7 +41,7 @@ def _filters_and_problems() -> Iterator[tuple[JsonObject, policy.Problem]]:
     )
     yield _response_flag_filter("UO"), policy.OVERLOADED
     yield _response_flag_filter("UT"), policy.RESPONSE_TIMEOUT
-    yield _response_flag_filter("UC", "UR", "UPE"), policy.NODE_LOST
+    yield _response_flag_filter("UC", "UR", "UPE"), policy.NODE_CONNECTION_LOST
     yield _all_of(unreachable, is_retried_write), policy.UNAVAILABLE_AFTER_RETRY
     yield unreachable, policy.UNAVAILABLE
     for problem in (policy.MALFORMED_REQUEST, policy.REQUEST_TIMEOUT, policy.HEADERS_TOO_LARGE):
@@ -58,8 +61,8 @@ def _cors_mappers(origins: Sequence[str]) -> Iterator[JsonObject]:
         "headers_to_add": _headers_to_add(cors | policy.PREFLIGHT_RESPONSE_HEADERS),
         "body": {"inline_string": ""},
     }
-    for when, problem in _filters_and_problems():
-        yield _problem_mapper(_all_of(*allowed, when), problem, cors)
+    for when, problem in _failure_filters_with_error_bodies():
+        yield _error_reply_mapper(_all_of(*allowed, when), problem, cors)
     # Any other error keeps Envoy's own text.
     yield {
         "filter": _all_of(*allowed, _status_filter("GE", 400)),
@@ -67,7 +70,7 @@ def _cors_mappers(origins: Sequence[str]) -> Iterator[JsonObject]:
     }
 
 
-def _problem_mapper(
+def _error_reply_mapper(
     when: JsonObject, problem: policy.Problem, headers: Mapping[str, str]
 ) -> JsonObject:
     return {

@@ -20,15 +20,15 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_por
 
 #: Shorter than a node's request timeout, so that a hung node leaves time for a retry.
 ATTEMPT_TIMEOUT_S: Final = 2.0
-_WEIGHT_MAX: Final = 256
+_SERVER_WEIGHT_MAX: Final = 256
 #: Holds the largest create with its headers.
 _REQUEST_BYTES_MAX: Final = 48 * 1024
 _OUTCOME_VARIABLE: Final = "txn.outcome"
 _IS_POST_ACL: Final = "{ method POST }"
-_HAS_KEY_ACL: Final = f"{{ req.hdr({policy.IDEMPOTENCY_KEY_HEADER}) -m found }}"
+_HAS_IDEMPOTENCY_KEY_ACL: Final = f"{{ req.hdr({policy.IDEMPOTENCY_KEY_HEADER}) -m found }}"
 _ERROR_RESPONSES: Final = (
     policy.UNAVAILABLE,
-    policy.NODE_LOST,
+    policy.NODE_CONNECTION_LOST,
     policy.RESPONSE_TIMEOUT,
     policy.MALFORMED_REQUEST,
     policy.REQUEST_TIMEOUT,
@@ -46,8 +46,10 @@ _RESOLVERS_SECTION: Final = (
 )
 
 #: Server options for DNS names. An unknown name must not prevent HAProxy from starting.
-_RESOLVE_AT_START: Final = " init-addr last,libc,none"
-_RESOLVE_CONTINUOUSLY: Final = f"{_RESOLVE_AT_START} resolvers dns resolve-prefer ipv4"
+_RESOLVE_DNS_ONCE_OPTIONS: Final = " init-addr last,libc,none"
+_RESOLVE_DNS_CONTINUOUSLY_OPTIONS: Final = (
+    f"{_RESOLVE_DNS_ONCE_OPTIONS} resolvers dns resolve-prefer ipv4"
+)
 
 _PREAMBLE: Final = """\
 # The load balancer of a Stele cluster, for HAProxy 2.6 or newer. Generated from the cluster file by
@@ -92,7 +94,8 @@ def _defaults_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) ->
     verified = []
     if secure:
         verify = (
-            f"verify required ca-file {_quoted(secure.authority)} verifyhost {SHARED_NODE_DNS_NAME}"
+            f"verify required ca-file {_quote_path(secure.ca_certificate)} "
+            f"verifyhost {SHARED_NODE_DNS_NAME}"
         )
         # Without an explicit SNI name, newer releases use the Host of the client's request, and
         # then expect that name in the node's certificate.
@@ -118,15 +121,15 @@ def _defaults_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) ->
         "option redispatch 1",
         f"retries {policy.RETRIES_MAX}",
         f"retry-on conn-failure empty-response response-timeout {policy.UNAVAILABLE['status']}",
-        f"timeout check {_format_ms(policy.CHECK_TIMEOUT_S)}",
+        f"timeout check {_format_ms(policy.HEALTH_CHECK_TIMEOUT_S)}",
         "option httpchk",
         "# A node of another cluster on the same port rejects this check.",
         *_health_check_lines(settings, policy.READY_PATH),
         " ".join(
             (
-                f"default-server check inter {_format_ms(policy.CHECK_INTERVAL_S)}",
-                f"fastinter {_format_ms(policy.CHECK_INTERVAL_S / 2)}",
-                f"fall {policy.CHECK_FAILURES_MAX}",
+                f"default-server check inter {_format_ms(policy.HEALTH_CHECK_INTERVAL_S)}",
+                f"fastinter {_format_ms(policy.HEALTH_CHECK_INTERVAL_S / 2)}",
+                f"fall {policy.HEALTH_CHECK_FAILURES_MAX}",
                 "rise 1 observe layer4 error-limit 1 on-error mark-down",
             )
         ),
@@ -143,7 +146,7 @@ def _health_check_lines(settings: ClusterSettings, path: str) -> list[str]:
 def _frontend_section(
     settings: ClusterSettings, listener: Listener, secure: EdgeTlsFiles | None
 ) -> Section:
-    tls = f" ssl crt {_quoted(secure.certificate)} alpn h2,http/1.1" if secure else ""
+    tls = f" ssl crt {_quote_path(secure.certificate)} alpn h2,http/1.1" if secure else ""
     here = policy.backend_name(listener.region)
     return f"frontend {listener.name}", [
         f"bind {host_and_port(settings.edge.host, listener.port)}{tls}",
@@ -155,7 +158,7 @@ def _frontend_section(
         f"http-request set-var({_OUTCOME_VARIABLE}) str({policy.UNAVAILABLE['outcome']})",
         f"http-request set-var({_OUTCOME_VARIABLE})"
         f" str({policy.UNAVAILABLE_AFTER_RETRY['outcome']})"
-        f" if {{ method DELETE PUT }} or {_HAS_KEY_ACL}",
+        f" if {{ method DELETE PUT }} or {_HAS_IDEMPOTENCY_KEY_ACL}",
         *(
             f"use_backend {backend} if {{ req.hdr({policy.REGION_HEADER}) {region} }}{unless}"
             for region in settings.region_names
@@ -193,7 +196,7 @@ def _cors_rules(origins: Sequence[str]) -> Iterator[str]:
     preflight = f"{own} {{ var(txn.preflight) -m found }}"
     yield f"http-after-response set-status {policy.PREFLIGHT_STATUS} {preflight}"
     for name, value in policy.PREFLIGHT_RESPONSE_HEADERS.items():
-        yield f"http-after-response set-header {name} {_quoted(value)} {preflight}"
+        yield f"http-after-response set-header {name} {_quote_path(value)} {preflight}"
 
 
 def _fallback_backend_name(region: str) -> str:
@@ -224,10 +227,10 @@ def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section
     """
     return f"backend {_fallback_backend_name(region)}", [
         *_health_check_lines(settings, policy.SERVING_PATH),
-        f"default-server inter {_format_ms(policy.IDLE_BACKEND_CHECK_INTERVAL_S)}",
+        f"default-server inter {_format_ms(policy.IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S)}",
         *_backend_lines(settings, region),
         *(
-            _server_line(settings, node, region, f"{node.id}-as-started", _RESOLVE_AT_START)
+            _server_line(settings, node, region, f"{node.id}-as-started", _RESOLVE_DNS_ONCE_OPTIONS)
             for node in policy.nodes_local_region_first(settings, region)
             if is_dns_name(node.host)
         ),
@@ -239,16 +242,16 @@ def _backend_lines(settings: ClusterSettings, region: str) -> list[str]:
         "# Not leastconn: a node whose connections break would always have the fewest.",
         "balance roundrobin",
         "option allbackups",
-        f"http-request disable-l7-retry if {_IS_POST_ACL} !{_HAS_KEY_ACL}",
+        f"http-request disable-l7-retry if {_IS_POST_ACL} !{_HAS_IDEMPOTENCY_KEY_ACL}",
         f"http-request set-timeout server {_format_ms(ATTEMPT_TIMEOUT_S)}"
-        f" if !{_IS_POST_ACL} or {_HAS_KEY_ACL}",
+        f" if !{_IS_POST_ACL} or {_HAS_IDEMPOTENCY_KEY_ACL}",
         *(
             _server_line(
                 settings,
                 node,
                 region,
                 node.id,
-                _RESOLVE_CONTINUOUSLY if is_dns_name(node.host) else "",
+                _RESOLVE_DNS_CONTINUOUSLY_OPTIONS if is_dns_name(node.host) else "",
             )
             for node in policy.nodes_local_region_first(settings, region)
         ),
@@ -258,7 +261,7 @@ def _backend_lines(settings: ClusterSettings, region: str) -> list[str]:
 def _server_line(
     settings: ClusterSettings, node: NodeSettings, region: str, name: str, resolution: str
 ) -> str:
-    weight = min(_WEIGHT_MAX, max(1, round(node.weight)))
+    weight = min(_SERVER_WEIGHT_MAX, max(1, round(node.weight)))
     return (
         f"server {name} {host_and_port(node.host, node.http_port)} port {node.ops_port}"
         f" weight {weight} maxconn {policy.connections_per_node(settings)}"
@@ -283,7 +286,7 @@ def _error_response(problem: Problem) -> str:
     )
 
 
-def _quoted(path: str) -> str:
+def _quote_path(path: str) -> str:
     return "'" + path.replace("'", "'\\''") + "'"
 
 

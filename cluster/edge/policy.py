@@ -43,13 +43,13 @@ from kvnode.errors import Outcome
 from kvnode.topology.settings import ClusterSettings, NodeSettings, is_ip_address, is_loopback
 
 #: The interval of health checks. A node that reports "not ready" is taken out of rotation at once,
-#: and an unresponsive node after CHECK_FAILURES_MAX checks.
-CHECK_INTERVAL_S: Final = 0.5
+#: and an unresponsive node after HEALTH_CHECK_FAILURES_MAX checks.
+HEALTH_CHECK_INTERVAL_S: Final = 0.5
 #: Each region's backend checks all nodes, so a backend without traffic checks ready nodes less
 #: often. That is still soon enough to notice a node that is draining.
-IDLE_BACKEND_CHECK_INTERVAL_S: Final = 1.0
-CHECK_TIMEOUT_S: Final = 0.3
-CHECK_FAILURES_MAX: Final = 2
+IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S: Final = 1.0
+HEALTH_CHECK_TIMEOUT_S: Final = 0.3
+HEALTH_CHECK_FAILURES_MAX: Final = 2
 
 CONNECT_TIMEOUT_S: Final = 0.5
 #: If the first node has not responded after this time, an idempotent request also goes to a second
@@ -66,7 +66,7 @@ EJECTION_DURATION_S: Final = 3.0
 #: At most this share of nodes is ejected. If all are slow, ejecting most would make things worse.
 EJECTED_PERCENT_MAX: Final = 50
 #: The load balancer waits this much longer than a node's deadline.
-TIMEOUT_MARGIN_S: Final = 1.0
+RESPONSE_TIMEOUT_MARGIN_S: Final = 1.0
 
 #: Request headers. The first makes a create safe to retry, and the second selects a region.
 IDEMPOTENCY_KEY_HEADER: Final = "idempotency-key"
@@ -101,7 +101,7 @@ class EdgeTlsFiles(msgspec.Struct, frozen=True):
     """The TLS files that the load balancer of a secure cluster needs, as paths on its machine."""
 
     #: The certificate of the cluster's authority.
-    authority: str
+    ca_certificate: str
     #: The certificate that the load balancer presents to clients, and its private key.
     certificate: str
     key: str
@@ -141,7 +141,7 @@ OVERLOADED: Final = _problem(
     "overloaded",
     "The nodes are at their request limit. Nothing was started; send it again later.",
 )
-NODE_LOST: Final = _problem("node-lost", _UNKNOWN_OUTCOME_DETAIL)
+NODE_CONNECTION_LOST: Final = _problem("node-lost", _UNKNOWN_OUTCOME_DETAIL)
 RESPONSE_TIMEOUT: Final = _problem("no-answer", _UNKNOWN_OUTCOME_DETAIL)
 MALFORMED_REQUEST: Final = _problem(
     "malformed-request", "The request is not valid HTTP/1.1 (RFC 9112). Nothing was done."
@@ -177,7 +177,7 @@ def statistics_host(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> s
 
 def response_timeout_s(settings: ClusterSettings) -> float:
     """Return how long the load balancer waits for a node's response."""
-    return settings.http.request_timeout_ms / 1000 + TIMEOUT_MARGIN_S
+    return settings.http.request_timeout_ms / 1000 + RESPONSE_TIMEOUT_MARGIN_S
 
 
 def upstream_idle_timeout_s(settings: ClusterSettings) -> float:

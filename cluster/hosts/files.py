@@ -11,7 +11,8 @@ Rules
 1. The directory is created atomically, with all its files.
 2. A change of nodes or settings is written to every file, preserving each host's own overrides.
    Running hosts do not need the updated files, because nodes learn addresses by gossip. If settings
-   are changed on the hosts, they are copied back into these files (``members.sync_files``).
+   are changed on the hosts, they are copied back into these files
+   (``members.update_files_from_nodes``).
 3. Files of other clusters in the same directory are left alone.
 4. Some host names, such as a load balancer's, are in every node's certificate. These names are not
    stored separately. So a new certificate gets the names that all existing certificates have in
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
 
 CA_KEY_FILE: Final = "ca.key"
 CA_CERTIFICATE_FILE: Final = "ca.crt"
-FILE_SUFFIX: Final = ".stele"
+CREDENTIALS_FILE_SUFFIX: Final = ".stele"
 _DEFAULT_OPERATOR_NAME: Final = "operator"
 #: How long before an operator's certificate expires ``stele doctor`` starts to warn.
 _EXPIRY_WARNING_S: Final = 30 * 86_400
@@ -96,7 +97,7 @@ def read_identity(var: ClusterDirectory) -> ClusterIdentity:
     return ClusterIdentity(settings.cluster_id, secret)
 
 
-def create(
+def create_cluster_directory(
     root: Path,
     settings: ClusterSettings,
     hosts: Sequence[Host],
@@ -138,7 +139,7 @@ def create(
         draft.rename(root)
     finally:
         shutil.rmtree(draft, ignore_errors=True)
-    return [root / f"{host.name}{FILE_SUFFIX}" for host in hosts]
+    return [root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}" for host in hosts]
 
 
 def _write_node_file(
@@ -147,7 +148,7 @@ def _write_node_file(
     host_credentials = tuple(
         signing.issue_node_credentials(settings, node, host.listen, names) for node in host.nodes
     )
-    path = root / f"{host.name}{FILE_SUFFIX}"
+    path = root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
     write_credentials_file(
         path, settings, TrustBundle(signing.certificate, host_credentials, signing.secret)
     )
@@ -202,7 +203,7 @@ class ClusterFiles:
     def _read_files(self) -> Iterator[tuple[Path, Mapping[str, object], TrustBundle]]:
         """Yield the path, settings and credentials of each file that belongs to this cluster."""
         cluster_id = read_tables_and_bundle(self._directory.cluster_file)[0].get("cluster_id")
-        for path in sorted(self.root.glob(f"*{FILE_SUFFIX}")):
+        for path in sorted(self.root.glob(f"*{CREDENTIALS_FILE_SUFFIX}")):
             settings, bundle = read_tables_and_bundle(path)
             if bundle is not None and settings.get("cluster_id") == cluster_id:
                 yield path, settings, bundle
@@ -307,7 +308,7 @@ class ClusterFiles:
         """Create a credentials file for an additional operator, and return its path."""
         if not is_valid_name(name):
             raise UsageError(f"{name!r} is not a valid operator name: {NAME_RULE}.")
-        path = self.root / f"{_DEFAULT_OPERATOR_NAME}-{name}{FILE_SUFFIX}"
+        path = self.root / f"{_DEFAULT_OPERATOR_NAME}-{name}{CREDENTIALS_FILE_SUFFIX}"
         if path.exists():
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")
         settings = read_cluster_file(self._directory.cluster_file)

@@ -8,9 +8,9 @@ Rules
    node that has left is removed from the files once it is stopped.
 4. Running nodes learn about new nodes by gossip. So only the files in the operator's directory are
    written. The operator copies a new host's node file from there.
-5. Before a node file is created, ``sync_files`` copies changes that were made on the hosts or by
-   other operators into the local files. This is needed, for example, so that a new host accepts the
-   same tokens as the others.
+5. Before a node file is created, ``update_files_from_nodes`` copies changes that were made on
+   the hosts or by other operators into the local files. This is needed, for example, so that a new
+   host accepts the same tokens as the others.
 """
 
 import time
@@ -23,11 +23,11 @@ from rich.console import Console
 
 from cluster.admin import api, jobs, routes
 from cluster.admin.fanout import Responses, Unreachable, first_response, send_admin_request
-from cluster.admin.jobs import current_layout, layout_views, newest_view
-from cluster.admin.routes import readiness
+from cluster.admin.jobs import fetch_current_layout, fetch_layout_views, newest_layout_view
+from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory, has_database, nodes_by_name
 from cluster.errors import CommandError, UsageError, interruptible
-from cluster.hosts.files import FILE_SUFFIX, ClusterFiles
+from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles
 from cluster.hosts.plan import Host, HostSpec, plan_new_host, plan_replacement
 from cluster.local import balancer, launch, processes, startup
 from cluster.local.launch import is_running
@@ -65,15 +65,15 @@ def add_local_nodes(
     """Add nodes to a local cluster's file, create their databases and start them."""
     with interruptible(), var.locked():
         settings, nodes = var.settings(), list[NodeSettings]()
-        launch.check_started_from_directory(
-            var, nodes_by_name(var, [*Responses(settings.node, readiness).received])
+        launch.check_not_started_elsewhere(
+            var, nodes_by_name(var, [*Responses(settings.node, readiness_request).received])
         )
         for spec in specs:
             (node,) = plan_host(settings, spec).nodes
             nodes.append(node)
             if node in settings.node:
                 # Reject members, or one that has lost its disk would get an empty database.
-                if node.id in current_layout(settings, node.region).own_layout.ids:
+                if node.id in fetch_current_layout(settings, node.region).own_layout.ids:
                     raise CommandError(f"{node.id} is already a member of region {node.region}.")
                 continue
             processes.check_ports_free(
@@ -113,11 +113,11 @@ def add_host(
     ids of the nodes.
     """
     files = ClusterFiles(var)
-    sync_files(var, var.settings().node, console)
+    update_files_from_nodes(var, var.settings().node, console)
     settings = var.settings()
     host = plan_host(settings, spec, per_host)
     region = host.nodes[0].region
-    layout = current_layout(settings, region)
+    layout = fetch_current_layout(settings, region)
     if host.nodes[0].id in layout.own_layout.ids:
         raise UsageError(
             f"{spec.name} is already a member of region {region}. To move it to another host, "
@@ -130,7 +130,7 @@ def add_host(
     # A node with this name may have had another address, which the other hosts' files still have.
     _announce_addresses([first], host.nodes)
     added = tuple(node for node in host.nodes if node not in settings.node)
-    path = files.root / f"{host.name}{FILE_SUFFIX}"
+    path = files.root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
     if added:
         updated = replace(settings, node=(*settings.node, *added))
         path = files.write_node_file(updated, host)
@@ -168,7 +168,9 @@ def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tup
     """
     files = ClusterFiles(var)
     stem, names = files.find_host(spec.name)
-    sync_files(var, [node for node in var.settings().node if node.id not in names], console)
+    update_files_from_nodes(
+        var, [node for node in var.settings().node if node.id not in names], console
+    )
     settings = var.settings()
     updated, host = plan_replacement(settings, names, stem, spec)
     if running := [node for node in settings.node if node.id in names and is_running(node)]:
@@ -193,7 +195,9 @@ def _announce_addresses(others: Sequence[NodeSettings], moved: Sequence[NodeSett
         first_response(others, api.post(f"/admin/nodes/{node.id}/address", AccessView, address))
 
 
-def sync_files(var: ClusterDirectory, responding: Sequence[NodeSettings], console: Console) -> bool:
+def update_files_from_nodes(
+    var: ClusterDirectory, responding: Sequence[NodeSettings], console: Console
+) -> bool:
     """Update the operator's files with the nodes' current addresses and settings.
 
     Hosts or other operators may have changed them. Returns whether the files were rewritten.
@@ -233,8 +237,11 @@ def _current_nodes(
     """Return all nodes with their current addresses, including members that ``settings`` lacks."""
 
     def fetch(node: NodeSettings, timeout_s: float) -> tuple[LayoutView, AccessView, list[str]]:
-        layout, access = routes.layout(node, timeout_s), routes.access(node, timeout_s)
-        return layout, access, routes.regions(node, timeout_s).gone_regions
+        layout, access = (
+            routes.layout_request(node, timeout_s),
+            routes.tokens_and_quotas_request(node, timeout_s),
+        )
+        return layout, access, routes.regions_request(node, timeout_s).gone_regions
 
     layout, access, gone = first_response(responding, fetch)
     nodes = {node.id: node for node in settings.node}
@@ -258,7 +265,9 @@ def _changed_settings(
     If the nodes disagree with each other, their most common value is used.
     """
     try:
-        reports = Responses(responding[:LARGE_CLUSTER_THRESHOLD], routes.settings).received.values()
+        reports = Responses(
+            responding[:LARGE_CLUSTER_THRESHOLD], routes.fetch_node_settings
+        ).received.values()
     except Unreachable:
         # Nodes of older releases do not report their settings.
         return
@@ -308,11 +317,13 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
 
     Returns the ids of all current members of the cluster.
     """
-    gone, names = gone_regions(settings), [node.id for node in nodes]
+    gone, names = fetch_gone_regions(settings), [node.id for node in nodes]
     regions = [region for region in settings.region_names if region not in gone]
-    views = {region: _require_layout_views(settings, region) for region in regions}
+    views = {region: _fetch_layout_views_or_advise(settings, region) for region in regions}
     members = {
-        name for region_views in views.values() for name in newest_view(region_views).own_layout.ids
+        name
+        for region_views in views.values()
+        for name in newest_layout_view(region_views).own_layout.ids
     }
     for node in nodes:
         region_ids = [peer.id for peer in settings.region_nodes(node.region)]
@@ -336,9 +347,9 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
     return members
 
 
-def _require_layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
+def _fetch_layout_views_or_advise(settings: ClusterSettings, region: str) -> list[LayoutView]:
     try:
-        return layout_views(settings, region)
+        return fetch_layout_views(settings, region)
     except Unreachable as error:
         if len(settings.region_names) == 1:
             raise
@@ -346,9 +357,9 @@ def _require_layout_views(settings: ClusterSettings, region: str) -> list[Layout
         raise Unreachable(f"{error} {lost}") from error
 
 
-def gone_regions(settings: ClusterSettings) -> list[str]:
+def fetch_gone_regions(settings: ClusterSettings) -> list[str]:
     """Return the regions that any node reports as declared gone (permanently lost)."""
     if len(settings.region_names) == 1:
         return []
-    views = Responses(settings.node, routes.regions).received.values()
+    views = Responses(settings.node, routes.regions_request).received.values()
     return list(dict.fromkeys(region for view in views for region in view.gone_regions))

@@ -40,7 +40,7 @@ NODES_PER_HOST_MAX: Final = 64
 _RPC_PORT_OFFSET, _OPS_PORT_OFFSET = 1000, 2000
 #: Leaves enough ports for further nodes on the same host.
 _PORT_BASE_MAX: Final = PORT_MAX - _OPS_PORT_OFFSET - 99
-_RESERVED_OPERATOR_PREFIX: Final = "operator"
+_NAME_PREFIX_RESERVED_FOR_OPERATORS: Final = "operator"
 _DEFAULT_REGION: Final = "a"
 _DEFAULT_ZONE: Final = "z1"
 _HOST_OPTION_NAMES: Final = ("region", "zone", "weight", "advertise")
@@ -80,7 +80,7 @@ def parse_host_spec(argument: str) -> HostSpec:
     address, *pairs = rest.split(",")
     if not (name and equals and address):
         raise UsageError(f"{argument!r} is not of the form NODE=HOST, such as a1=10.0.0.1.")
-    if name.partition("-")[0] == _RESERVED_OPERATOR_PREFIX:
+    if name.partition("-")[0] == _NAME_PREFIX_RESERVED_FOR_OPERATORS:
         raise UsageError(
             f"{argument}: this name is reserved for operator files. Choose another node name."
         )

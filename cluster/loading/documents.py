@@ -25,7 +25,7 @@ DOCUMENT_FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
 #: Alternative field names, as used in dumps of other key-value stores.
 FIELD_ALIASES: Final = {"key": "idempotency_key", "ttl": "ttl_seconds"}
 #: Some stores use "ttl" for the expiry time. As a duration, this would be more than 31 years.
-_TTL_LOOKS_LIKE_UNIX_TIME_MIN: Final = 10**9
+_TTL_AS_UNIX_TIME_THRESHOLD: Final = 10**9
 _WHOLE_NUMBER_PATTERN: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
@@ -35,11 +35,13 @@ class Position(NamedTuple):
     file: str
     line: int = 0
     #: The object's number, from 1, in a JSON array or among multi-line objects; otherwise 0.
-    item: int = 0
+    object_number: int = 0
 
     def __str__(self) -> str:
         line = f":{self.line}" if self.line else ""
-        return f"{self.file}{line}" + (f" (object {self.item})" if self.item else "")
+        return f"{self.file}{line}" + (
+            f" (object {self.object_number})" if self.object_number else ""
+        )
 
 
 class Document(msgspec.Struct, frozen=True):
@@ -83,12 +85,12 @@ class Rejections(msgspec.Struct):
 
     LISTED_MAX: ClassVar = 1000
     count: int = 0
-    first: list[Rejection] = []
+    examples: list[Rejection] = []
 
     def add(self, rejection: Rejection) -> None:
         self.count += 1
         if self.count <= self.LISTED_MAX:
-            self.first.append(rejection)
+            self.examples.append(rejection)
 
 
 class Duplicate(msgspec.Struct, frozen=True, gc=False):
@@ -177,7 +179,7 @@ class Columns(NamedTuple):
     key: str
     ttl: str
     #: The columns that are not stored.
-    ignored: list[str]
+    ignored_names: list[str]
 
     @classmethod
     def from_names(cls, names: Collection[str], content: str) -> "Columns":
@@ -200,7 +202,7 @@ class Columns(NamedTuple):
         attributes: dict[str, Any] | None = None,
     ) -> Document | Rejection:
         """Build a document or a rejection from the values in these columns."""
-        if self.ttl in FIELD_ALIASES and (parse_ttl(ttl) or 0) >= _TTL_LOOKS_LIKE_UNIX_TIME_MIN:
+        if self.ttl in FIELD_ALIASES and (parse_ttl(ttl) or 0) >= _TTL_AS_UNIX_TIME_THRESHOLD:
             return Rejection(
                 position,
                 f"{self.ttl} is {format_value(ttl)}, which looks like a Unix time; convert it to "

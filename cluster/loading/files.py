@@ -49,7 +49,7 @@ STANDARD_INPUT: Final = "-"
 _BLOCK_BYTES: Final = 64 * 1024
 DIGEST_BYTES: Final = 12
 #: The first document with a given key: its content's digest, and its source, line and item.
-_FIRST_OCCURRENCE_STRUCT: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
+_DIGEST_AND_POSITION_STRUCT: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 #: The limit on how much of a pipe is spooled to disk.
 _SPOOL_BYTES_MAX: Final = 8 * 1024**3
@@ -224,10 +224,10 @@ def read_documents(
             yield item
             continue
         (file, *where), key = item.position, item.idempotency_key
-        body = digest(derive_key(item.data, item.ttl_seconds, attributes=item.attributes))
-        occurrence = _FIRST_OCCURRENCE_STRUCT.pack(body, numbers[file], *where)
-        first = seen.setdefault(digest(key), occurrence)
-        first_body, number, *where = _FIRST_OCCURRENCE_STRUCT.unpack(first)
+        body = short_digest(derive_key(item.data, item.ttl_seconds, attributes=item.attributes))
+        occurrence = _DIGEST_AND_POSITION_STRUCT.pack(body, numbers[file], *where)
+        first = seen.setdefault(short_digest(key), occurrence)
+        first_body, number, *where = _DIGEST_AND_POSITION_STRUCT.unpack(first)
         if first == occurrence:
             yield item
         elif first_body == body:
@@ -249,7 +249,7 @@ def _make_duplicate_keys_unique(items: Iterable[ParsedItem]) -> Iterator[ParsedI
         if isinstance(item, Document):
             content, attributes = item.data, item.attributes
             if item.idempotency_key == derive_key(content, item.ttl_seconds, 0, attributes):
-                key_digest = digest(item.idempotency_key)
+                key_digest = short_digest(item.idempotency_key)
                 key = derive_key(content, item.ttl_seconds, seen[key_digest], attributes)
                 seen[key_digest] += 1
                 yield msgspec.structs.replace(item, idempotency_key=key)
@@ -309,6 +309,6 @@ def _decompress(stream: BufferedReader) -> Iterator[bytes]:
         raise Unreadable("the compressed data is corrupt or truncated") from error
 
 
-def digest(text: str) -> bytes:
+def short_digest(text: str) -> bytes:
     """Return a short hash of a string, for storing in place of the string to save memory."""
     return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()

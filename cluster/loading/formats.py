@@ -81,7 +81,7 @@ _FORTUNE_EXTENSIONS: Final = ("", ".txt", ".u8", ".fortune", ".fortunes")
 #: starts like that.
 _JSON_START_PATTERN: Final = re.compile(rb'\{\s*["}]|\[\s*(?:\{|\]|\Z)')
 #: A comment of TeX, Erlang, MATLAB, Prolog or PostScript.
-_PERCENT_COMMENT_PATTERN: Final = re.compile(rb"%(?:%|[ \t]+\S)")
+_SOURCE_CODE_PERCENT_COMMENT_PATTERN: Final = re.compile(rb"%(?:%|[ \t]+\S)")
 _ARRAY_START_PATTERN: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 
 
@@ -120,7 +120,7 @@ def _read_any_format(
             yield from jsonfiles.read_objects(name, all_blocks, options.column, limit)
         case InputFormat.CSV | InputFormat.TSV:
             separators = (
-                tables.SEPARATORS if file_format is InputFormat.CSV else tables.TSV_SEPARATORS
+                tables.CSV_SEPARATORS if file_format is InputFormat.CSV else tables.TSV_SEPARATORS
             )
             candidates = [options.separator] if options.separator else separators
             header = tables.find_header(head.splitlines(), candidates, options.column)
@@ -137,7 +137,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     """Detect the format from a file's name and first block. Raises Unreadable if ambiguous."""
     by_extension = _FORMATS_BY_EXTENSION.get(_extension(name))
     lines = head.splitlines()
-    body = _without_comments(lines)
+    body = _strip_leading_comments(lines)
     is_json = _JSON_START_PATTERN.match(body) is not None
     if is_json and by_extension in (InputFormat.CSV, InputFormat.TSV):
         raise Unreadable(
@@ -158,7 +158,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     if (
         has_separator
         and _extension(name) in _FORTUNE_EXTENSIONS
-        and not any(map(_PERCENT_COMMENT_PATTERN.match, lines))
+        and not any(map(_SOURCE_CODE_PERCENT_COMMENT_PATTERN.match, lines))
     ):
         return InputFormat.FORTUNE
     if _starts_with_header(body):
@@ -171,7 +171,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
 
 def is_json_lines(head: bytes) -> bool:
     """Return whether a JSON file has one object per line, without an enclosing array."""
-    lines = _without_comments(head.splitlines()).splitlines()
+    lines = _strip_leading_comments(head.splitlines()).splitlines()
     is_array = _ARRAY_START_PATTERN.match(b"\n".join(lines[:2])) is not None
     return not is_array and any(map(jsonfiles.is_complete_object, lines))
 
@@ -184,7 +184,7 @@ def _extension(name: str) -> str:
     return dot + extension if dot else ""
 
 
-def _without_comments(lines: list[bytes]) -> bytes:
+def _strip_leading_comments(lines: list[bytes]) -> bytes:
     for number, line in enumerate(lines):
         if line.strip() and not line.strip().startswith(jsonfiles.COMMENT_PREFIXES):
             return b"\n".join(lines[number:]).lstrip()
@@ -194,7 +194,7 @@ def _without_comments(lines: list[bytes]) -> bytes:
 def _starts_with_header(body: bytes) -> bool:
     """Return whether the first line is a CSV header with ``content`` and other known columns."""
     first = body.splitlines()[0].decode(errors="replace") if body else ""
-    candidates = [{*tables.column_names(first, separator)} for separator in tables.SEPARATORS]
+    candidates = [{*tables.column_names(first, separator)} for separator in tables.CSV_SEPARATORS]
     known = {*DOCUMENT_FIELDS, *FIELD_ALIASES}
     return any("content" in names and len(names) > 1 and names <= known for names in candidates)
 
@@ -217,12 +217,14 @@ def _read_lines_or_fortunes(
         if not separates and len(text) <= limit:
             text += line
         if separates or per_line:
-            yield from _parse_text(Position(file, first), text, limit)
+            yield from _parse_text_document(Position(file, first), text, limit)
             first, text = number + 1, bytearray()
-    yield from _parse_text(Position(file, first), text, limit)
+    yield from _parse_text_document(Position(file, first), text, limit)
 
 
-def _parse_text(position: Position, text: bytearray, limit: int) -> Iterator[Document | Rejection]:
+def _parse_text_document(
+    position: Position, text: bytearray, limit: int
+) -> Iterator[Document | Rejection]:
     if len(text) > limit:
         yield Rejection(position, f"over {limit:,} bytes, more than the cluster accepts")
     elif text.strip():

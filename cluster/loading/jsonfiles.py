@@ -50,12 +50,12 @@ from kvnode.config.encodings import Unreadable
 COMMENT_PREFIXES: Final = (b"#", b"//")
 _TOO_LONG_MESSAGE: Final = "longer than {:,} bytes, more than the cluster accepts"
 #: To find the end of an object that is too long, up to this multiple of the limit is read.
-_OVERSIZED_OBJECT_READ_FACTOR: Final = 4
-_EXCERPT_CHARS: Final = 20
+_READ_AHEAD_MULTIPLE_OF_SIZE_LIMIT: Final = 4
+_ERROR_EXCERPT_CHARS: Final = 20
 #: The limit on ignored fields that are reported per file. Every object could have new ones.
 _REPORTED_FIELDS_MAX: Final = 100
-_LEADING_COMMENTS: Final = re.compile(r"(?:\s*(?:#|//)[^\r\n]*)*")
-_TRAILING_COMMA: Final = re.compile(r",\s*}")
+_LEADING_COMMENTS_PATTERN: Final = re.compile(r"(?:\s*(?:#|//)[^\r\n]*)*")
+_TRAILING_COMMA_PATTERN: Final = re.compile(r",\s*}")
 #: The characters allowed between objects. Concatenated files may have a byte-order mark there.
 _BETWEEN_OBJECTS_PATTERN: Final = re.compile(r"[\s,\[\]\ufeff]*")
 
@@ -107,7 +107,7 @@ def read_objects(
     """Yield the documents of a JSON file that is not one object per line. Raises Unreadable."""
     pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
-    offset = _skip_pattern(_LEADING_COMMENTS, text, 0)
+    offset = _skip_pattern(_LEADING_COMMENTS_PATTERN, text, 0)
     line += count_line_breaks(text[:offset])
     reported: set[str] = set()
     while True:
@@ -117,7 +117,7 @@ def read_objects(
         arrays += gap.count("[") - gap.count("]")
         if start < len(text):
             if text[start] != "{":
-                excerpt = format_value(text[start : start + _EXCERPT_CHARS])
+                excerpt = format_value(text[start : start + _ERROR_EXCERPT_CHARS])
                 raise Unreadable(
                     f"expected an object, but found {excerpt}; each document must be a JSON object",
                     line,
@@ -137,7 +137,9 @@ def read_objects(
                 continue
         # The rest of the object may be in the next piece.
         piece = (
-            next(pieces, "") if len(text) - start <= _OVERSIZED_OBJECT_READ_FACTOR * limit else ""
+            next(pieces, "")
+            if len(text) - start <= _READ_AHEAD_MULTIPLE_OF_SIZE_LIMIT * limit
+            else ""
         )
         if not piece:
             break
@@ -161,7 +163,7 @@ class _RepeatedField(NamedTuple):
     field: str
 
 
-def _build_object_without_repeats(
+def _build_dict_or_report_repeated_field(
     pairs: list[tuple[str, object]],
 ) -> dict[str, object] | _RepeatedField:
     fields = dict(pairs)
@@ -171,7 +173,7 @@ def _build_object_without_repeats(
     return _RepeatedField(next(name for name in names if names.count(name) > 1))
 
 
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_build_object_without_repeats)
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_build_dict_or_report_repeated_field)
 
 
 def _decode_value(text: str, offset: int) -> tuple[object, int]:
@@ -183,7 +185,7 @@ def _decode_value(text: str, offset: int) -> tuple[object, int]:
         return _DECODER.raw_decode(text, offset)
     except json.JSONDecodeError as error:
         comma = text.rfind(",", offset, error.pos + 1)
-        if comma >= 0 and (last := _TRAILING_COMMA.match(text, comma)):
+        if comma >= 0 and (last := _TRAILING_COMMA_PATTERN.match(text, comma)):
             with suppress(json.JSONDecodeError):
                 return _DECODER.raw_decode(f"{text[offset:comma]}}}")[0], last.end()
         raise
@@ -192,7 +194,7 @@ def _decode_value(text: str, offset: int) -> tuple[object, int]:
 def _describe_syntax_error(error: Exception, start: int = 0) -> str:
     if not isinstance(error, json.JSONDecodeError):
         return "not valid JSON: a number is too long, or the nesting is too deep"
-    rest = error.doc[error.pos : error.pos + _EXCERPT_CHARS]
+    rest = error.doc[error.pos : error.pos + _ERROR_EXCERPT_CHARS]
     if not rest.strip():
         return "not valid JSON: unexpected end of input"
     return f"not valid JSON at character {error.pos - start + 1}: {format_value(rest)}"
@@ -221,7 +223,7 @@ def _items_from_value(
     attributes = value.pop("attributes") if has_attributes else None
     columns = Columns.from_names(value, field or "content")
     item = _document_from_object(position, value, field, columns, attributes, is_base64=is_base64)
-    for name in columns.ignored if isinstance(item, Document) else ():
+    for name in columns.ignored_names if isinstance(item, Document) else ():
         if name not in reported and len(reported) <= _REPORTED_FIELDS_MAX:
             reported.add(name)
             more = ", and perhaps others," * (len(reported) > _REPORTED_FIELDS_MAX)
@@ -239,7 +241,7 @@ def _document_from_object(
     is_base64: bool,
 ) -> Document | Rejection:
     """Build a document or a rejection from a decoded object."""
-    others = columns.ignored
+    others = columns.ignored_names
     if others and field is None:
         suggestions = difflib.get_close_matches(others[0], DOCUMENT_FIELDS, n=1)
         hint = (

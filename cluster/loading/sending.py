@@ -31,7 +31,7 @@ from cluster.loading.documents import (
     Skipped,
     UnreadableFile,
 )
-from cluster.loading.files import Source, digest, read_documents
+from cluster.loading.files import Source, read_documents, short_digest
 from cluster.loading.formats import InputOptions
 from docservice.client import Options
 
@@ -40,7 +40,7 @@ _CONCURRENT_REQUESTS: Final = 4
 #: The number of documents per request.
 _DOCUMENTS_PER_BATCH: Final = 200
 #: A batch also ends once its content reaches this size.
-_BATCH_BYTES: Final = 1024 * 1024
+_BATCH_TARGET_BYTES: Final = 1024 * 1024
 _RETRY_DELAY_S: Final = 0.5
 #: How far this machine's clock may be behind those of the nodes.
 _CLOCK_SKEW_S: Final = 60.0
@@ -86,7 +86,7 @@ class InputScan:
 
     sources: Sequence[Source]
     options: InputOptions
-    report: Callable[[str], None]
+    report_skipped: Callable[[str], None]
     _first_occurrence_by_key: dict[bytes, bytes] = field(default_factory=dict)
     document_count: int = 0
     #: The number of documents that equal an earlier one.
@@ -95,7 +95,7 @@ class InputScan:
     #: The number of rejections that concern a whole file, or the rest of one.
     unreadable_file_count: int = 0
 
-    def first_pass(self) -> Iterator[Document]:
+    def read_and_count(self) -> Iterator[Document]:
         """Yield each document, count duplicates and rejections, and report skipped input."""
         for item in read_documents(self.sources, self.options, self._first_occurrence_by_key):
             match item:
@@ -108,7 +108,7 @@ class InputScan:
                     self.rejections.add(item)
                     self.unreadable_file_count += isinstance(item, UnreadableFile)
                 case Skipped():
-                    self.report(f"skipped {item.position}: {item.description}")
+                    self.report_skipped(f"skipped {item.position}: {item.description}")
 
     def read(self) -> Iterator[Document]:
         """Read the files again, and yield the same documents as the first pass."""
@@ -175,7 +175,7 @@ class Loader:
                 self._count_rejection(document, result)
                 continue
             stored[result.id] = document, result
-            self._id_by_key_digest[digest(document.idempotency_key)] = result.id
+            self._id_by_key_digest[short_digest(document.idempotency_key)] = result.id
             self.already_stored_count += result.replayed
             self.created_count += not result.replayed
         for document_id, found in (await self._read_back(client, [*stored])).items():
@@ -237,7 +237,7 @@ class Loader:
 
     def id_for_key(self, idempotency_key: str) -> str | None:
         """Return the id of the document that was stored with this key, if any."""
-        return self._id_by_key_digest.get(digest(idempotency_key))
+        return self._id_by_key_digest.get(short_digest(idempotency_key))
 
     def _fatal_error(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
@@ -254,7 +254,7 @@ def _batches(documents: Iterable[Document]) -> Iterator[list[Document]]:
     for document in documents:
         batch.append(document)
         size += len(document.data)
-        if len(batch) == _DOCUMENTS_PER_BATCH or size >= _BATCH_BYTES:
+        if len(batch) == _DOCUMENTS_PER_BATCH or size >= _BATCH_TARGET_BYTES:
             yield batch
             batch, size = [], 0
     if batch:

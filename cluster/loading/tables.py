@@ -34,7 +34,7 @@ from cluster.loading.documents import (
 )
 from kvnode.config.encodings import Unreadable
 
-SEPARATORS: Final = (",", ";", "\t", "|")
+CSV_SEPARATORS: Final = (",", ";", "\t", "|")
 TSV_SEPARATORS: Final = ("\t", ",", ";", "|")
 #: In a single-column table, these words in the first row are a header and not a document.
 _CONTENT_COLUMN_NAMES: Final = ("text", "body", "message", "document", "quote", "value", "note")
@@ -46,18 +46,18 @@ class Header(msgspec.Struct, frozen=True):
     """A table's header row, and the dialect that was detected from it."""
 
     #: The header's line number, from 1.
-    line: int
+    line_number: int
     separator: str
     #: The names of the columns, in lower case and with underscores.
-    names: tuple[str, ...]
+    column_names: tuple[str, ...]
     #: The name of the column that holds the content.
-    content: str
+    content_column: str
     #: Whether each separator is followed by a space that is not part of the cell.
     has_space_after_separator: bool = False
 
     @property
     def columns(self) -> Columns:
-        return Columns.from_names([name for name in self.names if name], self.content)
+        return Columns.from_names([name for name in self.column_names if name], self.content_column)
 
 
 def find_header(
@@ -86,30 +86,34 @@ def find_header(
         raise Unreadable("the table has no header row; add one with a column named content")
     known = {*DOCUMENT_FIELDS, *FIELD_ALIASES, content_name}
     # A comma inside a value splits only that line, whereas the real separator splits most lines.
-    split_counts = Counter(row.separator for row in rows if len(row.names) > 1)
+    split_counts = Counter(row.separator for row in rows if len(row.column_names) > 1)
     best = max(
         rows,
         key=lambda row: (
-            content_name in row.names,
-            len({*row.names} & known),
-            len(row.names) > 1 and split_counts[row.separator],
+            content_name in row.column_names,
+            len({*row.column_names} & known),
+            len(row.column_names) > 1 and split_counts[row.separator],
         ),
     )
     # Below the header, such lines may be part of a document.
-    if any(line.startswith(b"```") for line in lines[: best.line]):
+    if any(line.startswith(b"```") for line in lines[: best.line_number]):
         raise Unreadable(
             "the file has a Markdown code fence (```) above the table; remove those lines"
         )
-    is_single_column = len(best.names) == 1
-    first = [name for name in rows[0].names if name]
+    is_single_column = len(best.column_names) == 1
+    first = [name for name in rows[0].column_names if name]
     has_content_name = len(first) == 1 and first[0].removesuffix("s") in _CONTENT_COLUMN_NAMES
-    if column is None and has_content_name and (is_single_column or content_name not in best.names):
-        if is_single_column and content_name not in best.names:
+    if (
+        column is None
+        and has_content_name
+        and (is_single_column or content_name not in best.column_names)
+    ):
+        if is_single_column and content_name not in best.column_names:
             return msgspec.structs.replace(rows[0], content=first[0])
         # This row may be the header or a title, so the user must decide.
         best = rows[0]
-    if content_name not in best.names:
-        available = ", ".join(name or "(no name)" for name in best.names[:8])
+    if content_name not in best.column_names:
+        available = ", ".join(name or "(no name)" for name in best.column_names[:8])
         raise Unreadable(
             f"there is no column {content_name}; the columns are {available}. Pass --column NAME "
             f'to choose one. If the file has no header row, add a header line "{content_name}"'
@@ -131,13 +135,15 @@ def read_table(
 ) -> Iterator[ParsedItem]:
     """Yield a document or a rejection for each row of a table. Raises Unreadable."""
     lines = iter(lines)
-    above = [line for _, line in (next(lines) for _ in range(header.line))][:-1]
+    above = [line for _, line in (next(lines) for _ in range(header.line_number))][:-1]
     titles = [number for number, line in enumerate(above, 1) if line.strip(b'\r\n\t ,;|"')]
     if titles and not _declared_separator(above[titles[0] - 1].decode(errors="replace").strip()):
         yield Skipped(Position(file, titles[0]), "a title above the header row")
     columns = header.columns
-    for name in columns.ignored:
-        yield Skipped(Position(file, header.line), f"the column {format_value(name)} is not stored")
+    for name in columns.ignored_names:
+        yield Skipped(
+            Position(file, header.line_number), f"the column {format_value(name)} is not stored"
+        )
     row_start, length = 0, 0
 
     def lines_for_csv_reader() -> Iterator[str]:
@@ -159,7 +165,7 @@ def read_table(
         lines_for_csv_reader(), delimiter=header.separator, strict=True, skipinitialspace=spaced
     )
     while True:
-        row_start, length = header.line + rows.line_num + 1, 0
+        row_start, length = header.line_number + rows.line_num + 1, 0
         try:
             cells = next(rows)
         except StopIteration:
@@ -177,17 +183,17 @@ def read_table(
 def _parse_row(
     position: Position, cells: list[str], header: Header, columns: Columns
 ) -> Document | Rejection:
-    names, extra_cells = header.names, cells[len(header.names) :]
+    names, extra_cells = header.column_names, cells[len(header.column_names) :]
     by_name = dict(zip(names, cells, strict=False))
-    content = by_name.get(header.content, "")
+    content = by_name.get(header.content_column, "")
     nameless = [cell for name, cell in zip(names, cells, strict=False) if not name and cell.strip()]
     reason = ""
-    if any(extra_cells) or (extra_cells and names[-1] == header.content):
+    if any(extra_cells) or (extra_cells and names[-1] == header.content_column):
         reason = _too_many_cells_message(len(cells), len(names), header.separator)
     elif nameless:
         reason = f"{format_value(nameless[0])} is in a column without a name"
     elif not content.strip():
-        reason = f"the cell {header.content} is empty"
+        reason = f"the cell {header.content_column} is empty"
     elif content[0] == " " and content.lstrip().startswith('"'):
         reason = "there is a space before the opening quote of the content; remove it"
     if reason:
@@ -209,14 +215,14 @@ def _too_many_cells_message(count: int, columns: int, separator: str) -> str:
 
 def _check_column_names(header: Header, *, has_column_option: bool) -> None:
     key, ttl, others = header.columns
-    for name in (header.content, *DOCUMENT_FIELDS, key, ttl):
-        if header.names.count(name) > 1:
-            raise Unreadable(f"two columns are named {name}; rename one", header.line)
+    for name in (header.content_column, *DOCUMENT_FIELDS, key, ttl):
+        if header.column_names.count(name) > 1:
+            raise Unreadable(f"two columns are named {name}; rename one", header.line_number)
     if others and not has_column_option:
         raise Unreadable(
             f"unknown column {format_value(others[0])}: only {', '.join(DOCUMENT_FIELDS)} can "
             "be stored; pass --column content to ignore it",
-            header.line,
+            header.line_number,
         )
 
 

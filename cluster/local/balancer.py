@@ -109,7 +109,7 @@ def envoy_command(envoy: Path, file: Path, log: Path | None = None) -> list[str]
     ]
 
 
-def edge_view(var: ClusterDirectory, settings: ClusterSettings) -> LoadBalancerView | None:
+def fetch_edge_state(var: ClusterDirectory, settings: ClusterSettings) -> LoadBalancerView | None:
     """Return the load balancer's state, or None if it is disabled or was never started."""
     if not settings.edge.port:
         return None

@@ -21,14 +21,14 @@ from typing import Final
 from rich.console import Console
 
 from cluster.admin.api import AccessDenied, NoResponse
-from cluster.admin.routes import readiness
+from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import CommandError, interruptible
 from cluster.local import balancer, processes, startup
 from cluster.local.startup import StartingProcess
 from cluster.local.supervisor import supervise
 from cluster.local.survey import check_databases_exist, never_ready_reason
-from cluster.planner import describe_up_option, node_number, plan_cluster
+from cluster.planner import format_up_option_name, node_number, plan_cluster
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import apply_config_file
 from kvnode.config.commands import quote_path
@@ -63,7 +63,7 @@ def up(
     with interruptible(), var.locked(create=True):
         if var.has_cluster():
             settings = var.settings()
-            _check_matches_existing(var, settings, given, config, identity)
+            _check_options_match_existing_cluster(var, settings, given, config, identity)
         else:
             options = {name: value for name, value in given.items() if value is not None}
             new_identity = identity or ClusterIdentity()
@@ -73,7 +73,7 @@ def up(
             edge = edge_ports(settings) if balancer.find_envoy() else ()
             processes.check_ports_free(
                 [*node_ports(settings.node), *redis_ports(settings, settings.node), *edge],
-                f"choose other ports with {describe_up_option('port_base')}",
+                f"choose other ports with {format_up_option_name('port_base')}",
             )
             with console.status(f"creating {len(settings.node)} databases"):
                 initialise = partial(startup.initialise_nodes, var, settings.node)
@@ -92,8 +92,8 @@ def up(
                 logs = " ".join(quote_path(process.log) for process in unready)
                 raise CommandError(
                     f"no progress for {NO_PROGRESS_TIMEOUT_S:g} s while waiting for "
-                    f"{startup.describe_pending(unready)}. The processes that this command had "
-                    f"started were stopped. Check their logs with `tail {logs}`."
+                    f"{startup.describe_unready_processes(unready)}. The processes that this "
+                    f"command had started were stopped. Check their logs with `tail {logs}`."
                 )
     return settings
 
@@ -114,7 +114,7 @@ def run(var: ClusterDirectory, console: Console) -> int:
         _check_and_prepare_start(var, settings, stopped)
         for name in names:
             var.pid_file(name).touch()
-    return supervise(var, runs_when_idle=True)
+    return supervise(var, keeps_running_when_idle=True)
 
 
 def process_names(settings: ClusterSettings, console: Console) -> list[str]:
@@ -185,11 +185,11 @@ def archive_old_data(var: ClusterDirectory, names: Iterable[str], console: Conso
 
 def stop(var: ClusterDirectory, names: Sequence[str], console: Console, *, kill: bool) -> None:
     """Stop nodes or the load balancer. Unless ``kill`` is set, nodes are drained first."""
-    nodes = _nodes_among(var, names)
+    nodes = _settings_of_named_nodes(var, names)
     with var.locked():
-        check_started_from_directory(var, nodes)
+        check_not_started_elsewhere(var, nodes)
         stop_signal = signal.SIGKILL if kill else signal.SIGTERM
-        stopped = _stop(var, names, console, stop_signal, var.settings().edge.drain_s)
+        stopped = _stop_processes(var, names, console, stop_signal, var.settings().edge.drain_s)
     outcome = "killed" if kill else "stopped"
     print_text(console, f"{outcome} {stopped}" if stopped else f"{', '.join(names)}: not running")
 
@@ -198,11 +198,11 @@ def down(var: ClusterDirectory, console: Console) -> None:
     """Stop all processes of a local cluster. Works without a valid cluster file."""
     var.require_local(f"Stop each host's nodes with {var.command('stele stop NODE')}.")
     with var.locked():
-        running = processes.running(var)
+        running = processes.running_processes(var)
         if not running and not var.names_with_pid_file():
             # Reading the settings also fails if the directory has no cluster.
-            check_started_from_directory(var, var.settings().node)
-        stopped = _stop(var, {*running, *var.names_with_pid_file()}, console)
+            check_not_started_elsewhere(var, var.settings().node)
+        stopped = _stop_processes(var, {*running, *var.names_with_pid_file()}, console)
     outcome = f"stopped {stopped}; the documents are kept" if stopped else "no node is running"
     print_text(console, f"{outcome} in {var.root}")
 
@@ -218,14 +218,16 @@ def clean(var: ClusterDirectory, console: Console) -> None:
     with var.locked():
         var.check_not_mounted()
         with interruptible("nothing was removed"):
-            stopped = _stop(var, {*processes.running(var), *var.names_with_pid_file()}, console)
+            stopped = _stop_processes(
+                var, {*processes.running_processes(var), *var.names_with_pid_file()}, console
+            )
         before = f"stopped {stopped}; " if stopped else ""
         left = ", ".join(map(str, var.remove()))
     kept_note = f"; kept {left} (not created by Stele, or behind a symlink)" if left else ""
     print_text(console, f"{before}removed the cluster in {var.root} and its documents{kept_note}")
 
 
-def _check_matches_existing(
+def _check_options_match_existing_cluster(
     var: ClusterDirectory,
     settings: ClusterSettings,
     given: Mapping[str, int | None],
@@ -240,7 +242,7 @@ def _check_matches_existing(
         "port_base": first.http_port - 100 - node_number(first.id),
     }
     mismatches = [
-        f"{describe_up_option(name)} set to {value}, not {given[name]}"
+        f"{format_up_option_name(name)} set to {value}, not {given[name]}"
         for name, value in actual.items()
         if given[name] not in (None, value)
     ]
@@ -278,7 +280,7 @@ def start_with_rollback(
     if running:
         print_text(console, f"{', '.join(running)} already running; starting the rest")
     logged = {name: startup.log_size(var.log_file(name)) for name in stopped}
-    probes = {node.id: partial(readiness, node) for node in settings.node}
+    probes = {node.id: partial(readiness_request, node) for node in settings.node}
     probes[EDGE] = partial(balancer.edge_readiness, settings)
     try:
         started = startup.start(var, stopped)
@@ -296,8 +298,11 @@ def _check_and_prepare_start(
 ) -> None:
     """Check the secret and the ports, and write the load balancer's configuration."""
     read_secret(var.secret_file)
-    nodes, port_advice = _nodes_among(var, names), f"change the port in {var.cluster_file}"
-    check_started_from_directory(var, nodes)
+    nodes, port_advice = (
+        _settings_of_named_nodes(var, names),
+        f"change the port in {var.cluster_file}",
+    )
+    check_not_started_elsewhere(var, nodes)
     processes.check_ports_free(node_ports(nodes), port_advice)
     offset = f"change redis.port_offset in {var.cluster_file}"
     processes.check_ports_free(redis_ports(settings, nodes), offset)
@@ -314,12 +319,12 @@ def _check_and_prepare_start(
     balancer.prepare_edge(var, settings)
 
 
-def _nodes_among(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:
+def _settings_of_named_nodes(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:
     """Return the settings of the nodes in ``names``, skipping the load balancer."""
     return nodes_by_name(var, [name for name in names if name != EDGE])
 
 
-def _stop(
+def _stop_processes(
     var: ClusterDirectory,
     names: Iterable[str],
     console: Console,
@@ -337,7 +342,7 @@ def _stop(
     return ", ".join(stopped)
 
 
-def check_started_from_directory(var: ClusterDirectory, nodes: Iterable[NodeSettings]) -> None:
+def check_not_started_elsewhere(var: ClusterDirectory, nodes: Iterable[NodeSettings]) -> None:
     """Raise CommandError if a node is running, but was started from another directory or host."""
     foreign = [node.id for node in nodes if not processes.find(var, node.id) and is_running(node)]
     if foreign:
@@ -355,7 +360,7 @@ def is_running(node: NodeSettings) -> bool:
     A node of another cluster on the same port does not count.
     """
     try:
-        readiness(node, _PROBE_TIMEOUT_S)
+        readiness_request(node, _PROBE_TIMEOUT_S)
     except NoResponse as error:
         # A node that rejects this operator is running. `stele status` explains the rejection.
         return isinstance(error, AccessDenied)

@@ -190,7 +190,7 @@ def find(var: ClusterDirectory, name: str) -> Process | None:
 
     Raises ProcessInaccessible.
     """
-    path = var.identifying_path(name)
+    path = var.process_identifying_path(name)
     for pid in (lock_holder(path / "LOCK"), read_pid_file(var, name)):
         if pid is not None and os.fsencode(path) in command_line(pid):
             return Process(pid, path)
@@ -222,7 +222,7 @@ def supervisor_pid(var: ClusterDirectory) -> int | None:
     return pid
 
 
-def running(var: ClusterDirectory) -> dict[str, Process]:
+def running_processes(var: ClusterDirectory) -> dict[str, Process]:
     """Return the cluster's processes by name, including nodes no longer in the cluster file."""
     names = sorted({*var.names_with_pid_file(), *var.node_names()})
     return {name: process for name in names if (process := find(var, name)) is not None}
@@ -272,7 +272,7 @@ def python_command(module: str, *arguments: str) -> list[str]:
 
 
 def _node_arguments(var: ClusterDirectory, node: str) -> list[str]:
-    return ["--node", node, "--directory", str(var.identifying_path(node))]
+    return ["--node", node, "--directory", str(var.process_identifying_path(node))]
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:

@@ -26,7 +26,7 @@ from rich.console import Console
 from rich.text import Text
 
 from cluster.admin.api import NoResponse
-from cluster.admin.routes import readiness
+from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, interruptible
 from cluster.local import processes
@@ -46,7 +46,7 @@ _PROBE_TIMEOUT_S: Final = 2.0
 _PROGRESS_REPORT_INTERVAL_S: Final = 10.0
 #: Before a process first responds, each step of CPU time counts as progress. Beyond the maximum,
 #: the process is assumed to be in an endless loop.
-_CPU_PROGRESS_STEP_S: Final = 0.25
+_CPU_TIME_PER_PROGRESS_STEP_S: Final = 0.25
 _STARTUP_CPU_MAX_S: Final = 120.0
 #: The spinner and the space after it.
 _SPINNER_WIDTH: Final = 2
@@ -87,7 +87,7 @@ class StartingProcess:
         signs = {f"{self.id} {self.unready_reason}", f"{self.id} logs {line}"}
         if self.unready_reason == NO_RESPONSE_YET:
             used_s = min(self.process.cpu_s(), _STARTUP_CPU_MAX_S)
-            signs.add(f"{self.id} has used {used_s // _CPU_PROGRESS_STEP_S}")
+            signs.add(f"{self.id} has used {used_s // _CPU_TIME_PER_PROGRESS_STEP_S}")
         return signs
 
     def poll_readiness(self) -> None:
@@ -143,7 +143,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
     if processes.supervisor_pid(var) is None:
         # A new supervisor starts every process that has a pid file, so correct these files first. A
         # power cut leaves stale ones, and they are missing if VAR/run was removed.
-        running = processes.running(var)
+        running = processes.running_processes(var)
         for name in {*var.names_with_pid_file()} - {*running}:
             var.pid_file(name).unlink()
         for name in {*running} - {*var.names_with_pid_file()}:
@@ -171,7 +171,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
             # On a full disk the pid file stays empty, and the node is found by its database lock.
             recorded_pid = processes.read_pid_file(var, name)
             process = (
-                Process(recorded_pid, var.identifying_path(name))
+                Process(recorded_pid, var.process_identifying_path(name))
                 if recorded_pid
                 else processes.find(var, name)
             )
@@ -187,7 +187,7 @@ def log_size(log: Path) -> int:
     return log.stat().st_size if log.exists() else 0
 
 
-def describe_pending(pending: Sequence[StartingProcess]) -> str:
+def describe_unready_processes(pending: Sequence[StartingProcess]) -> str:
     """Summarise the processes that are not ready, grouped by reason, in one short line."""
     names: dict[str | None, list[str]] = {}
     for process in pending:
@@ -236,7 +236,7 @@ def wait_until_ready(
                 deadline_s = now_s + timeout_s
             if not pending or now_s >= deadline_s:
                 return pending
-            message = f"waiting for {describe_pending(pending)}"
+            message = f"waiting for {describe_unready_processes(pending)}"
             status_text = Text(
                 f"{len(starting) - len(pending)} of {len(starting)} ready, {message}"
             )
@@ -268,7 +268,10 @@ def wait_for_remote_nodes(
 
     ``advice`` is printed after an interruption, or when progress stops.
     """
-    remote = [StartingProcess(node.id, None, Path(), 0, partial(readiness, node)) for node in nodes]
+    remote = [
+        StartingProcess(node.id, None, Path(), 0, partial(readiness_request, node))
+        for node in nodes
+    ]
     with interruptible(advice):
         pending = wait_until_ready(
             remote,
@@ -278,4 +281,6 @@ def wait_for_remote_nodes(
             extend_on_progress=True,
         )
     if pending:
-        raise CommandError(f"no progress while waiting for {describe_pending(pending)}; {advice}.")
+        raise CommandError(
+            f"no progress while waiting for {describe_unready_processes(pending)}; {advice}."
+        )

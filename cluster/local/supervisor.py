@@ -80,7 +80,7 @@ class Supervisor:
     #: Starts or adopts a process, given its name and how its predecessor exited.
     start: Callable[[str, str], SupervisedProcess]
     #: Whether the supervisor keeps running when no process is wanted.
-    runs_when_idle: bool = True
+    keeps_running_when_idle: bool = True
     _running: dict[str, SupervisedProcess] = field(default_factory=dict)
     #: By process: how it exited, when it is due to restart, and its current restart delay.
     _last_exit_status: dict[str, str] = field(default_factory=dict)
@@ -106,12 +106,14 @@ class Supervisor:
         ready()
         while True:
             self._wakeup.clear()
-            self._reap()
+            self._reap_exited_processes()
             wanted = () if self._is_stopping else self.names_to_run()
             self._start_due_processes(wanted)
-            if not self._running and (self._is_stopping or not (wanted or self.runs_when_idle)):
+            if not self._running and (
+                self._is_stopping or not (wanted or self.keeps_running_when_idle)
+            ):
                 return int(self._any_failed_while_stopping)
-            if not wanted and not self.runs_when_idle and list(self._running) == [EDGE]:
+            if not wanted and not self.keeps_running_when_idle and list(self._running) == [EDGE]:
                 # All nodes have exited and the load balancer's pid file is gone, perhaps with
                 # VAR/run.
                 self._running[EDGE].send_signal(signal.SIGTERM)
@@ -128,13 +130,13 @@ class Supervisor:
 
     def _skip_restart_delays(self) -> None:
         """Cancel all restart backoff, because a command is waiting for processes to start."""
-        self._reap()
+        self._reap_exited_processes()
         self._restart_at_s.clear()
         self._restart_delay_s.clear()
         self._last_exit_status.clear()
         self._wakeup.set()
 
-    def _reap(self) -> None:
+    def _reap_exited_processes(self) -> None:
         for name, process in list(self._running.items()):
             if (code := process.poll()) is not None:
                 del self._running[name]
@@ -215,10 +217,10 @@ def _start_or_adopt(var: ClusterDirectory, name: str, last_exit: str) -> Supervi
     return child
 
 
-def supervise(var: ClusterDirectory, *, runs_when_idle: bool) -> int:
+def supervise(var: ClusterDirectory, *, keeps_running_when_idle: bool) -> int:
     """Supervise a local cluster, and return the exit code.
 
-    With ``runs_when_idle``, the supervisor keeps running even with no process to supervise.
+    With ``keeps_running_when_idle``, the supervisor stays up even with no process to supervise.
     """
     with var.supervisor_lock_file.open("ab") as lock:
 
@@ -235,7 +237,7 @@ def supervise(var: ClusterDirectory, *, runs_when_idle: bool) -> int:
             Supervisor(
                 var.names_with_pid_file,
                 partial(_start_or_adopt, var),
-                runs_when_idle=runs_when_idle,
+                keeps_running_when_idle=keeps_running_when_idle,
             ).run(acquire_lock)
         )
 
@@ -295,6 +297,6 @@ def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
 
 if __name__ == "__main__":
     try:
-        sys.exit(supervise(ClusterDirectory(Path(sys.argv[1])), runs_when_idle=False))
+        sys.exit(supervise(ClusterDirectory(Path(sys.argv[1])), keeps_running_when_idle=False))
     except (CommandError, ConfigError) as error:
         sys.exit(str(error))

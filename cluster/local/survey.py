@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from cluster.admin import findings, routes
 from cluster.admin.api import AccessDenied, NoResponse, Request, WrongCluster
 from cluster.admin.fanout import Responses, Unreachable, map_in_threads, unreachable_error
-from cluster.admin.routes import node_status
+from cluster.admin.routes import fetch_node_status
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError
 from cluster.local import processes
@@ -52,14 +52,14 @@ def query_nodes(
     """
     reasons: list[NoResponse] = []
     brief = len(nodes) > LARGE_CLUSTER_THRESHOLD and not full
-    request = partial(node_status, brief=brief)
+    request = partial(fetch_node_status, brief=brief)
     views = map_in_threads(lambda node: _query_node(var, node, request, reasons), nodes)
     if any(isinstance(reason, WrongCluster) for reason in reasons) and len(reasons) == len(nodes):
         raise unreachable_error(nodes, *reasons)
     if brief:
         # One node per region provides the full member list.
         with suppress(Unreachable):
-            full_statuses = Responses(_nodes_with_newest_ring(views), node_status).received
+            full_statuses = Responses(_nodes_with_newest_ring(views), fetch_node_status).received
             views = [
                 replace(view, status=full_statuses.get(view.node.id, view.status)) for view in views
             ]
@@ -191,7 +191,9 @@ def _replicas_by_region(
     settings: ClusterSettings, views: Sequence[NodeView]
 ) -> dict[str, ReplicasByPartition]:
     try:
-        rings = list(Responses(_nodes_with_newest_ring(views), routes.ring).received.values())
+        rings = list(
+            Responses(_nodes_with_newest_ring(views), routes.ring_request).received.values()
+        )
     except Unreachable:
         return {}
     return {region: newest_ring(region, rings).owners for region in settings.region_names}
@@ -238,7 +240,7 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
             yield make_finding("recoverable", name, severity=severity, directory=list(recoverable))
         elif old := [
             *sorted(var.node_directory(name).glob("damaged-*")),
-            *var.replaced_directories(name),
+            *var.archived_database_directories(name),
         ]:
             yield make_finding("aside", name, directory=list(map(str, old)))
 
@@ -252,9 +254,9 @@ def never_ready_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
     if not any(finding.code.startswith("copies-") for finding in findings):
         return ""
     # Recovery comes first, because `stele trust` would abandon the recoverable data.
-    return _first_finding_message(var, findings, "recoverable") or _first_finding_message(
-        var, findings, "copies-"
-    )
+    return _message_of_first_finding_with_code(
+        var, findings, "recoverable"
+    ) or _message_of_first_finding_with_code(var, findings, "copies-")
 
 
 def check_databases_exist(
@@ -263,11 +265,13 @@ def check_databases_exist(
     """Raise CommandError if a named node has no database, or another cluster uses the ports."""
     missing = _disk_findings(var, query_nodes(var, settings.node))
     relevant = (finding for finding in missing if not {*names}.isdisjoint(finding.nodes))
-    if reason := _first_finding_message(var, relevant, "no-database"):
+    if reason := _message_of_first_finding_with_code(var, relevant, "no-database"):
         raise CommandError(f"{reason}.")
 
 
-def _first_finding_message(var: ClusterDirectory, findings: Iterable[Finding], code: str) -> str:
+def _message_of_first_finding_with_code(
+    var: ClusterDirectory, findings: Iterable[Finding], code: str
+) -> str:
     return next(
         (str(describe(finding, var)) for finding in findings if finding.code.startswith(code)), ""
     )

@@ -170,7 +170,9 @@ class LocalCluster:
 
     def running(self) -> dict[str, int]:
         """Return the process id of each running node, including nodes without a pid file."""
-        return {name: process.pid for name, process in processes.running(self.var).items()}
+        return {
+            name: process.pid for name, process in processes.running_processes(self.var).items()
+        }
 
     def kill(self, *nodes: str) -> None:
         """Send SIGKILL, as ``stele stop --kill`` does, and wait until the processes have exited."""

@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 import msgspec
 from rich.console import Console
 
-from cluster.commands.tables import FittingTable
+from cluster.commands.tables import AutoFitTable
 from scripts.stage import load as program
 from scripts.stage.cluster import ClusterError
 from scripts.stage.load import STOP, Tally, Verification
@@ -98,7 +98,7 @@ class LoadMonitor:
         self._loads = loads
         self._status_text = status_text
         numbers = ("seconds", "requests", "failed", "slowest", "stale reads")
-        self._table = FittingTable(("while", *numbers), numbers=numbers)
+        self._table = AutoFitTable(("while", *numbers), numbers=numbers)
         #: The count of failed requests, by step and error message.
         self.failures: Counter[str] = Counter()
         #: The consistency violations. They are errors even during a fault.

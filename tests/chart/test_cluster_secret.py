@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.hosts.files import create
+from cluster.hosts.files import create_cluster_directory
 from cluster.hosts.plan import parse_host_spec, plan
 from deploy.helm.stele_chart import cli
 from deploy.helm.stele_chart.errors import Blocked
@@ -31,7 +31,7 @@ def files(tmp_path_factory):
     """The Secret of PROD, as the first chart version wrote it."""
     root = tmp_path_factory.mktemp("chart") / "docs"
     settings, hosts = plan("ab" * 16, [parse_host_spec(PROD.place(n, "z")) for n in range(3)])
-    create(root, settings, hosts, "cd" * 32)
+    create_cluster_directory(root, settings, hosts, "cd" * 32)
     return {path.name: path.read_text() for path in root.iterdir()}
 
 

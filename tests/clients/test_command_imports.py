@@ -17,7 +17,7 @@ from cluster.__main__ import main
 from cluster.commands import access
 from cluster.terminal import print_stderr
 
-access.readiness = lambda *_: SimpleNamespace(ready=True)
+access.readiness_request = lambda *_: SimpleNamespace(ready=True)
 
 def send(client, request):
     print_stderr("message")

@@ -18,7 +18,7 @@ import pytest
 from playwright.sync_api import expect
 
 from cluster.admin import api, routes
-from cluster.backup.reading import open_backup, unpack
+from cluster.backup.reading import open_backup, unpack_tar_backup
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
 from cluster.local.survey import query_nodes
@@ -100,7 +100,7 @@ class Hosts:
 
     def _answers(self, node):
         try:
-            return routes.readiness(node, 5.0).ready
+            return routes.readiness_request(node, 5.0).ready
         except api.NoResponse:
             return False
 
@@ -294,7 +294,7 @@ def test_remote_cluster_can_be_backed_up_to_a_directory_or_a_stream(hosts, tmp_p
     with subprocess.Popen(stream, stdout=subprocess.PIPE) as unread:
         unread.stdout.close()
         assert unread.wait(WITHIN_S) == 1
-    unpack(BufferedReader(BytesIO(packed)), tmp_path / "unpacked")
+    unpack_tar_backup(BufferedReader(BytesIO(packed)), tmp_path / "unpacked")
     for place in (target, tmp_path / "unpacked"):
         contents = {line.id: line.content for line in open_backup(place).newest_lines()}
         assert (contents[first], contents[second]) == ("first", "second")

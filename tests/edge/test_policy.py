@@ -14,10 +14,10 @@ import pytest
 
 from cluster.edge.haproxy import ATTEMPT_TIMEOUT_S
 from cluster.edge.policy import (
-    CHECK_TIMEOUT_S,
     FAILURES_BEFORE_EJECTION,
+    HEALTH_CHECK_TIMEOUT_S,
     HEDGE_AFTER_S,
-    IDLE_BACKEND_CHECK_INTERVAL_S,
+    IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S,
     READY_PATH,
     RETRIES_MAX,
     EdgeTlsFiles,
@@ -148,7 +148,10 @@ def test_load_balancer_fails_over_to_the_next_region_only_if_no_local_node_is_re
     """
     nodes["a1"].ready, said_s = False, time.monotonic()
     balancer.wait_for(["a2", "b1", "b2"])
-    assert balancer.settings.edge.drain_s > IDLE_BACKEND_CHECK_INTERVAL_S + CHECK_TIMEOUT_S
+    assert (
+        balancer.settings.edge.drain_s
+        > IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S + HEALTH_CHECK_TIMEOUT_S
+    )
     assert time.monotonic() - said_s < balancer.settings.edge.drain_s + LENIENCE_S
     assert answering(balancer) == {"a2"}
     leave(balancer, nodes, "a1", "a2")

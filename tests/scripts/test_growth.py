@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.sizing import COEFFICIENTS, Workload, cores, sent_bytes
+from cluster.sizing import COEFFICIENTS, Workload, cpu_cores_per_node, peer_bytes_sent_per_s
 from scripts.bench.growth import CREATES_PER_S, MIX
 from scripts.bench.results import lines_of
 from tests.simulate.growth import events, play, traffic
@@ -19,21 +19,21 @@ def request_us(nodes, regions, *, reads=0, writes=0):
     """Return the model's cost of one request over all nodes, at a million requests per second."""
     in_region, idle = nodes // regions, Workload(0, 0, 0, regions)
     asked = idle._replace(reads_per_s=1e6 * reads, writes_per_s=1e6 * writes)
-    return (cores(asked, in_region) - cores(idle, in_region)) * nodes
+    return (cpu_cores_per_node(asked, in_region) - cpu_cores_per_node(idle, in_region)) * nodes
 
 
 def checks():
     """Yield each compared quantity, the node count, the measured value and the model's value."""
     for line in PROCESSES:
         nodes, regions = line["nodes"], line["regions"]
-        rest = 100 * cores(Workload(0, 0, 0, regions), nodes // regions)
+        rest = 100 * cpu_cores_per_node(Workload(0, 0, 0, regions), nodes // regions)
         yield "rest", nodes, line["CPU %"], rest
         yield "read", nodes, line["a read, us"], request_us(nodes, regions, reads=1)
         yield "create", nodes, line["a create, us"], request_us(nodes, regions, writes=1)
     for line in (*PROCESSES, *SIMULATED):
         nodes, regions = line["nodes"], line["regions"]
         used = Workload(READS_PER_S * nodes, CREATES_PER_S * nodes, 0, regions)
-        sent = sent_bytes(used, nodes // regions) / 1000
+        sent = peer_bytes_sent_per_s(used, nodes // regions) / 1000
         yield "sent", nodes, line["used: KB/s"] - line["KB/s"], sent
     for line in EVENTS:
         # Each zone has a copy of every document, which its nodes share.

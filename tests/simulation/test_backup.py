@@ -47,7 +47,7 @@ class SimNodes:
     def __init__(self, cluster):
         self._cluster = cluster
         self._chance = cluster.loop.stream("backup")
-        self.failed = {}
+        self.errors_by_node = {}
 
     @property
     def cluster_info(self):
@@ -68,8 +68,8 @@ class SimNodes:
         )
         await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
         if not task.done():
-            self.failed[node] = "it does not answer"
-            raise NodeFailed(self.failed[node])
+            self.errors_by_node[node] = "it does not answer"
+            raise NodeFailed(self.errors_by_node[node])
         try:
             return task.result()
         except ValueError as error:
@@ -140,7 +140,7 @@ def missing(cluster, found, before_s):
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
     """Shrink the limits so that a few dozen documents fill many pages and groups."""
-    monkeypatch.setattr(taking, "_GROUPS_MIN", 8)
+    monkeypatch.setattr(taking, "_PARTITION_GROUPS_MIN", 8)
     monkeypatch.setattr(taking, "TREES_PER_REQUEST_MAX", 3)
     monkeypatch.setattr(writing, "LAYERS_MAX", 2)
     monkeypatch.setattr(comparing, "_RANGES_PER_REQUEST_MAX", 3)

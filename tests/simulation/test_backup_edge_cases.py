@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from cluster.backup import taking
-from cluster.backup.comparing import Comparison, compare
+from cluster.backup.comparing import Comparison, compare_with_cluster
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError
 from kvnode.services.backup.reading import BackupReader
@@ -87,21 +87,21 @@ def test_comparing_a_backup_with_a_different_cluster_is_rejected():
         async def scenario(cluster):
             await cluster.create("a1", "one", write=3)
             await backed_up(cluster, Path(place))
-            found = await compare(SimNodes(cluster), open_backup(Path(place)))
+            found = await compare_with_cluster(SimNodes(cluster), open_backup(Path(place)))
             assert (found.missing, found.doubtful) == (0, 0)
             nodes = SimNodes(cluster)
-            nodes.failed = {"a9": "it is down"}
+            nodes.errors_by_node = {"a9": "it is down"}
             taken = await taking.take_backup(nodes, Path(place), cluster.nodes["a1"].clock.wall_ms)
-            assert taken.layer.unread == nodes.failed
+            assert taken.layer.unread == nodes.errors_by_node
             cluster.kill("a2", "a3")
-            found = await compare(SimNodes(cluster), open_backup(Path(place)))
+            found = await compare_with_cluster(SimNodes(cluster), open_backup(Path(place)))
             assert found.doubtful == 16, "regression: two of three owners were not asked"
 
         async def another(cluster):
             with pytest.raises(
                 BackupError, match=r"of cluster .* Use --cluster to select the cluster"
             ):
-                await compare(SimNodes(cluster), open_backup(Path(place)))
+                await compare_with_cluster(SimNodes(cluster), open_backup(Path(place)))
 
         simulate(scenario, 0)
         simulate(another, 0, settings_of(3, partitions=4))
@@ -131,7 +131,7 @@ async def test_backup_completes_even_if_replicas_briefly_cannot_confirm_a_purge(
     cluster, monkeypatch
 ):
     """Some replicas are down for a moment, and the backup is still complete."""
-    monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
+    monkeypatch.setattr(taking, "_PARTITION_GROUPS_MIN", 1)
     is_absent, is_lost = BackupReader._is_absent_on_majority, BackupReader._was_document_lost
     knows, misses = iter([False]), iter([True])
     made = [await cluster.create("a1", "purged soon", write=3) for _ in range(2)]
@@ -191,7 +191,7 @@ def test_backup_keeps_a_document_lost_by_the_cluster_even_after_an_incomplete_ru
     async def incomplete_backup(cluster):
         await cluster.create("a1", "the only copy", write=3)
         nodes = SimNodes(cluster)
-        nodes.failed = {"a9": "it is down"}
+        nodes.errors_by_node = {"a9": "it is down"}
         result = await taking.take_backup(nodes, tmp_path, cluster.nodes["a1"].clock.wall_ms)
         assert not result.layer.is_complete
 
@@ -205,7 +205,7 @@ def test_backup_keeps_a_document_lost_by_the_cluster_even_after_an_incomplete_ru
 
 def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
     """The hint is delivered after the trees were read, so reading hints later would miss it."""
-    monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
+    monkeypatch.setattr(taking, "_PARTITION_GROUPS_MIN", 1)
     is_ready, trees, deliver = Handoff._should_process_target, Comparison._fetch_trees, []
     monkeypatch.setattr(
         Handoff,

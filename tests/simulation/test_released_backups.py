@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batches, restore_phases
+from cluster.backup.restoring import batch_by_replicas, restore_phases
 from kvnode.errors import Refused
 from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import record_key
@@ -24,7 +24,7 @@ async def test_backup_of_a_released_version_is_restored(cluster, commit):
     backup = open_backup(Path(__file__).with_name("released_backups") / commit)
     assert not any(fault for _, fault in backup.verify_files())
     for phase in restore_phases(backup):
-        for _, batch in batches(phase, [["a1"]]):
+        for _, batch in batch_by_replicas(phase, [["a1"]]):
             restored = await cluster.nodes["a1"].serving.background.restorer.handle(batch)
             assert not restored.failed
     lines = list(backup.newest_lines())

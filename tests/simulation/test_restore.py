@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.backup.manifest import Manifest
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batches, restore_phases
+from cluster.backup.restoring import batch_by_replicas, restore_phases
 from cluster.backup.taking import take_backup
 from docservice.documents import Created, Found
 from kvnode.errors import StoreError
@@ -295,7 +295,7 @@ async def restore(cluster, backup):
 
 async def send(cluster, phase, total):
     """Send documents until all have arrived, and count them."""
-    for owners, batch in batches(phase, cluster.ring.owners):
+    for owners, batch in batch_by_replicas(phase, cluster.ring.owners):
         for node in cycle(owners):
             machine = cluster.nodes[node]
             answer = RestoreResult(failed=len(batch.lines))

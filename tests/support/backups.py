@@ -4,7 +4,14 @@ import hashlib
 
 import msgspec
 
-from cluster.backup.manifest import VERSION, File, Layer, Manifest, Part, write_manifest
+from cluster.backup.manifest import (
+    MANIFEST_VERSION_MAX,
+    File,
+    Layer,
+    Manifest,
+    Part,
+    write_manifest,
+)
 from cluster.backup.storage import Directory
 from cluster.zstd import zstd
 from kvnode.topology.ids import parse_document_id, partition_of
@@ -27,7 +34,7 @@ def write_backup(directory, *layers, cluster_id="5e" * 16, secret_id="", complet
     newest = {line.id: line for lines in layers for line in lines if not line.purged}
     deletions = sum(line.deleted_at_ms is not None for line in newest.values())
     manifest = Manifest(
-        VERSION,
+        MANIFEST_VERSION_MAX,
         cluster_id,
         _PARTITIONS,
         1_000,

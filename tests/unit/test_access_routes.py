@@ -129,9 +129,9 @@ async def test_revocation_matches_the_exact_name(name):
         place = NodeSettings(
             id="a1", region="a", zone="z", http_port=1, rpc_port=1, ops_port=client._base_url.port
         )
-        await asyncio.to_thread(routes.revoke(name), place, 10.0)
+        await asyncio.to_thread(routes.revoke_token_request(name), place, 10.0)
         with pytest.raises(api.Rejected, match="tenant"):
-            await asyncio.to_thread(routes.set_quota(name, Quota(1, 1)), place, 10.0)
+            await asyncio.to_thread(routes.set_quota_request(name, Quota(1, 1)), place, 10.0)
     assert list(node.access.revocation_cutoffs_s) == [name]
     assert not node.access.quotas
 

@@ -152,7 +152,9 @@ def brought(monkeypatch):
         told.append(ask)
         return None
 
-    monkeypatch.setattr(restore.routes, "restore_access", lambda entries: entries)
+    monkeypatch.setattr(
+        restore.routes, "restore_tokens_and_quotas_request", lambda entries: entries
+    )
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
     monkeypatch.setattr(restore, "first_response", first_answer)
     monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult(restored=1))

@@ -14,19 +14,25 @@ from msgspec.structs import replace
 
 from cluster import backup
 from cluster.backup import reading, taking, writing
-from cluster.backup.index import Index, IndexWriter, digest_of
+from cluster.backup.index import Index, IndexWriter, range_digest
 from cluster.backup.manifest import (
     File,
     Layer,
     Manifest,
     Part,
-    deletion_coverage_lookup,
+    make_deletions_complete_to_lookup,
     read_manifest,
     write_manifest,
 )
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, Directory
-from cluster.backup.writing import LAYERS_MAX, LayerWriter, PartitionGroup, layers_to_merge, merge
+from cluster.backup.writing import (
+    LAYERS_MAX,
+    LayerWriter,
+    PartitionGroup,
+    layers_to_merge,
+    merge_layers,
+)
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
 from kvnode.views.backup import Line, TreeRange
 
@@ -93,7 +99,7 @@ def test_latest_backup_line_for_a_document_wins(layers, size):
     """This holds for any split into frames and parts, and for the sample reader in the docs."""
     newest = {}
     with TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writing, "_FRAME_BYTES", size)
+        patch.setattr(writing, "_ZSTD_FRAME_INPUT_BYTES", size)
         patch.setattr(writing, "PART_TARGET_BYTES", size)
         patch.setattr(reading, "_PARTITION_MEMORY_BYTES_MAX", size)
         directory, manifest = Path(place), EMPTY
@@ -124,7 +130,7 @@ def test_merging_layers_preserves_their_content(layers, data):
         before = {line.id: line for line in open_backup(directory).newest_lines()}
         first = data.draw(st.integers(0, len(layers) - 1))
         last = data.draw(st.integers(first + 1, len(layers)))
-        merged = merge(
+        merged = merge_layers(
             Directory(directory), manifest, manifest.layers[first:last], "merged.records"
         )
         layers_now = [*manifest.layers[:first], merged, *manifest.layers[last:]]
@@ -160,7 +166,7 @@ def test_merging_layers_keeps_the_time_of_the_last_complete_backup(doubt):
             at = layers.index(chosen[0])
             layers[at : at + len(chosen)] = [replace(chosen[-1], parts=[])]
         assert replace(EMPTY, layers=layers).complete_to_ms >= LAYERS_MAX - 1
-        assert deletion_coverage_lookup(layers)(0) >= LAYERS_MAX - 1
+        assert make_deletions_complete_to_lookup(layers)(0) >= LAYERS_MAX - 1
     assert len(layers) <= 2 * LAYERS_MAX
 
 
@@ -228,12 +234,14 @@ def test_latest_index_entry_wins_across_layers(layers):
             known |= changed
         index = Index(Directory(directory), manifest.layers)
         held = {key: found for key, found in known.items() if found}
-        digests = {**index.digests(0), **index.digests(1)}
-        assert digests == {key: digest_of(found) for key, found in held.items()}
+        digests = {**index.range_digests(0), **index.range_digests(1)}
+        assert digests == {key: range_digest(found) for key, found in held.items()}
         assert {key: index.records(key) for key in held} == held
         assert sum(index.count_documents_and_tombstones()) == sum(map(len, held.values()))
         if layers:
-            merged = [merge(Directory(directory), manifest, manifest.layers, "merged.records")]
+            merged = [
+                merge_layers(Directory(directory), manifest, manifest.layers, "merged.records")
+            ]
             again = Index(Directory(directory), merged)
             assert (
                 again.records_by_range(range(PARTITIONS))
@@ -282,7 +290,7 @@ def test_reader_continues_when_a_concurrent_backup_run_replaces_files(
     lines = reader.newest_lines()
     found = [next(lines) for _ in range(already_read)]
     taking._commit_layers(
-        storage, manifest, [merge(storage, manifest, manifest.layers, "merged.records")]
+        storage, manifest, [merge_layers(storage, manifest, manifest.layers, "merged.records")]
     )
     assert [path.name for path in tmp_path.glob("*.records")] == ["merged.records"]
     assert [*found, *lines] == [Line(one, "new", 1) for one in IDS]

@@ -388,7 +388,7 @@ async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
     with Nodes(settings) as nodes:
         with pytest.raises(NodeFailed, match=r"a1: no response within 0\.1 s"):
             await nodes.query("a1", TreesRequest([0], include_leaves=False), Trees)
-        assert nodes.failed == {"a1": "no response within 0.1 s"}
+        assert nodes.errors_by_node == {"a1": "no response within 0.1 s"}
         assert nodes.available_nodes() == []
 
 
@@ -401,5 +401,5 @@ async def test_backup_reconnects_after_the_node_closes_an_idle_connection(a1):
             assert await nodes.query("a1", TreesRequest([0], include_leaves=False), Trees) == Trees(
                 []
             )
-        assert nodes.failed == {}
+        assert nodes.errors_by_node == {}
     assert connections == []

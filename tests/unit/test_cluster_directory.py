@@ -139,7 +139,7 @@ def test_old_data_is_moved_aside_inside_the_node_directory(var):
         aside = var.archive_node_files("a1", "T")
         assert sorted(path.name for path in aside.iterdir()) == ["000005.ldb", "CURRENT"]
         assert sorted(path.name for path in directory.iterdir()) == ["lost+found", aside.name]
-        assert var.replaced_directories("a1") == [aside]
+        assert var.archived_database_directories("a1") == [aside]
         assert var.archive_node_files("a1", "T") is None
 
 

@@ -243,7 +243,7 @@ def test_layout_plan_command_reports_an_unreachable_node_that_may_have_a_staged_
         patch.setattr(
             jobs, "layout_change_initiator", lambda its, region: its.region_nodes(region)[0]
         )
-        patch.setattr(routes, "layout", layout)
+        patch.setattr(routes, "layout_request", layout)
         plan = ("layout", "plan", "--var", str(tmp_path))
         assert "no node responds (tried a1, b1)" in stele(capsys, *plan, exit_code=3)[1]
         silent.remove("a1")
@@ -272,7 +272,7 @@ def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
         return status_of(node, layout=view)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("cluster.local.survey.node_status", answer)
+        patch.setattr("cluster.local.survey.fetch_node_status", answer)
         seen = [view.state for view in query_nodes(var, SETTINGS.node)]
         assert seen == [NodeState.READY, NodeState.NOT_MEMBER, NodeState.READY]
         answers.clear()
@@ -421,8 +421,8 @@ def test_leave_command_warns_before_a_zone_loses_its_last_node(
         printed_before.append(capsys.readouterr().err)
         return SimpleNamespace(total=4)
 
-    monkeypatch.setattr("cluster.hosts.members.gone_regions", lambda _: [])
-    monkeypatch.setattr(jobs, "current_layout", lambda *_: view)
+    monkeypatch.setattr("cluster.hosts.members.fetch_gone_regions", lambda _: [])
+    monkeypatch.setattr(jobs, "fetch_current_layout", lambda *_: view)
     monkeypatch.setattr(jobs, "layout_change_initiator", lambda *_: settings.node[0])
     monkeypatch.setattr("cluster.commands.layout.send_admin_request", order)
     stele(capsys, "leave", leaving, "--no-wait", "--var", str(tmp_path))

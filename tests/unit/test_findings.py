@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import ClusterFiles, create
+from cluster.hosts.files import ClusterFiles, create_cluster_directory
 from cluster.hosts.plan import parse_host_spec, plan
 from kvnode.admin.health import PURGE_STUCK_AFTER_S, _build_check_result, findings_by_check
 from kvnode.capacity.capacity import Resource
@@ -314,7 +314,7 @@ def test_expiry_advice_depends_on_the_kind_of_certificate():
 def test_warning_is_shown_before_the_certificate_in_the_operator_file_expires(tmp_path):
     """No node can report this, so the command checks the file itself."""
     settings, hosts = plan("ab" * 16, [parse_host_spec("a1=10.0.0.1")])
-    create(tmp_path / "prod", settings, hosts, "cd" * 32)
+    create_cluster_directory(tmp_path / "prod", settings, hosts, "cd" * 32)
     files, day_s = ClusterFiles(ClusterDirectory(tmp_path / "prod")), 86_400
     assert files.expiring_certificates(time.time() + (CREDENTIALS_DAYS - 31) * day_s) == []
     soon = files.expiring_certificates(time.time() + (CREDENTIALS_DAYS - 20) * day_s)

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.admin import api, routes
-from cluster.commands.service import unit_text
+from cluster.commands.service import systemd_unit_text
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
-from cluster.hosts.files import ClusterFiles, create, read_identity
+from cluster.hosts.files import ClusterFiles, create_cluster_directory, read_identity
 from cluster.hosts.plan import (
     NODES_PER_HOST_MAX,
     HostSpec,
@@ -112,7 +112,7 @@ def test_plan_rejects_invalid_names_and_out_of_range_numbers():
 @pytest.fixture
 def prod(tmp_path):
     settings, hosts = plan(ID, THREE)
-    create(tmp_path / "prod", settings, hosts, SECRET)
+    create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     return ClusterDirectory(tmp_path / "prod")
 
 
@@ -146,7 +146,7 @@ def test_existing_cluster_is_not_overwritten_and_certificates_need_the_ca_key(pr
     """Creating a second cluster with the same name would destroy the first one's key."""
     before = (prod.root / "ca.key").read_text()
     with pytest.raises(UsageError, match="already exists"):
-        create(prod.root, prod.settings(), [], SECRET)
+        create_cluster_directory(prod.root, prod.settings(), [], SECRET)
     assert (prod.root / "ca.key").read_text() == before
     (prod.root / "ca.key").unlink()
     with pytest.raises(UsageError, match=r"ca\.key is missing"):
@@ -157,7 +157,7 @@ def test_node_certificates_include_the_cluster_hostnames(tmp_path):
     """An example is a load balancer's name. Later certificates keep the names until they change."""
     settings, hosts = plan(ID, THREE)
     names = parse_certificate_names(["stele.example.", "*.stele.svc", "[fd00::9]"])
-    create(tmp_path / "prod", settings, hosts, SECRET, names)
+    create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET, names)
     files = ClusterFiles(ClusterDirectory(tmp_path / "prod"))
     a4 = plan_new_host(settings, parse_host_spec(f"a4={ANY_IPV4},advertise=10.0.0.4"))
     files.write_node_file(settings, a4)
@@ -185,16 +185,16 @@ def test_shared_settings_are_copied_into_every_node_file(prod, monkeypatch, caps
     auth["scope_claim"] = ["scp", "roles"]
     told = {"a1": tables | {"auth": auth}, "a2": tables | {"auth": auth, "new": {"key": 1}}}
     told["a3"] = tables | {"storage": tables["storage"] | {"ballast_bytes": 7}}
-    monkeypatch.setattr(routes, "settings", lambda node, _: told[node.id])
+    monkeypatch.setattr(routes, "fetch_node_settings", lambda node, _: told[node.id])
     monkeypatch.setattr(members, "_current_nodes", lambda settings, _: settings.node)
-    members.sync_files(prod, prod.settings().node, create_console())
+    members.update_files_from_nodes(prod, prod.settings().node, create_console())
     assert "auth.jwks, auth.issuer, auth.audience" in " ".join(capsys.readouterr().out.split())
     files = {path.stem: read_cluster_file(path) for path in prod.root.glob("*.stele")}
     assert {one.auth.jwks for one in files.values()} == {"keys.json"}
     ballast = {name: one.storage.ballast_bytes for name, one in files.items()}
     assert ballast.pop("a3") == 7
     assert set(ballast.values()) == {167772160}
-    members.sync_files(prod, prod.settings().node, create_console())
+    members.update_files_from_nodes(prod, prod.settings().node, create_console())
     assert capsys.readouterr().out == ""
 
 
@@ -282,7 +282,9 @@ def test_run_command_rejects_an_operator_file(prod, tmp_path, capsys):
 
 def test_generated_systemd_unit_matches_the_one_in_deploy(capsys):
     """People read that file before they install anything."""
-    assert (ROOT / "deploy" / "stele.service").read_text() == unit_text("/opt/stele/bin/stele")
+    assert (ROOT / "deploy" / "stele.service").read_text() == systemd_unit_text(
+        "/opt/stele/bin/stele"
+    )
     assert "ExecStart=" in stele(capsys, "unit")[0]
     assert "takes ownership of the" in stele(capsys, "unit", "/home/ann/a1.stele", exit_code=2)[1]
 
@@ -301,7 +303,7 @@ def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatc
 def test_host_name_selects_all_of_its_nodes(tmp_path):
     """An operator who services a host drains all of its nodes."""
     settings, hosts = plan(ID, THREE, per_host=2)
-    create(tmp_path / "prod", settings, hosts, SECRET)
+    create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     var = ClusterDirectory(tmp_path / "prod")
     assert [node.id for node in nodes_by_name(var, ["a1", "a2-1", "a1-2"])] == [
         "a1-1",
@@ -329,7 +331,7 @@ def test_commands_that_only_work_locally_explain_what_to_do_for_a_remote_cluster
     tmp_path, capsys, command, advice
 ):
     settings, hosts = plan(ID, THREE)
-    create(tmp_path / "prod", settings, hosts, SECRET)
+    create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     error = stele(capsys, *command.split(), str(tmp_path / "prod"), exit_code=2)[1]
     assert "run on other hosts" in error
     assert advice in error
@@ -338,7 +340,7 @@ def test_commands_that_only_work_locally_explain_what_to_do_for_a_remote_cluster
 def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):
     """Behind NAT they differ from the advertised addresses, and a host may have several."""
     settings, hosts = plan(ID, [parse_host_spec(f"a1={ANY_IPV4},advertise=10.0.0.1")], per_host=2)
-    create(tmp_path / "prod", settings, hosts, SECRET)
+    create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     renewed = ClusterFiles(ClusterDirectory(tmp_path / "prod")).renew(settings.node)
     assert {name: one.listen for name, one in renewed.items()} == {
         "a1-1": ANY_IPV4,
@@ -349,7 +351,7 @@ def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):
 def test_rewriting_node_files_skips_those_of_other_clusters(prod, tmp_path):
     """An operator of two clusters may keep the files of both in one directory."""
     settings, hosts = plan("cd" * 16, THREE)
-    create(tmp_path / "test", settings, hosts, SECRET)
+    create_cluster_directory(tmp_path / "test", settings, hosts, SECRET)
     other = prod.root / "test.stele"
     (tmp_path / "test" / "operator.stele").rename(other)
     before = other.read_text()
@@ -374,11 +376,11 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
     answer = layout, AccessView(addresses=told), ["b"]
     monkeypatch.setattr(members, "first_response", lambda *_: answer)
     monkeypatch.setattr(members, "_changed_settings", lambda *_: [])
-    assert members.sync_files(prod, prod.settings().node, create_console())
+    assert members.update_files_from_nodes(prod, prod.settings().node, create_console())
     assert "a2 is at 10.0.0.9, a4 is at 10.0.0.4" in " ".join(capsys.readouterr().out.split())
     hosts = {node.id: node.host for node in ClusterDirectory(prod.root).settings().node}
     assert hosts == {"a1": "10.0.0.1", "a2": "10.0.0.9", "a3": "10.0.0.3", "a4": "10.0.0.4"}
-    assert not members.sync_files(prod, prod.settings().node, create_console())
+    assert not members.update_files_from_nodes(prod, prod.settings().node, create_console())
     assert capsys.readouterr().out == ""
 
 
@@ -394,7 +396,7 @@ def test_operator_can_be_created_and_revoked_and_invalid_names_are_rejected(
     assert "operator-ann.stele" in stele(capsys, *there, "operator", "new", "ann")[0]
     revoked = []
     monkeypatch.setattr(
-        routes, "revoke", lambda name: lambda *_: revoked.append(name) or AccessView()
+        routes, "revoke_token_request", lambda name: lambda *_: revoked.append(name) or AccessView()
     )
     stele(capsys, *there, "operator", "revoke", "ann")
     assert revoked == ["operator:ann"]

@@ -17,11 +17,17 @@ from hypothesis import strategies as st
 
 import docservice.client as stele
 from cluster.backup import restoring
-from cluster.backup.manifest import VERSION, Layer, Manifest
+from cluster.backup.manifest import MANIFEST_VERSION_MAX, Layer, Manifest
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import RestoreError, RestoreItem, Restorer, batches, restore_phases
+from cluster.backup.restoring import (
+    RestoreError,
+    RestoreItem,
+    Restorer,
+    batch_by_replicas,
+    restore_phases,
+)
 from cluster.backup.storage import BackupError
-from cluster.commands.restore import check_intact, open_source
+from cluster.commands.restore import check_backup_intact, open_backup_source
 from cluster.errors import UsageError
 from cluster.loading import sending
 from cluster.loading.documents import Document, Position, Rejections
@@ -95,14 +101,14 @@ def test_verification_failure_reports_the_input_line(monkeypatch):
     cluster = Cluster(read={3: "text 3 ", 299: MISSING, COUNT - 1: GONE})
     loaded = load(cluster)
     assert (loaded.created_count, loaded.verified_count) == (COUNT, COUNT - 3)
-    assert {one.position.line: one.reason for one in loaded.read_back_failures.first} == {
+    assert {one.position.line: one.reason for one in loaded.read_back_failures.examples} == {
         4: f"{id_of(3)} read back: the content differs",
         300: f"{id_of(299)} read back: not found",
         COUNT: f"{id_of(COUNT - 1)} read back: deleted in the meantime",
     }
     monkeypatch.setattr(Rejections, "LISTED_MAX", 2)
     loaded = load(cluster)
-    assert (loaded.read_back_failures.count, len(loaded.read_back_failures.first)) == (3, 2)
+    assert (loaded.read_back_failures.count, len(loaded.read_back_failures.examples)) == (3, 2)
 
 
 def test_verification_retries_a_temporarily_missing_document(monkeypatch):
@@ -134,7 +140,7 @@ def test_load_reports_the_id_of_each_stored_document():
         None,
         id_of(2),
     ]
-    (refused,) = loaded.rejections.first
+    (refused,) = loaded.rejections.examples
     assert refused.reason.startswith("this document was deleted and stays deleted")
 
 
@@ -206,7 +212,7 @@ def test_restore_sends_live_documents_before_tombstones():
         Layer(complete_to_ms=20, finished_ms=21, unread={"a2": "down"}),
         Layer(complete_to_ms=30, finished_ms=31, kind="deletions"),
     ]
-    manifest = Manifest(VERSION, "5e" * 16, 4, 1, "", layers=layers)
+    manifest = Manifest(MANIFEST_VERSION_MAX, "5e" * 16, 4, 1, "", layers=layers)
     backup = SimpleNamespace(manifest=manifest, newest_lines=lambda: iter([*deleted, *alive]))
     first, then = restore_phases(backup)
     first, then = list(first), list(then)
@@ -223,26 +229,26 @@ def test_restore_batch_never_exceeds_the_request_size_limit():
     import msgspec
 
     line = Line(format_document_id(bytes(16)), "\x01" * 2048, 1)
-    made = [batch for _, batch in batches([RestoreItem(line, 0)] * 500, [["a1"]])]
+    made = [batch for _, batch in batch_by_replicas([RestoreItem(line, 0)] * 500, [["a1"]])]
     assert sum(len(batch.lines) for batch in made) == 500
     assert max(len(msgspec.json.encode(batch)) for batch in made) < 1024 * 1024
 
 
 def test_nothing_is_restored_from_a_corrupt_backup(tmp_path):
     backup = open_backup(write_backup(tmp_path / "backup", lines_of(3), lines_of(3, seed=1)))
-    check_intact(backup)
+    check_backup_intact(backup)
     (backup.storage.path / "1.index").write_bytes(b"not needed here")
-    check_intact(backup)
+    check_backup_intact(backup)
     (backup.storage.path / "2.jsonl.zst").write_bytes(b"")
     with pytest.raises(UsageError, match=r"2\.jsonl\.zst has 0 bytes .* nothing was restored"):
-        check_intact(backup)
+        check_backup_intact(backup)
 
 
 def test_backup_can_be_opened_from_a_directory(tmp_path):
     lines = lines_of(3)
-    with open_source(write_backup(tmp_path / "backup", lines)) as backup:
+    with open_backup_source(write_backup(tmp_path / "backup", lines)) as backup:
         assert {line.id for line in backup.newest_lines()} == {line.id for line in lines}
-    with pytest.raises(BackupError, match=r"no manifest\.json"), open_source(tmp_path):
+    with pytest.raises(BackupError, match=r"no manifest\.json"), open_backup_source(tmp_path):
         pass
 
 
@@ -259,7 +265,7 @@ def test_backup_can_be_opened_from_a_tar_file(tmp_path, monkeypatch, name, compr
     with tarfile.open(fileobj=plain, mode="w") as members:
         members.add(directory, name)
     (tmp_path / "packed").write_bytes(compress(plain.getvalue()))
-    with open_source(tmp_path / "packed") as backup:
+    with open_backup_source(tmp_path / "packed") as backup:
         assert {line.id for line in backup.newest_lines()} == {line.id for line in lines}
 
 
@@ -279,7 +285,10 @@ def archive(path, *names):
     ],
 )
 def test_archive_that_is_not_a_backup_is_rejected_with_a_reason(tmp_path, names, reason):
-    with pytest.raises(BackupError, match=reason), open_source(archive(tmp_path / "x", *names)):
+    with (
+        pytest.raises(BackupError, match=reason),
+        open_backup_source(archive(tmp_path / "x", *names)),
+    ):
         pass
 
 
@@ -288,6 +297,6 @@ def test_rejects_a_truncated_archive(tmp_path):
     path.write_bytes(path.read_bytes()[:20])
     with (
         pytest.raises(BackupError, match=r"is not a complete tar archive|is truncated"),
-        open_source(path),
+        open_backup_source(path),
     ):
         pass

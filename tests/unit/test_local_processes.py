@@ -80,7 +80,7 @@ def test_starting_node_is_found_by_its_pid_file(var, started, tmp_path_factory):
     var.node_directory("a1").symlink_to(tmp_path_factory.mktemp("disk"))
     pid = _sleeper(started, _as_node(var), noted=var.pid_file("a1"))
     assert _pid(var) == pid
-    assert {name: one.pid for name, one in processes.running(var).items()} == {"a1": pid}
+    assert {name: one.pid for name, one in processes.running_processes(var).items()} == {"a1": pid}
 
 
 @pytest.mark.parametrize("whose", ["another program", "another node", "another VAR"])
@@ -111,7 +111,7 @@ def test_running_node_is_found_by_its_database_lock_except_in_a_hard_linked_copy
     copy = ClusterDirectory(tmp_path / "copy")
     shutil.copytree(var.root, copy.root, copy_function=os.link)
     assert (_pid(var), _pid(copy)) == (pid, None)
-    assert processes.running(copy) == {}
+    assert processes.running_processes(copy) == {}
 
 
 @pytest.mark.parametrize("original", ["removed", "moved"])
@@ -172,7 +172,7 @@ def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, starte
 
 def test_newly_spawned_process_counts_as_alive(var):
     """Otherwise a command that checks at once would conclude that it exited during startup."""
-    place = var.identifying_path("a1")
+    place = var.process_identifying_path("a1")
     command = [sys.executable, "-S", "-c", "import signal; signal.pause()", str(place)]
     for _ in range(20):
         with processes.spawn(command, var.log_file("a1")) as child:
@@ -188,7 +188,7 @@ def test_node_counts_as_alive_while_it_reexecutes_itself(var):
         "if int(left): os.execv(rest[0], [*rest, str(int(left) - 1), place])\n"
         "print('ended', flush=True)"
     )
-    place = var.identifying_path("a1")
+    place = var.process_identifying_path("a1")
     command = [sys.executable, "-S", "-E", "-c", anew, "20", str(place)]
     with processes.spawn(command, var.log_file("a1")) as child:
         process = processes.Process(child.pid, place)
@@ -279,9 +279,9 @@ def _play(host, play, *, stays):
 
     async def run():
         loop = asyncio.get_running_loop()
-        return await Supervisor(lambda: sorted(host.wanted), host.start, runs_when_idle=stays).run(
-            lambda: loop.call_soon(play)
-        )
+        return await Supervisor(
+            lambda: sorted(host.wanted), host.start, keeps_running_when_idle=stays
+        ).run(lambda: loop.call_soon(play))
 
     return asyncio.run(run())
 
@@ -472,7 +472,7 @@ def test_startup_progress_message_stays_short_with_many_nodes(tmp_path):
     silent = [late(f"a{number}", startup.NO_RESPONSE_YET) for number in range(20)]
     joining = [late("b1", "b2 may yet connect"), late("b3", "b2 may yet connect")]
     others = [late(f"c{number}", f"{number} partitions to go") for number in range(9)]
-    told = startup.describe_pending([*others, *joining, *silent])
+    told = startup.describe_unready_processes([*others, *joining, *silent])
     assert told.startswith(
         "a0, a1, a2 and 17 more (no response yet), b1, b3 (b2 may yet connect), c0 (0 part"
     )

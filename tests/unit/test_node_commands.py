@@ -36,7 +36,7 @@ def idle(tmp_path, monkeypatch):
     var = ClusterDirectory(tmp_path / "var")
     var.root.mkdir()
     var.create(SETTINGS, lambda _: None)
-    monkeypatch.setattr(launch, "check_started_from_directory", lambda *_: None)
+    monkeypatch.setattr(launch, "check_not_started_elsewhere", lambda *_: None)
     return var
 
 
@@ -54,9 +54,9 @@ def var(idle, monkeypatch):
     )
     monkeypatch.setattr(members, "Responses", lambda *_: SimpleNamespace(received={"a1": None}))
     monkeypatch.setattr(members, "is_running", lambda _: False)
-    monkeypatch.setattr(members, "current_layout", lambda *_, **__: view)
-    monkeypatch.setattr(members, "layout_views", lambda *_: [view])
-    monkeypatch.setattr(members, "gone_regions", lambda _: [])
+    monkeypatch.setattr(members, "fetch_current_layout", lambda *_, **__: view)
+    monkeypatch.setattr(members, "fetch_layout_views", lambda *_: [view])
+    monkeypatch.setattr(members, "fetch_gone_regions", lambda _: [])
     monkeypatch.setattr(members.startup, "initialise_nodes", make)
     return idle
 
@@ -99,7 +99,7 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
         SimpleNamespace(own_layout=own, node="a2", initiating_node="a1", staged=StagedChanges()),
     ]
     sent = []
-    monkeypatch.setattr(members, "layout_views", lambda *_, **__: views)
+    monkeypatch.setattr(members, "fetch_layout_views", lambda *_, **__: views)
     monkeypatch.setattr(
         members, "send_admin_request", lambda node, _, __, what: sent.append((node.id, what))
     )
@@ -110,18 +110,18 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
 
 def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monkeypatch):
     """Regression: removal was always rejected, as no node of the region could list its members."""
-    known = members.layout_views
+    known = members.fetch_layout_views
 
     def all_views(settings, region):
         if region == "b":
             raise Unreachable("no node answers (asked b1).")
         return known(settings, region)
 
-    monkeypatch.setattr(members, "layout_views", all_views)
+    monkeypatch.setattr(members, "fetch_layout_views", all_views)
     every = ["b1", "b2", "b3", "b4"]
     with pytest.raises(Unreachable, match="stele region gone b"):
         members.forget(var, every, Console())
-    monkeypatch.setattr(members, "gone_regions", lambda _: ["b"])
+    monkeypatch.setattr(members, "fetch_gone_regions", lambda _: ["b"])
     with pytest.raises(CommandError, match="stele forget b1 b2 b3 b4"):
         members.forget(var, ["b1"], Console())
     members.forget(var, every, Console())
@@ -143,9 +143,11 @@ def test_interrupted_leave_command_resumes_when_run_again(var, monkeypatch, caps
     """Regression: the nodes continued after the interruption, and the second run was rejected."""
     own = RegionLayout("a", 5, "fill", "", 3, shares)
     followed = []
-    monkeypatch.setattr(layout.jobs, "current_layout", lambda *_: SimpleNamespace(own_layout=own))
     monkeypatch.setattr(
-        layout, "_follow_change", lambda _, __, epoch, **___: followed.append(epoch)
+        layout.jobs, "fetch_current_layout", lambda *_: SimpleNamespace(own_layout=own)
+    )
+    monkeypatch.setattr(
+        layout, "_follow_layout_change", lambda _, __, epoch, **___: followed.append(epoch)
     )
     layout.leave(Invocation(var.root), "a2")
     assert says in capsys.readouterr().out
@@ -160,7 +162,7 @@ def stopping(idle, monkeypatch):
         os.kill(os.getpid(), signal.SIGINT)
         return "a1"
 
-    monkeypatch.setattr(launch, "_stop", stop)
+    monkeypatch.setattr(launch, "_stop_processes", stop)
     return idle
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from cluster.admin import api, findings
 from cluster.admin.api import AccessDenied, NoResponse, WrongCluster
 from cluster.admin.fanout import Unreachable, unreachable_error
-from cluster.admin.routes import readiness
+from cluster.admin.routes import readiness_request
 from cluster.commands import access
 from cluster.errors import UsageError
 from cluster.planner import plan_cluster
@@ -67,15 +67,15 @@ def node(tmp_path_factory):
 
 
 def at(node, port):
-    return api.copy_node(node, ops_port=port)
+    return api.copy_node_settings(node, ops_port=port)
 
 
 def test_secure_node_is_reached_over_tls(node):
-    assert api.url(node, 8101) == "https://127.0.0.1:8101"
+    assert api.base_url(node, 8101) == "https://127.0.0.1:8101"
     with listener(contexts("a1").ops_server_context) as port:
-        assert readiness(at(node, port), 5.0).ready
+        assert readiness_request(at(node, port), 5.0).ready
     # For example the address of a document service, which is not in any cluster file.
-    assert api.is_secure(api.copy_node(node, id="127.0.0.1:10109"))
+    assert api.is_secure(api.copy_node_settings(node, id="127.0.0.1:10109"))
     assert not api.is_secure(replace(node))
 
 
@@ -85,7 +85,7 @@ def test_wrong_node_at_the_expected_address_is_detected(node):
         listener(contexts("a2").ops_server_context) as port,
         pytest.raises(NoResponse, match="node a2 responded at the address of a1"),
     ):
-        readiness(at(node, port), 5.0)
+        readiness_request(at(node, port), 5.0)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_tls_trust_failure_is_reported_with_a_fix(node, cluster_id, answers, why
         listener(context or None, answers) as port,
         pytest.raises(AccessDenied, match=why) as barred,
     ):
-        readiness(at(node, port), 5.0)
+        readiness_request(at(node, port), 5.0)
     assert remedy in str(unreachable_error([node], barred.value))
 
 
@@ -118,7 +118,7 @@ def test_error_suggests_a_fix_if_the_nodes_use_tls_but_the_cluster_file_does_not
         listener(None, Secure) as port,
         pytest.raises(AccessDenied, match="takes only TLS") as barred,
     ):
-        readiness(replace(node, ops_port=port), 5.0)
+        readiness_request(replace(node, ops_port=port), 5.0)
     assert "`stele --cluster DIR status`" in str(unreachable_error([node], barred.value))
 
 
@@ -145,7 +145,7 @@ def test_node_that_accepts_connections_but_never_responds_is_reported_as_timed_o
     with socket.create_server(("127.0.0.1", 0)) as server:
         silent = at(node, server.getsockname()[1])
         with pytest.raises(NoResponse) as caught:
-            readiness(silent, 0.1)
+            readiness_request(silent, 0.1)
     assert isinstance(caught.value.__cause__, api.ResponseTimeout)
 
 
@@ -165,7 +165,7 @@ def other(monkeypatch):
             raise found[node.id]
         return Readiness(ready=True)
 
-    monkeypatch.setattr(access, "readiness", readiness)
+    monkeypatch.setattr(access, "readiness_request", readiness_request)
     return found
 
 

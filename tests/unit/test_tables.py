@@ -15,7 +15,7 @@ from cluster.admin.api import NoResponse
 from cluster.admin.fanout import Responses
 from cluster.commands import status, top
 from cluster.commands.options import Invocation
-from cluster.commands.tables import FittingTable, print_findings, show
+from cluster.commands.tables import AutoFitTable, print_findings, show
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local import survey
@@ -48,7 +48,7 @@ def printed(*parts, width=80, encoding="utf-8"):
 
 
 def table(rows):
-    return FittingTable(("node", "at", "pid", "besides"), rows, ("pid",), ("pid", "at"))
+    return AutoFitTable(("node", "at", "pid", "besides"), rows, ("pid",), ("pid", "at"))
 
 
 @given(st.lists(st.tuples(WORDS, WORDS, WORDS, WORDS), min_size=1, max_size=5), st.integers(45, 90))
@@ -167,7 +167,7 @@ def test_status_of_a_large_cluster_fetches_only_one_full_report_per_region(monke
         view = LayoutView(node.id, "a", "a1", "", {"a": known}, 0, 0.0, 0, 0, {}, [], [], 0.0)
         return replace(known_of(SMALL, node), layout=view)
 
-    monkeypatch.setattr(survey, "node_status", answer)
+    monkeypatch.setattr(survey, "fetch_node_status", answer)
     states = {
         view.node.id: view.state
         for view in survey.query_nodes(ClusterDirectory(tmp_path), SMALL.node)

@@ -456,7 +456,8 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
     results = _decode_body(answer, _BulkResponse).results
     if len(results) != len(operations):
         raise _not_stele_error(
-            answer, f"it has {len(results)} results for {len(operations)} operations"
+            answer,
+            f"expected {len(operations)} results in the bulk response, but got {len(results)}",
         )
     return [
         (_decode_result(result), (result.document or result).id or _id_or_key_placeholder(item))

@@ -106,7 +106,7 @@ def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -
         Check(
             "provider",
             CheckSeverity.WARNING,
-            certificates.provider_warning() if certificates else "",
+            certificates.identity_provider_warning() if certificates else "",
         ),
         Check("openness", CheckSeverity.WARNING, INSECURE_WARNING if settings.insecure else ""),
     ]

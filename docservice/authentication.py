@@ -10,10 +10,17 @@ from kvnode.errors import StoreError, Unavailable
 from kvnode.log import Log, Sampler
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
-from kvnode.security.tokens import Grant, Reason, Rejected, Scope, Unverifiable, Verifier
+from kvnode.security.tokens import (
+    Grant,
+    Rejected,
+    Scope,
+    TokenRejectionReason,
+    TokenUnverifiable,
+    Verifier,
+)
 
 _LOG_LINES_PER_S: Final = 5
-#: Further labels for ``rejection_counts``. ``Reason`` has the labels for invalid tokens.
+#: Labels for ``rejection_counts``, in addition to those in ``TokenRejectionReason``.
 _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY = "missing", "scope", "too-many"
 
 
@@ -57,7 +64,7 @@ class Authenticator:
         self._log_sampler = Sampler(_LOG_LINES_PER_S)
         #: The number of rejected requests by reason, for the metrics.
         self.rejection_counts = dict.fromkeys(
-            [*map(str, Reason), _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY], 0
+            [*map(str, TokenRejectionReason), _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY], 0
         )
         verifier.key_change_callbacks.append(self._token_cache.clear)
 
@@ -71,7 +78,7 @@ class Authenticator:
             raise TokenMissing
         try:
             grant = self._token_cache.verify(token, address)
-        except Unverifiable as error:
+        except TokenUnverifiable as error:
             raise Unavailable(str(error)) from error
         except TooManyInvalidTokens:
             self._count_rejection(_REASON_TOO_MANY, address=address)
@@ -80,7 +87,7 @@ class Authenticator:
             self._count_rejection(error.reason, error.name, address)
             raise Unauthorized(str(error)) from None
         if self.access.is_revoked(grant.name, grant.issued_s):
-            self._count_rejection(Reason.REVOKED, grant.name, address)
+            self._count_rejection(TokenRejectionReason.REVOKED, grant.name, address)
             raise Unauthorized("The token was revoked.")
         return grant
 

@@ -90,7 +90,7 @@ class Process:
 
     def traffic(self) -> Traffic:
         """Return the counts of document requests, summed over all protocols."""
-        return self._redis_metrics.add_to_traffic(self.metrics.traffic())
+        return self._redis_metrics.add_redis_request_counts(self.metrics.traffic())
 
     @asynccontextmanager
     async def serving(
@@ -138,7 +138,7 @@ class Process:
             authenticator = operators = None
             if certificates is not None:
                 if provider is not None:
-                    certificates.provider_warning = lambda: provider.warning
+                    certificates.identity_provider_warning = lambda: provider.warning
                 verifier = Verifier(self.secret, settings.cluster_id, provider)
                 authenticator = Authenticator(verifier, access, clock=self.clock, log=self.log)
                 operators = OperatorAuthenticator(

@@ -28,7 +28,7 @@ from kvnode.log import Log
 from kvnode.node import Node
 from kvnode.process import ProgramContext, run_program
 from kvnode.rpc.requests import Requester
-from kvnode.rpc.timers import COALESCING_INTERVAL_S, Coalescing
+from kvnode.rpc.timers import COALESCING_INTERVAL_S, TimerCoalescer
 from kvnode.storage.database import error_message_of, is_corruption, is_disk_full_error
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import Identity
@@ -229,7 +229,7 @@ def _build_node(arguments: argparse.Namespace, process: Process, listen: str) ->
         certificates=process.certificates,
         listen=listen,
         release=process.release,
-        coalescing=Coalescing(process.entropy.uniform(0.0, COALESCING_INTERVAL_S)),
+        coalescing=TimerCoalescer(process.entropy.uniform(0.0, COALESCING_INTERVAL_S)),
     )
 
 

@@ -44,7 +44,7 @@ from kvnode.rpc.connection import Connection
 from kvnode.rpc.dispatch import Dispatch, RequestTasks
 from kvnode.rpc.frames import Message
 from kvnode.rpc.requests import Requester
-from kvnode.rpc.timers import Coalescing
+from kvnode.rpc.timers import TimerCoalescer
 from kvnode.rpc.transport import Transport
 from kvnode.security.certificates import CHECK_INTERVAL_S, Certificates
 from kvnode.security.tokens import Signer
@@ -118,7 +118,7 @@ class Node:
         certificates: Certificates | None = None,
         listen: str = "",
         release: str = "",
-        coalescing: Coalescing | None = None,
+        coalescing: TimerCoalescer | None = None,
     ) -> None:
         self.settings = settings
         self.own_settings = own

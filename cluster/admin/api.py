@@ -28,7 +28,7 @@ from cluster.errors import CommandError, UsageError
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.security.contexts import client_context
-from kvnode.security.identity import subject_of
+from kvnode.security.identity import peer_subject
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 
@@ -141,7 +141,7 @@ class _NodeConnection(http.client.HTTPSConnection):
     def connect(self) -> None:
         super().connect()
         assert isinstance(self.sock, ssl.SSLSocket)
-        subject = subject_of(self.sock.getpeercert())
+        subject = peer_subject(self.sock.getpeercert())
         # A document service has no name in the cluster file, so its address serves as its id.
         is_service = subject is not None and subject.kind == "service" and ":" in self._node.id
         if subject is None or not (

@@ -38,7 +38,7 @@ from typing import Any, Final
 
 import msgspec
 
-from docservice.client.errors import CATALOGUE, TYPE_PREFIX
+from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
 from kvnode.errors import Outcome
 from kvnode.topology.settings import ClusterSettings, NodeSettings, is_ip_address, is_loopback
 
@@ -114,7 +114,7 @@ def _problem(code: str, detail: str, outcome: Outcome | None = None) -> Problem:
     """
     kind = CATALOGUE[code]
     return {
-        "type": f"{TYPE_PREFIX}{code}",
+        "type": f"{PROBLEM_TYPE_PREFIX}{code}",
         "code": code,
         "status": kind.status,
         "title": kind.title,

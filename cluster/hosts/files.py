@@ -39,7 +39,7 @@ from kvnode.config.nodefile import TrustBundle, read_tables_and_bundle, read_tru
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.identity import NAME_RULE, Credentials, Redacted, is_valid_name
+from kvnode.security.identity import NAME_RULE, Credentials, RedactedRepr, is_valid_name
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.expiry import CertificateWarning, expiry_warning
@@ -55,7 +55,7 @@ _DEFAULT_OPERATOR_NAME: Final = "operator"
 _EXPIRY_WARNING_S: Final = 30 * 86_400
 
 
-class SigningKey(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SigningKey(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of ``ca.key``. Anyone who has it can admit nodes and operators to the cluster."""
 
     certificate: str
@@ -68,14 +68,16 @@ class SigningKey(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
     ) -> Credentials:
         """Issue a node's credentials. ``names`` are extra host names for its certificate."""
         hosts, now_s = [node.host, *names], time.time()
-        return self._authority.credentials(
+        return self._authority.issue_credentials(
             "node", settings.cluster_id, node.id, hosts, now_s=now_s, listen=listen
         )
 
     def issue_operator_bundle(self, settings: ClusterSettings, name: str) -> TrustBundle:
         """Issue an operator's credentials, and return them with the CA certificate."""
         cluster_id, now_s = settings.cluster_id, time.time()
-        host_credentials = self._authority.credentials("operator", cluster_id, name, now_s=now_s)
+        host_credentials = self._authority.issue_credentials(
+            "operator", cluster_id, name, now_s=now_s
+        )
         return TrustBundle(self.certificate, (host_credentials,))
 
     @property

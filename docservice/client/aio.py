@@ -10,7 +10,7 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Self, Unpack
 
-from docservice.client.core import ClientCore, Options, Progress, RunBatch, Urls
+from docservice.client.core import BatchRunner, ClientCore, Options, Progress, Urls
 from docservice.client.tokens import Tokens
 from docservice.client.wire import Batch
 
@@ -46,10 +46,10 @@ class AsyncClient(ClientCore):
         self._create_transport: Callable[[], HttpTransport] = partial(
             HttpTransport, self._connections_max, self._tls_context
         )
-        #: The event loop on which this client is open. The ``_transport_holder`` generator owns the
+        #: The event loop on which this client is open. The ``_transport_closer`` generator owns the
         #: transport.
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._transport_holder: AsyncGenerator[HttpTransport, None] | None = None
+        self._transport_closer: AsyncGenerator[HttpTransport, None] | None = None
         self._transport: HttpTransport
         self._is_closed = False
 
@@ -63,7 +63,7 @@ class AsyncClient(ClientCore):
 
     async def close(self) -> None:
         """Close all connections. Leaving an ``async with`` block does the same."""
-        keeper, self._transport_holder, self._loop = self._transport_holder, None, None
+        keeper, self._transport_closer, self._loop = self._transport_closer, None, None
         self._is_closed = True
         if keeper is not None:
             await keeper.aclose()
@@ -71,7 +71,7 @@ class AsyncClient(ClientCore):
     def unopened(self) -> Self:
         """Return a copy of this client without connections, for use in a forked child."""
         other = copy(self)
-        other._loop = other._transport_holder = None  # noqa: SLF001 (an object of the same class)
+        other._loop = other._transport_closer = None  # noqa: SLF001 (an object of the same class)
         return other
 
     async def _open_transport(self) -> "HttpTransport":
@@ -85,8 +85,8 @@ class AsyncClient(ClientCore):
                 "this client is open on another event loop; close it there first, or create a "
                 "client for each loop (docservice.client.Client may be used from any thread)"
             )
-        self._transport_holder = _hold_transport_open(self._create_transport)
-        self._transport = await anext(self._transport_holder)
+        self._transport_closer = _hold_transport_open(self._create_transport)
+        self._transport = await anext(self._transport_closer)
         self._loop = loop
         return self._transport
 
@@ -97,7 +97,7 @@ class AsyncClient(ClientCore):
         await asyncio.sleep(seconds)
 
     async def _run_batches(
-        self, batches: Iterable[Batch], run: RunBatch, progress: Progress, concurrency: int
+        self, batches: Iterable[Batch], run: BatchRunner, progress: Progress, concurrency: int
     ) -> None:
         numbered = enumerate(batches)
 

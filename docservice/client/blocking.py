@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
 #: A connection that was idle for longer is closed instead of reused.
-IDLE_S_MAX: Final = 15.0
-_RECEIVE_BYTES: Final = 64 * 1024
+CONNECTION_IDLE_S_MAX: Final = 15.0
+_RECEIVE_BUFFER_BYTES: Final = 64 * 1024
 #: A socket's timeout may be this much too long, which saves a system call in most requests.
 _TIMEOUT_SLACK_S: Final = 0.005
 #: poll() takes its timeout as 32 bits of milliseconds.
@@ -60,7 +60,7 @@ class _Connection:
 
     def is_reusable(self, now_s: float) -> bool:
         """Whether the connection was used recently, is still open and has no unread data."""
-        if now_s - self.idle_since_s > IDLE_S_MAX:
+        if now_s - self.idle_since_s > CONNECTION_IDLE_S_MAX:
             return False
         if self._poll is None:
             return not select.select([self.socket], [], [], 0)[0]
@@ -75,7 +75,7 @@ class _Connection:
 
     def receive(self) -> bytes:
         self.update_socket_timeout()
-        return self.socket.recv(_RECEIVE_BYTES)
+        return self.socket.recv(_RECEIVE_BUFFER_BYTES)
 
     def update_socket_timeout(self) -> None:
         left_s = _remaining_s(self.deadline_s)
@@ -143,12 +143,12 @@ class BlockingTransport:
         self._lock = threading.RLock()
         self._servers: dict[str, _Server] = {}
         self._busy_connections: set[_Connection] = set()
-        self._closed = threading.Event()
+        self._closed_event = threading.Event()
 
     def __del__(self) -> None:
-        self._close_idle()
+        self._close_idle_connections()
 
-    def _close_idle(self) -> None:
+    def _close_idle_connections(self) -> None:
         """Close all idle connections in the pool.
 
         The sockets are closed without ``shutdown()``. A forked child shares them with its parent,
@@ -161,16 +161,16 @@ class BlockingTransport:
     def close(self) -> None:
         """Close all connections. Calls in other threads raise TransportClosed."""
         with self._lock:
-            self._closed.set()
+            self._closed_event.set()
             for connection in self._busy_connections:
                 connection.interrupt()
             for server in tuple(self._servers.values()):
                 server.slot_freed.notify_all()
-            self._close_idle()
+            self._close_idle_connections()
 
     def sleep(self, seconds: float) -> None:
         """Sleep, or raise TransportClosed as soon as the transport is closed."""
-        if self._closed.wait(min(seconds, _TIMEOUT_S_MAX)):
+        if self._closed_event.wait(min(seconds, _TIMEOUT_S_MAX)):
             raise TransportClosed
 
     async def send(
@@ -199,7 +199,7 @@ class BlockingTransport:
                 return read_response(connection.receive)[0]
             response, keeps_alive = read_response(connection.receive)
         except (OSError, MalformedResponse) as error:
-            if self._closed.is_set():
+            if self._closed_event.is_set():
                 raise TransportClosed from error
             if isinstance(error, TimeoutError):
                 raise sockets.response_timeout_error(url, timeout_s) from error
@@ -218,7 +218,7 @@ class BlockingTransport:
         with self._lock:
             if server.active_count >= self._connections_max or server.waiters:
                 self._wait_for_slot(server, started_s, timeout_s)
-            if self._closed.is_set():
+            if self._closed_event.is_set():
                 raise TransportClosed
             server.active_count += 1
             while server.idle_connections:
@@ -236,7 +236,7 @@ class BlockingTransport:
 
         def can_proceed() -> bool:
             is_free = server.active_count < self._connections_max
-            return self._closed.is_set() or (is_free and server.waiters[0] is ticket)
+            return self._closed_event.is_set() or (is_free and server.waiters[0] is ticket)
 
         try:
             left_s = min(started_s + timeout_s - monotonic(), _TIMEOUT_S_MAX)
@@ -256,12 +256,12 @@ class BlockingTransport:
             if connection is None:
                 return
             self._busy_connections.discard(connection)
-            if not keeps_alive or self._closed.is_set():
+            if not keeps_alive or self._closed_event.is_set():
                 connection.socket.close()
                 return
             connection.idle_since_s = now_s = monotonic()
             server.idle_connections.append(connection)
-            if now_s - server.idle_connections[0].idle_since_s > IDLE_S_MAX:
+            if now_s - server.idle_connections[0].idle_since_s > CONNECTION_IDLE_S_MAX:
                 server.idle_connections.pop(0).socket.close()
 
     def _connect(self, server: _Server, started_s: float, timeout_s: float) -> _Connection:
@@ -277,7 +277,7 @@ class BlockingTransport:
             raise sockets.unreachable_error(server.url, error) from error
         connection = _Connection(connected, deadline_s)
         with self._lock:
-            if self._closed.is_set():
+            if self._closed_event.is_set():
                 connected.close()
                 raise TransportClosed
             self._busy_connections.add(connection)

@@ -56,7 +56,7 @@ else:
 
 #: The server gets this share of an attempt's timeout, so that its own timeout response arrives
 #: before the client gives up.
-_SERVER_TIMEOUT_SHARE: Final = 0.9
+_SERVER_TIMEOUT_TO_ATTEMPT_TIMEOUT_RATIO: Final = 0.9
 #: Keeps the timeout of an attempt finite when the deadline is infinite.
 _ATTEMPT_TIMEOUT_S_MAX: Final = 86_400.0
 _log = logging.getLogger("stele.client")
@@ -68,7 +68,7 @@ Urls = str | Sequence[str]
 
 
 #: Runs one bulk request, given its position in the call and its operations.
-RunBatch = Callable[[int, wire.Batch], Awaitable[None]]
+BatchRunner = Callable[[int, wire.Batch], Awaitable[None]]
 
 
 class Transport(Protocol):
@@ -161,7 +161,7 @@ class ClientCore(ABC):
 
     @abstractmethod
     async def _run_batches(
-        self, batches: Iterable[wire.Batch], run: RunBatch, progress: Progress, concurrency: int
+        self, batches: Iterable[wire.Batch], run: BatchRunner, progress: Progress, concurrency: int
     ) -> None:
         """Call ``run`` for each batch, up to ``concurrency`` at once, and report ``progress``."""
 
@@ -571,7 +571,9 @@ class ClientCore(ABC):
             request = replace(request, connect_timeout_s=connect_s)
         if self._region is not None:
             headers["Stele-Region"] = endpoint.region
-        headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _SERVER_TIMEOUT_SHARE * 1000), 1))
+        headers["Stele-Timeout-Ms"] = str(
+            max(int(timeout_s * _SERVER_TIMEOUT_TO_ATTEMPT_TIMEOUT_RATIO * 1000), 1)
+        )
         try:
             response = await transport.send(endpoint.url, request, headers, timeout_s)
         except NoAnswer as failure:

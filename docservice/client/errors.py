@@ -75,7 +75,7 @@ __all__ = [
 
 Outcome = Literal["not_applied", "unknown", "applied"]
 #: The ``type`` of a problem is this path followed by its code.
-TYPE_PREFIX: Final = "/problems/"
+PROBLEM_TYPE_PREFIX: Final = "/problems/"
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ _CONTENT_LENGTH_PATTERN: Final = re.compile(r"[0-9]{1,18}")
 _CHUNK_SIZE_PATTERN: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;|$)")
 
 #: Returns the next bytes of a connection, or b"" at EOF.
-Receive = Callable[[], bytes]
+ReceiveBytes = Callable[[], bytes]
 
 
 class MalformedResponse(Exception):
@@ -24,7 +24,7 @@ class MalformedResponse(Exception):
 class _Reader:
     """A buffered reader for the parts of an HTTP response."""
 
-    def __init__(self, receive: Receive) -> None:
+    def __init__(self, receive: ReceiveBytes) -> None:
         self._receive = receive
         self.buffer = receive()
 
@@ -81,7 +81,7 @@ class _Reader:
         return data
 
 
-def read_response(receive: Receive) -> tuple[Answer, bool]:
+def read_response(receive: ReceiveBytes) -> tuple[Answer, bool]:
     """Read a response, skipping any 1xx. Return it, and whether the connection can be reused.
 
     Raises MalformedResponse, and whatever ``receive`` raises.

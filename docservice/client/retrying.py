@@ -152,7 +152,7 @@ class Endpoints:
             e for e in self._all_endpoints if e.distance == self._all_endpoints[0].distance
         ]
         #: The time after which no server is suspect and no Retry-After is in effect.
-        self._all_healthy_at_s = 0.0
+        self._last_suspension_ends_at_s = 0.0
 
     def __len__(self) -> int:
         return len(self._all_endpoints)
@@ -168,7 +168,7 @@ class Endpoints:
             id_low_bits: The last 16 bits of the document's id, if they are known.
         """
         best = self._nearest_endpoints
-        if tried or now_s < self._all_healthy_at_s:
+        if tried or now_s < self._last_suspension_ends_at_s:
             best = self._best_ranked_endpoints(now_s, tried)
             first_ready = min(best, key=lambda endpoint: endpoint.rests_until_s)
             if first_ready.rests_until_s > now_s:
@@ -215,10 +215,12 @@ class Endpoints:
         suspect_s = SUSPECT_S_MIN * 2.0 ** min(endpoint.failures, _BACKOFF_DOUBLINGS_MAX)
         endpoint.failures += 1
         endpoint.suspect_until_s = now_s + min(suspect_s, SUSPECT_S_MAX)
-        self._all_healthy_at_s = max(self._all_healthy_at_s, endpoint.suspect_until_s)
+        self._last_suspension_ends_at_s = max(
+            self._last_suspension_ends_at_s, endpoint.suspect_until_s
+        )
         return endpoint.failures == 1
 
     def rests(self, endpoint: Endpoint, until_s: float) -> None:
         """Avoid a server until ``until_s``, because it sent Retry-After."""
         endpoint.rests_until_s = max(endpoint.rests_until_s, until_s)
-        self._all_healthy_at_s = max(self._all_healthy_at_s, until_s)
+        self._last_suspension_ends_at_s = max(self._last_suspension_ends_at_s, until_s)

@@ -87,7 +87,7 @@ class Session:
         #: The ids of documents that were created or requested by key.
         self._ids_by_key: dict[str, str] = {}
         #: By document, when the entry expires and whether the document exists (rule 4).
-        self._recent_existence: dict[str, tuple[float, bool]] = {}
+        self._existence_cache: dict[str, tuple[float, bool]] = {}
 
     @property
     def token(self) -> str:
@@ -171,10 +171,10 @@ class Session:
         """
         existing, deleted = (now_s + RECENT_S, True), (now_s + RECENT_S, False)
         with STATE_LOCK:
-            self._recent_existence |= {
+            self._existence_cache |= {
                 name: existing if exists else deleted for name, exists in states.items()
             }
-            _evict_oldest(self._recent_existence, RECENT_MAX)
+            _evict_oldest(self._existence_cache, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
         """Whether a read result is stale, because it contradicts a recent bulk response.
@@ -183,7 +183,7 @@ class Session:
             name: The document's id, or the placeholder for its key.
             exists: Whether the read found the document.
         """
-        known = self._recent_existence.get(self._ids_by_key.get(name, name))
+        known = self._existence_cache.get(self._ids_by_key.get(name, name))
         return known is not None and known[0] > now_s and known[1] != exists
 
     def note_ids(self, ids: Mapping[str, str]) -> None:

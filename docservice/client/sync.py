@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, Un
 
 from docservice.client.bearer import Bearer, TokenSource
 from docservice.client.blocking import BlockingTransport, TransportClosed
-from docservice.client.core import ClientCore, Options, Progress, RunBatch, Urls
+from docservice.client.core import BatchRunner, ClientCore, Options, Progress, Urls
 from docservice.client.errors import NoAnswer, TakeOutcomeUnknown
 from docservice.client.session import Session
 from docservice.client.threads import STATE_LOCK, BackgroundCall
@@ -90,7 +90,7 @@ class BlockingCore(ClientCore):
         (await self._open_transport()).sleep(seconds)
 
     async def _run_batches(
-        self, batches: Iterable[Batch], run: RunBatch, progress: Progress, concurrency: int
+        self, batches: Iterable[Batch], run: BatchRunner, progress: Progress, concurrency: int
     ) -> None:
         finished: queue.Queue[BackgroundCall[int]] = queue.Queue()
         in_flight = 0

@@ -30,7 +30,7 @@ class BackgroundCall(Generic[T]):
     def __init__(self, function: Callable[[], T]) -> None:
         self._function = function
         self._context = copy_context()
-        self._done = threading.Event()
+        self._done_event = threading.Event()
         self._pid = os.getpid()
         self._error: BaseException | None = None
         self._result: T
@@ -50,11 +50,11 @@ class BackgroundCall(Generic[T]):
     @property
     def is_running(self) -> bool:
         """Whether the call is still running. A forked child does not inherit running calls."""
-        return not self._done.is_set() and self._pid == os.getpid()
+        return not self._done_event.is_set() and self._pid == os.getpid()
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for the call, and return whether it has finished."""
-        return self._done.wait(min(timeout_s, threading.TIMEOUT_MAX))
+        return self._done_event.wait(min(timeout_s, threading.TIMEOUT_MAX))
 
     def result(self) -> T:
         """Return the result of the finished call, or raise its exception."""
@@ -67,5 +67,5 @@ class BackgroundCall(Generic[T]):
             self._result = self._context.run(self._function)
         except BaseException as error:  # noqa: BLE001 (``result`` raises it)
             self._error = error
-        self._done.set()
+        self._done_event.set()
         on_done(self)

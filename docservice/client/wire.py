@@ -62,7 +62,7 @@ CONTENT_BYTES_MAX: Final = 2048
 #: The limits of one bulk request. The size is below nginx's default limit of 1 MiB; a larger
 #: operation is sent alone.
 BULK_OPERATIONS: Final = 200
-BULK_BYTES: Final = 1_000_000
+BULK_REQUEST_BYTES_MAX: Final = 1_000_000
 #: JSON escapes can make text six times as long. Beyond this size, base64 is always shorter.
 _JSON_TEXT_BYTES_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
 _RANDOM_KEY_BYTES: Final = 16
@@ -137,7 +137,7 @@ class _DocumentBody(msgspec.Struct):
             # The decoder reports a ValueError as an invalid response.
             self.data = b64decode(self.content, validate=True)
 
-    def document(self) -> Document:
+    def to_document(self) -> Document:
         if self.encoding is None and not self.attributes:
             return Document(
                 id=self.id,
@@ -290,11 +290,13 @@ def _build_operations(
     before anything is sent. The validation calls ``check``, which defaults to ``build``.
     """
     if isinstance(given, Sequence):
-        deque(_map_with_errors(check or build, given), maxlen=0)
-    return _map_with_errors(build, given)
+        deque(_map_returning_errors(check or build, given), maxlen=0)
+    return _map_returning_errors(build, given)
 
 
-def _map_with_errors(function: Callable[[T], R], given: Iterable[T]) -> Iterator[R | SteleError]:
+def _map_returning_errors(
+    function: Callable[[T], R], given: Iterable[T]
+) -> Iterator[R | SteleError]:
     for number, item in enumerate(given, 1):
         try:
             yield function(item)
@@ -312,14 +314,19 @@ def batched(
 ) -> Iterator[Batch]:
     """Split operations into batches that each fit into one bulk request.
 
-    A batch is limited by ``count_max``, by BULK_BYTES, and by the size of its session header.
+    A batch is limited by ``count_max``, by BULK_REQUEST_BYTES_MAX, and by the size of its session
+    header.
     """
     batch = Batch()
     header, batch_bytes = session.empty_header(), 0
     for operation in operations:
         known = [token for name in ids_of([operation]) for token in session.known(name)]
         size = 0 if isinstance(operation, SteleError) else len(msgspec.json.encode(operation)) + 1
-        fits = header.add(known) and len(batch) < count_max and batch_bytes + size <= BULK_BYTES
+        fits = (
+            header.add(known)
+            and len(batch) < count_max
+            and batch_bytes + size <= BULK_REQUEST_BYTES_MAX
+        )
         if batch and not fits:
             yield batch
             batch, header, batch_bytes = Batch(), session.empty_header(), 0
@@ -434,7 +441,7 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
         return None, located or _id_or_key_placeholder(operation)
     if operation["op"] != "create":
         try:
-            found = _decode_body(answer, _DocumentBody).document()
+            found = _decode_body(answer, _DocumentBody).to_document()
         except NotStele as error:
             if operation["op"] == "take":
                 # A proxy may have mangled the response to a successful take.
@@ -516,7 +523,7 @@ def _decode_result(result: _BulkResult) -> Result:
     if result.problem is not None:
         return error_of(result.problem)
     if result.created_at is None:
-        return None if result.document is None else result.document.document()
+        return None if result.document is None else result.document.to_document()
     return CreatedDocument(
         id=result.id,
         created_at=result.created_at,

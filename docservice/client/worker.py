@@ -45,14 +45,16 @@ class Worker(Generic[Opened]):
             DeprecationWarning,
             stacklevel=2,
         )
-        self._context = context
+        self._context_manager = context
         self._pid = os.getpid()
         #: The thread's event loop, the event that stops the thread, and the context's value.
-        self._started: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event, Opened]] = Future()
+        self._startup_future: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event, Opened]] = (
+            Future()
+        )
         self._pending_futures: set[Future[Any]] = set()
         self._thread = Thread(target=self._run_loop, name=name, daemon=True)
         self._thread.start()
-        self._loop, self._stopping, self.opened = self._started.result()
+        self._loop, self._stop_event, self.opened = self._startup_future.result()
 
     @property
     def is_here(self) -> bool:
@@ -80,7 +82,7 @@ class Worker(Generic[Opened]):
         if self.is_here:
             # The event loop is closed if the thread has already stopped.
             with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._stopping.set)
+                self._loop.call_soon_threadsafe(self._stop_event.set)
 
     def join(self, timeout_s: float | None = None) -> None:
         """Wait until the thread has stopped, or the timeout has passed."""
@@ -91,10 +93,10 @@ class Worker(Generic[Opened]):
         try:
             loop.run_until_complete(self._serve(loop))
         except Exception as error:
-            if self._started.done():
+            if self._startup_future.done():
                 raise
             # The constructor is waiting, and raises the error.
-            self._started.set_exception(error)
+            self._startup_future.set_exception(error)
         finally:
             loop.close()
             # These calls were submitted too late to start.
@@ -102,9 +104,9 @@ class Worker(Generic[Opened]):
                 future.cancel()
 
     async def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
-        async with self._context as opened:
+        async with self._context_manager as opened:
             stopping = asyncio.Event()
-            self._started.set_result((loop, stopping, opened))
+            self._startup_future.set_result((loop, stopping, opened))
             await stopping.wait()
             in_flight = asyncio.all_tasks() - {asyncio.current_task()}
             for task in in_flight:

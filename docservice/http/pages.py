@@ -16,7 +16,7 @@ from importlib.resources import files
 from string import Template
 from typing import Final
 
-from docservice.client.errors import CATALOGUE, TYPE_PREFIX, Problem
+from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX, Problem
 from docservice.http.headers import prefers_html
 from docservice.http.openapi import openapi_json
 from docservice.http.problems import (
@@ -53,7 +53,7 @@ class DocsPages:
 
     def respond(self, method: str, target: str, headers: Headers) -> Reply:
         """Return the page at a path. Raises RequestRefused."""
-        kind = CATALOGUE.get(target.removeprefix(TYPE_PREFIX))
+        kind = CATALOGUE.get(target.removeprefix(PROBLEM_TYPE_PREFIX))
         if kind is None and target not in {ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE}:
             raise RequestRefused(
                 "no-such-page", f"the path is {quote_safely(target)}; /docs lists all paths"
@@ -98,7 +98,8 @@ def _load_template(name: str) -> str:
 def _error_code_table_rows(*, secure: bool) -> str:
     """Format the API's error codes as the rows of an HTML table."""
     return "\n".join(
-        f'<tr><td>{kind.status}</td><td><a href="{TYPE_PREFIX}{kind.code}">{kind.code}</a></td>'
+        f"<tr><td>{kind.status}</td>"
+        f'<td><a href="{PROBLEM_TYPE_PREFIX}{kind.code}">{kind.code}</a></td>'
         f"<td>{html.escape(kind.title)}</td>"
         f'<td data-name="Retry unchanged">{"yes" if kind.retryable else ""}</td></tr>'
         for kind in sorted(CATALOGUE.values(), key=lambda kind: kind.status)

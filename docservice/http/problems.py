@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from docservice.authentication import TokenMissing
-from docservice.client.errors import CATALOGUE, TYPE_PREFIX
+from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
 from docservice.http.server.messages import RequestRefused
 from kvnode.errors import Outcome, StoreError
 
@@ -80,7 +80,7 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
     if isinstance(error, TokenMissing):
         detail = "The request has no token; send the header Authorization: Bearer TOKEN."
     return Problem(
-        type=TYPE_PREFIX + kind.code,
+        type=PROBLEM_TYPE_PREFIX + kind.code,
         title=kind.title,
         status=kind.status,
         detail=detail or kind.detail,

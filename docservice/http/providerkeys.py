@@ -25,7 +25,7 @@ import aiohttp
 import msgspec
 
 from kvnode.log import Log
-from kvnode.security.provider import IdentityProvider, UnusableKeys
+from kvnode.security.provider import IdentityProvider, UnusableKeySet
 from kvnode.topology.settings import AuthSettings
 
 REFRESH_INTERVAL_S: Final = 300.0
@@ -90,12 +90,12 @@ async def download_keys(url: str) -> bytes:
         session.get(url, allow_redirects=False) as response,
     ):
         if response.status != _HTTP_OK:
-            raise UnusableKeys(f"The identity provider responded with status {response.status}.")
+            raise UnusableKeySet(f"The identity provider responded with status {response.status}.")
         body = bytearray()
         async for chunk in response.content.iter_any():
             body += chunk
             if len(body) > KEY_SET_BYTES_MAX:
-                raise UnusableKeys(f"The key set is larger than {KEY_SET_BYTES_MAX:,} bytes.")
+                raise UnusableKeySet(f"The key set is larger than {KEY_SET_BYTES_MAX:,} bytes.")
         return bytes(body)
 
 
@@ -150,7 +150,7 @@ class _KeyRefresher:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
                 published = await self._fetch_keys()
             count = self.provider.load_key_set(published)
-        except (aiohttp.ClientError, TimeoutError, OSError, UnusableKeys) as error:
+        except (aiohttp.ClientError, TimeoutError, OSError, UnusableKeySet) as error:
             self.provider.fetch_error = reason = _failure_reason(error)
             self._log_if_changed("provider.keys_missing", self._log.warning, reason=reason)
         else:
@@ -165,11 +165,11 @@ class _KeyRefresher:
         try:
             cached = msgspec.json.decode(self._cache_path.read_bytes(), type=_CachedKeys)
             if (cached.jwks, cached.issuer) != (settings.jwks, settings.issuer):
-                raise UnusableKeys(  # noqa: TRY301
+                raise UnusableKeySet(  # noqa: TRY301
                     f"The signing keys cached in {self._cache_path} are from another provider."
                 )
             count = self.provider.load_key_set(cached.published)
-        except (OSError, UnusableKeys, msgspec.MsgspecError) as error:
+        except (OSError, UnusableKeySet, msgspec.MsgspecError) as error:
             self._log.warning("provider.keys_not_recalled", reason=str(error))
         else:
             self.provider.fetch_error = trouble

@@ -14,7 +14,7 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Final
 
-from docservice.client.errors import TYPE_PREFIX
+from docservice.client.errors import PROBLEM_TYPE_PREFIX
 from docservice.documents import Created, Found
 from docservice.http.bodies import BodyWriter, created_document_json, encode_json
 from docservice.http.cors import Cors
@@ -366,7 +366,7 @@ def route_of(path: str) -> str:
         return OBJECT_ROUTE
     if path in _PAGE_ROUTES:
         return path
-    return PROBLEM_PAGE_ROUTE if path.startswith(TYPE_PREFIX) else UNMATCHED_ROUTE
+    return PROBLEM_PAGE_ROUTE if path.startswith(PROBLEM_TYPE_PREFIX) else UNMATCHED_ROUTE
 
 
 def _acks_header_for_read(fetched: Fetched) -> str:

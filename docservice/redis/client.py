@@ -25,7 +25,7 @@ from docservice.service import Service
 #: The release of Redis whose replies the supported commands follow. Clients choose commands by it.
 REDIS_VERSION: Final = b"7.0.0"
 #: The limit on a command before authentication, and on a client's token and name.
-HANDSHAKE_BYTES_MAX: Final = 24 * 1024
+UNAUTHENTICATED_COMMAND_BYTES_MAX: Final = 24 * 1024
 _CLIENT_NAME_PATTERN: Final = re.compile(rb"[!-~]*")
 _ALL_INFO_SECTIONS: Final = frozenset({b"all", b"default", b"everything"})
 NO_TRANSACTIONS_MESSAGE: Final = (
@@ -115,7 +115,7 @@ class ClientCommands:
 
     def _authenticate(self, client: Client, password: bytes) -> None:
         """Authenticate a connection, using the Redis password as a Stele bearer token."""
-        if len(password) > HANDSHAKE_BYTES_MAX:
+        if len(password) > UNAUTHENTICATED_COMMAND_BYTES_MAX:
             raise CommandError(Unauthorized.code, "WRONGPASS The password is not a Stele token.")
         token = password.decode(errors="replace").strip()
         try:
@@ -193,6 +193,8 @@ def _validate_client_name(name: bytes) -> bytes:
         raise invalid_command_error(
             "Client names cannot contain spaces, newlines or special characters."
         )
-    if len(name) > HANDSHAKE_BYTES_MAX:
-        raise invalid_command_error(f"the client name is longer than {HANDSHAKE_BYTES_MAX:,} bytes")
+    if len(name) > UNAUTHENTICATED_COMMAND_BYTES_MAX:
+        raise invalid_command_error(
+            f"the client name is longer than {UNAUTHENTICATED_COMMAND_BYTES_MAX:,} bytes"
+        )
     return name

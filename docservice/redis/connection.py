@@ -7,8 +7,9 @@ Rules
    requests through one connection. A command with several keys never runs concurrently with another
    command of the connection.
 2. A command is not parsed until it can start. The server stops reading the socket while it has more
-   than BACKLOG_BYTES of unparsed input. Many clients send a whole pipeline before they read any
-   reply. So the limit rises to STALLED_BACKLOG_BYTES while the client is not reading.
+   than BUFFERED_INPUT_BYTES_MAX of unparsed input. Many clients send a whole pipeline before they
+   read any reply. So the limit rises to STALLED_CLIENT_INPUT_BYTES_MAX while the client is not
+   reading.
 3. Input, commands in flight and unsent replies count towards ``http.memory_bytes_max``.
 4. The client has ``http.body_timeout_s`` to finish sending a command, and to read a reply. An
    authenticated connection has no idle timeout, as Redis clients expect, but it may be evicted to
@@ -26,7 +27,7 @@ from typing import Final
 
 import msgspec
 
-from docservice.redis.client import HANDSHAKE_BYTES_MAX, Client
+from docservice.redis.client import UNAUTHENTICATED_COMMAND_BYTES_MAX, Client
 from docservice.redis.dispatch import Command, Dispatcher, KeyCommand
 from docservice.redis.parser import (
     ARGUMENTS_MAX,
@@ -41,14 +42,14 @@ from kvnode.capacity.listener import Admission, ClientListener
 from kvnode.capacity.sockets import ClientSocket
 from kvnode.work import SuspendedCoroutine, start
 
-BACKLOG_BYTES: Final = 64 * 1024
-STALLED_BACKLOG_BYTES: Final = 8 * 1024 * 1024
+BUFFERED_INPUT_BYTES_MAX: Final = 64 * 1024
+STALLED_CLIENT_INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
 #: The room for keys in one command, in addition to the largest value. It is enough for 1,000 keys.
 KEY_BYTES_PER_COMMAND_MAX: Final = 256 * 1024
 #: How long a connection stays after its node has started to drain. Load balancers need that time
 #: to notice, or the client would reconnect to the same node.
 DRAIN_CLOSE_DELAY_S: Final = 1.0
-LINGER_S: Final = 1.0
+LINGERING_CLOSE_S: Final = 1.0
 #: After this many commands in a row, other connections get their turn.
 _COMMANDS_PER_LOOP_ITERATION: Final = 128
 #: The memory of a command in flight, without its arguments and its reply.
@@ -60,7 +61,7 @@ class _ReplySlot(msgspec.Struct, eq=False):
 
     reserved_bytes: int
     reply: bytes | None = None
-    work: SuspendedCoroutine[bytes] | None = None
+    running_command: SuspendedCoroutine[bytes] | None = None
 
 
 class Connection(ClientSocket):
@@ -76,17 +77,17 @@ class Connection(ClientSocket):
         super().__init__(loop)
         self._listener, self._dispatcher = listener, dispatcher
         self._client = Client(
-            client_id, self._address, self._reserve_memory, not dispatcher.needs_token
+            client_id, self._client_address, self._reserve_memory, not dispatcher.needs_token
         )
         self._command_bytes_max = dispatcher.content_bytes_max + KEY_BYTES_PER_COMMAND_MAX
         self._parser = Parser(
-            HANDSHAKE_BYTES_MAX if dispatcher.needs_token else self._command_bytes_max
+            UNAUTHENTICATED_COMMAND_BYTES_MAX if dispatcher.needs_token else self._command_bytes_max
         )
         #: A parsed command that has to wait for those in flight.
         self._blocked_command: list[bytes] | None = None
         self._reply_slots: deque[_ReplySlot] = deque()
         #: The keys of the commands in flight, and None for a command that has several.
-        self._busy_keys: set[bytes | None] = set()
+        self._keys_in_flight: set[bytes | None] = set()
         self._input_memory = MemoryReservation(listener.capacity)
         self._command_memory = MemoryReservation(listener.capacity)
         self._output_memory = MemoryReservation(listener.capacity)
@@ -122,7 +123,9 @@ class Connection(ClientSocket):
         listener.connections[self] = None
         if admission is Admission.REFUSED:
             # Clients recognise this text.
-            self._fail(CommandError("too-many-connections", "ERR max number of clients reached"))
+            self._close_with_error(
+                CommandError("too-many-connections", "ERR max number of clients reached")
+            )
             self._process_commands()
 
     def data_received(self, data: bytes) -> None:
@@ -130,7 +133,7 @@ class Connection(ClientSocket):
             return
         listener = self._listener
         if listener.closes_after_response:
-            listener.record_lingering_client(self._address())
+            listener.record_lingering_client(self._client_address())
         is_busy = (
             self._reply_slots
             or self._input_memory.size
@@ -183,13 +186,13 @@ class Connection(ClientSocket):
         if self._closed_at_s is not None:
             transport = self.transport
             is_sent = not (self._uses_tls or (transport and transport.get_write_buffer_size()))
-            if now_s - self._closed_at_s > (LINGER_S if is_sent else http.body_timeout_s):
+            if now_s - self._closed_at_s > (LINGERING_CLOSE_S if is_sent else http.body_timeout_s):
                 self._abort()
         elif _has_timed_out(self._write_blocked_since_s, http.body_timeout_s, now_s):
             self._abort()
         elif _has_timed_out(self._partial_command_since_s, http.body_timeout_s, now_s):
             message = f"ERR the command did not arrive within {http.body_timeout_s:g} s"
-            self._fail(CommandError("request-timeout", message))
+            self._close_with_error(CommandError("request-timeout", message))
             self._process_commands()
         elif _has_timed_out(self._draining_since_s, DRAIN_CLOSE_DELAY_S, now_s) or (
             not self._client.is_authenticated and now_s - self._opened_at_s > http.idle_timeout_s
@@ -223,8 +226,8 @@ class Connection(ClientSocket):
         self._drop_input()
         self._abort()
         for slot in tuple(self._reply_slots):
-            if slot.work is not None:
-                slot.work.cancel()
+            if slot.running_command is not None:
+                slot.running_command.cancel()
 
     # Running commands.
 
@@ -283,10 +286,10 @@ class Connection(ClientSocket):
         try:
             return self._parser.next()
         except CommandTooLarge as large:
-            self._reply(self._dispatcher.reject(self._too_large_error(large)), 0)
+            self._send_or_queue_reply(self._dispatcher.reject(self._too_large_error(large)), 0)
             return []
         except ProtocolError as error:
-            self._fail(CommandError("protocol-error", f"ERR Protocol error: {error}"))
+            self._close_with_error(CommandError("protocol-error", f"ERR Protocol error: {error}"))
             return None
 
     def _start_command(self, arguments: list[bytes]) -> bool:
@@ -305,7 +308,7 @@ class Connection(ClientSocket):
             message = "TRYAGAIN the node is serving too many requests (http.requests_max)"
             outcome = dispatcher.reject(CommandError("too-many-requests", message), command)
         if isinstance(outcome, bytes):
-            self._reply(outcome, reserved)
+            self._send_or_queue_reply(outcome, reserved)
             if client.has_quit:
                 self._drop_input()
             elif client.is_authenticated:
@@ -316,11 +319,11 @@ class Connection(ClientSocket):
             self._input_memory.resize(min(self._input_memory.size, self._parser.memory_bytes))
             size = _COMMAND_OVERHEAD_BYTES + sum(map(len, arguments))
             reserved = size if self._command_memory.resize(size) else 0
-        slot, key = _ReplySlot(reserved), _single_key(command, arguments)
+        slot, key = _ReplySlot(reserved), _key_if_single_key_command(command, arguments)
         self._reply_slots.append(slot)
-        self._busy_keys.add(key)
+        self._keys_in_flight.add(key)
         listener.requests_in_flight += 1
-        slot.work = start(outcome, partial(self._on_reply, slot, key))
+        slot.running_command = start(outcome, partial(self._on_reply, slot, key))
         return True
 
     def _reserve_pipeline_memory(self, command: Command, arguments: list[bytes]) -> int:
@@ -330,11 +333,11 @@ class Connection(ClientSocket):
         keys may conflict with those of a running command. It must also wait if memory use would
         exceed half of the limit, so that pipelines do not starve other clients.
         """
-        if None in self._busy_keys:
+        if None in self._keys_in_flight:
             return 0
         if isinstance(command, KeyCommand):
-            key = _single_key(command, arguments)
-            if key is None or key in self._busy_keys:
+            key = _key_if_single_key_command(command, arguments)
+            if key is None or key in self._keys_in_flight:
                 return 0
         size = (
             _COMMAND_OVERHEAD_BYTES + sum(map(len, arguments)) + self._dispatcher.content_bytes_max
@@ -360,7 +363,7 @@ class Connection(ClientSocket):
 
     # Replying.
 
-    def _reply(self, reply: bytes, reserved: int) -> None:
+    def _send_or_queue_reply(self, reply: bytes, reserved: int) -> None:
         if self._reply_slots:
             self._reply_slots.append(_ReplySlot(reserved, reply))
         else:
@@ -372,8 +375,8 @@ class Connection(ClientSocket):
         ``reply`` is None if the command was cancelled, which aborts the connection.
         """
         self._listener.requests_in_flight -= 1
-        self._busy_keys.discard(key)
-        slot.reply, slot.work = reply or b"", None
+        self._keys_in_flight.discard(key)
+        slot.reply, slot.running_command = reply or b"", None
         if reply is None:
             self._abort()
         slots, released = self._reply_slots, 0
@@ -415,7 +418,7 @@ class Connection(ClientSocket):
         if not self._input_memory.resize(
             buffered_bytes + sum(map(len, self._blocked_command or ()))
         ):
-            self._fail(low_memory_error())
+            self._close_with_error(low_memory_error())
             needs_input = True
         if self._is_closing and needs_input and not self._reply_slots:
             self._close_gracefully(transport)
@@ -424,7 +427,7 @@ class Connection(ClientSocket):
         elif self._partial_command_since_s is None:
             self._partial_command_since_s = self._listener.now_s
         is_stalled = self.writing_paused and self._client.is_authenticated
-        backlog_max = STALLED_BACKLOG_BYTES if is_stalled else BACKLOG_BYTES
+        backlog_max = STALLED_CLIENT_INPUT_BYTES_MAX if is_stalled else BUFFERED_INPUT_BYTES_MAX
         pauses = buffered_bytes > backlog_max and not needs_input and not self._is_closing
         if pauses != self._is_reading_paused and not transport.is_closing() and not self._has_eof:
             self._is_reading_paused = pauses
@@ -433,7 +436,7 @@ class Connection(ClientSocket):
             else:
                 transport.resume_reading()
 
-    def _fail(self, error: CommandError) -> None:
+    def _close_with_error(self, error: CommandError) -> None:
         """Close the connection with an error, after replying to the commands in flight."""
         self._closing_error_reply = self._dispatcher.reject(error)
         self._drop_input()
@@ -457,12 +460,12 @@ class Connection(ClientSocket):
         if not self._reply_slots:
             self._listener.remove_connection(self)
 
-    def _address(self) -> str:
+    def _client_address(self) -> str:
         peer = self.transport.get_extra_info("peername") if self.transport is not None else None
         return str(peer[0]) if peer else ""
 
 
-def _single_key(command: Command, arguments: list[bytes]) -> bytes | None:
+def _key_if_single_key_command(command: Command, arguments: list[bytes]) -> bytes | None:
     """Return the key of a command, or None if it does not have exactly one."""
     has_several = isinstance(command, KeyCommand) and command.takes_many_keys and len(arguments) > 2
     return None if has_several or len(arguments) < 2 else arguments[1]

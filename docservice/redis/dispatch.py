@@ -20,7 +20,7 @@ from docservice.documents import DocumentService
 from docservice.quotas import QuotaAccount
 from docservice.redis import replies
 from docservice.redis.client import NO_TRANSACTIONS_MESSAGE, Client, ClientCommands
-from docservice.redis.keyspace import KeyCommands, Outcome
+from docservice.redis.keyspace import KeyCommands, ReplyOrCoroutine
 from docservice.redis.metrics import UNKNOWN_COMMAND_LABEL, RedisMetrics
 from docservice.redis.parser import ARGUMENTS_MAX
 from docservice.service import Caller, Service
@@ -60,7 +60,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
     name: str
     arity: range
     histogram: DurationHistogram
-    run: Callable[[Client, DocumentService, list[bytes]], Outcome]
+    run: Callable[[Client, DocumentService, list[bytes]], ReplyOrCoroutine]
     scopes: tuple[Scope, ...]
     takes_many_keys: bool
 
@@ -95,13 +95,13 @@ class Dispatcher:
             UNKNOWN_COMMAND_LABEL,
             range(_UNLIMITED_ARGUMENTS + 1),
             metrics.create_histogram(UNKNOWN_COMMAND_LABEL),
-            _unknown_command,
+            _reject_unknown_command,
         )
 
     def find(self, name: bytes) -> Command:
         return self._commands.get(name) or self._commands.get(name.upper(), self._unknown_command)
 
-    def run(self, client: Client, command: Command, arguments: list[bytes]) -> Outcome:
+    def run(self, client: Client, command: Command, arguments: list[bytes]) -> ReplyOrCoroutine:
         """Run a command, and return its encoded reply or a coroutine that produces the reply.
 
         Exceptions are never raised; they become error replies.
@@ -198,7 +198,7 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         name: str,
         arity_min: int,
         arity_max: int,
-        run: Callable[[Client, DocumentService, list[bytes]], Outcome],
+        run: Callable[[Client, DocumentService, list[bytes]], ReplyOrCoroutine],
         *scopes: Scope,
         takes_many_keys: bool = False,
     ) -> KeyCommand:
@@ -230,7 +230,7 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
     ]
 
 
-def _unknown_command(_: Client, arguments: list[bytes]) -> bytes:
+def _reject_unknown_command(_: Client, arguments: list[bytes]) -> bytes:
     raise replies.unsupported_feature_error(
         f"unknown command {replies.quote_argument(arguments[0])}: Stele supports only a "
         "write-once subset of Redis, in which a key is set once, read and deleted, and neither its "

@@ -42,9 +42,9 @@ from kvnode.topology.settings import ClusterSettings, resolve_quorum
 from kvnode.work import await_callback, run_concurrently
 
 #: The reply, or a coroutine that returns it.
-Outcome = bytes | Coroutine[Any, Any, bytes]
+ReplyOrCoroutine = bytes | Coroutine[Any, Any, bytes]
 #: Reads or takes one document within a deadline. None means that the key has no value.
-_Fetch = Callable[[DocumentService, DocumentId, float], Awaitable[Create | None]]
+_FetchDocument = Callable[[DocumentService, DocumentId, float], Awaitable[Create | None]]
 
 MGET_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Limits on the keys that one connection has in flight, and on the possible size of their values.
@@ -64,28 +64,36 @@ class KeyCommands:
         self.concurrency = min(
             _CONCURRENCY_MAX, _CONCURRENT_BYTES_MAX // settings.documents.content_bytes_max
         )
-        self._majority_read = self._read_options = ReadOptions(majority, sloppy=False)
+        self._majority_read_options = self._read_options = ReadOptions(majority, sloppy=False)
         if redis.read_consistency == "one":
             self._read_options = ReadOptions(1, sloppy=settings.replication.sloppy)
         has_regions = len(settings.region_names) > 1
         everywhere = WriteOptions(majority, sloppy=False, each_region=has_regions)
-        self._set_nx_quorums = self._write_quorums = Quorums(self._majority_read, everywhere)
+        self._set_nx_quorums = self._write_quorums = Quorums(
+            self._majority_read_options, everywhere
+        )
         if redis.write_consistency == "quorum":
-            self._write_quorums = Quorums(self._majority_read, WriteOptions(majority, sloppy=False))
+            self._write_quorums = Quorums(
+                self._majority_read_options, WriteOptions(majority, sloppy=False)
+            )
 
     # Reading.
 
-    def get(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+    def get(
+        self, client: Client, documents: DocumentService, arguments: list[bytes]
+    ) -> ReplyOrCoroutine:
         document_id = documents.id_of_key(to_idempotency_key(arguments[1]))
         found = documents.read_local(document_id, self._read_options, Session())
         if found is not None:
             return bulk(found.create.content)
-        return self._value_reply(
+        return self._fetch_and_encode_value(
             self._read, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.protocol]
         )
 
-    def mget(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
-        return self._mget_reply(
+    def mget(
+        self, client: Client, documents: DocumentService, arguments: list[bytes]
+    ) -> ReplyOrCoroutine:
+        return self._fetch_and_encode_values(
             client, documents, arguments[1:], NULL_REPLY_BY_PROTOCOL[client.protocol]
         )
 
@@ -100,7 +108,7 @@ class KeyCommands:
 
     async def strlen(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
         create = await self._read(
-            documents, _document_id_of_key(documents, arguments[1]), self._deadline_s()
+            documents, _document_id_of_key(documents, arguments[1]), self._new_deadline_s()
         )
         return integer(0 if create is None else len(create.content))
 
@@ -114,7 +122,7 @@ class KeyCommands:
     async def _remaining_ttl_ms(self, documents: DocumentService, key: bytes) -> int:
         """Return a key's remaining TTL, or -1 if it has no TTL, or -2 if it does not exist."""
         create = await self._read(
-            documents, _document_id_of_key(documents, key), self._deadline_s()
+            documents, _document_id_of_key(documents, key), self._new_deadline_s()
         )
         if create is None:
             return -2
@@ -122,13 +130,17 @@ class KeyCommands:
             return -1
         return max(0, create.expires_at_ms - self._wall_ms())
 
-    async def _value_reply(
-        self, fetch: _Fetch, documents: DocumentService, document_id: DocumentId, null: bytes
+    async def _fetch_and_encode_value(
+        self,
+        fetch: _FetchDocument,
+        documents: DocumentService,
+        document_id: DocumentId,
+        null: bytes,
     ) -> bytes:
-        create = await fetch(documents, document_id, self._deadline_s())
+        create = await fetch(documents, document_id, self._new_deadline_s())
         return null if create is None else bulk(create.content)
 
-    async def _mget_reply(
+    async def _fetch_and_encode_values(
         self, client: Client, documents: DocumentService, keys: list[bytes], null: bytes
     ) -> bytes:
         values: list[bytes] = []
@@ -161,30 +173,42 @@ class KeyCommands:
 
     # Writing.
 
-    def set(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+    def set(
+        self, client: Client, documents: DocumentService, arguments: list[bytes]
+    ) -> ReplyOrCoroutine:
         ttl_s, is_exclusive = parse_set_options(arguments[3:])
         new = NewDocument(
             arguments[2], ttl_s, to_idempotency_key(arguments[1]), exclusive=is_exclusive
         )
-        return self._put(documents, new, key_exists_reply=NULL_REPLY_BY_PROTOCOL[client.protocol])
+        return self._store_value(
+            documents, new, key_exists_reply=NULL_REPLY_BY_PROTOCOL[client.protocol]
+        )
 
-    def setnx(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+    def setnx(
+        self, _: Client, documents: DocumentService, arguments: list[bytes]
+    ) -> ReplyOrCoroutine:
         new = NewDocument(arguments[2], None, to_idempotency_key(arguments[1]), exclusive=True)
-        return self._put(documents, new, success_reply=integer(1), key_exists_reply=integer(0))
+        return self._store_value(
+            documents, new, success_reply=integer(1), key_exists_reply=integer(0)
+        )
 
-    def setex(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+    def setex(
+        self, _: Client, documents: DocumentService, arguments: list[bytes]
+    ) -> ReplyOrCoroutine:
         ttl_s = ttl_seconds(arguments[2], b"EX", "setex")
-        return self._put(
+        return self._store_value(
             documents, NewDocument(arguments[3], ttl_s, to_idempotency_key(arguments[1]))
         )
 
-    def psetex(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+    def psetex(
+        self, _: Client, documents: DocumentService, arguments: list[bytes]
+    ) -> ReplyOrCoroutine:
         ttl_s = ttl_seconds(arguments[2], b"PX", "psetex")
-        return self._put(
+        return self._store_value(
             documents, NewDocument(arguments[3], ttl_s, to_idempotency_key(arguments[1]))
         )
 
-    async def _put(
+    async def _store_value(
         self,
         documents: DocumentService,
         new: NewDocument,
@@ -198,7 +222,7 @@ class KeyCommands:
             key_exists_reply: The reply if SET NX finds that the key already exists.
         """
         quorums = self._set_nx_quorums if new.exclusive else self._write_quorums
-        deadline_s = self._deadline_s()
+        deadline_s = self._new_deadline_s()
         try:
             await await_callback(
                 partial(
@@ -206,14 +230,14 @@ class KeyCommands:
                 )
             )
         except KeyReused:
-            winner = await self._await_winning_put(documents, new, deadline_s)
+            winner = await self._wait_for_winning_set(documents, new, deadline_s)
             if new.exclusive:
                 return key_exists_reply
             if winner.content != new.content:
                 raise
         return success_reply
 
-    async def _await_winning_put(
+    async def _wait_for_winning_set(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float
     ) -> Create:
         """Wait until the document of a concurrent SET of the same key is readable, and return it.
@@ -227,7 +251,7 @@ class KeyCommands:
         while True:
             try:
                 found = await documents.read(
-                    document_id, self._majority_read, deadline_s, Session()
+                    document_id, self._majority_read_options, deadline_s, Session()
                 )
             except DocumentDeleted as deleted:
                 raise KeyDeleted(str(deleted)) from None
@@ -245,9 +269,11 @@ class KeyCommands:
 
     # Deleting.
 
-    def getdel(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+    def getdel(
+        self, client: Client, documents: DocumentService, arguments: list[bytes]
+    ) -> ReplyOrCoroutine:
         document_id = _document_id_of_key(documents, arguments[1])
-        return self._value_reply(
+        return self._fetch_and_encode_value(
             _take, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.protocol]
         )
 
@@ -263,23 +289,25 @@ class KeyCommands:
 
     # Shared steps.
 
-    def _deadline_s(self) -> float:
+    def _new_deadline_s(self) -> float:
         return self._now_s() + self._timeout_s
 
     async def _fetch_in_batches(
-        self, fetch: _Fetch, documents: DocumentService, keys: list[bytes]
+        self, fetch: _FetchDocument, documents: DocumentService, keys: list[bytes]
     ) -> AsyncGenerator[Sequence[Create | Exception | None], None]:
         """Fetch keys in concurrent batches that share one deadline, and yield results in order."""
-        deadline_s = self._deadline_s()
+        deadline_s = self._new_deadline_s()
 
-        async def attempt(key: bytes) -> Create | Exception | None:
+        async def fetch_or_error(key: bytes) -> Create | Exception | None:
             try:
                 return await fetch(documents, _document_id_of_key(documents, key), deadline_s)
             except Exception as error:  # noqa: BLE001 (the command raises it)
                 return error
 
         for start in range(0, len(keys), self.concurrency):
-            yield await run_concurrently(map(attempt, keys[start : start + self.concurrency]))
+            yield await run_concurrently(
+                map(fetch_or_error, keys[start : start + self.concurrency])
+            )
 
 
 def _document_id_of_key(documents: DocumentService, key: bytes) -> DocumentId:

@@ -17,7 +17,7 @@ from kvnode.views.rates import Traffic
 #: The metric label for input that is not a supported command.
 UNKNOWN_COMMAND_LABEL: Final = "other"
 #: Errors that HTTP reports with status 429 or 5xx, and that therefore count as errors of the node.
-_SERVER_ERRORS: Final = frozenset(
+_SERVER_ERROR_CODES: Final = frozenset(
     {
         "disk-low",
         "internal",
@@ -57,7 +57,7 @@ class RedisMetrics(Collector):
             self._histograms_by_kind[kind].append(count)
         return count
 
-    def add_to_traffic(self, other: Traffic) -> Traffic:
+    def add_redis_request_counts(self, other: Traffic) -> Traffic:
         """Add the counts of Redis reads, creates and deletes to ``other``, and return the sum."""
         counts = [count for group in self._histograms_by_kind.values() for count in group]
         totals = {
@@ -67,7 +67,7 @@ class RedisMetrics(Collector):
         if not any(totals.values()):
             return other
         errors = sum(
-            count.count_by_outcome.get(code, 0) for count in counts for code in _SERVER_ERRORS
+            count.count_by_outcome.get(code, 0) for count in counts for code in _SERVER_ERROR_CODES
         )
         return Traffic(
             requests=other.requests + sum(totals.values()),

@@ -67,7 +67,7 @@ class Parser:
         #: The limit on the total length of a command's arguments.
         self.bytes_max = bytes_max
         #: The input that is being parsed, and the position in it.
-        self._data, self._position = b"", 0
+        self._input_being_parsed, self._position = b"", 0
         #: Later input. To keep parsing linear, it is appended only once ``_bytes_needed`` bytes
         #: have arrived.
         self._buffered_input, self._bytes_needed = bytearray(), 1
@@ -82,7 +82,7 @@ class Parser:
     @property
     def memory_bytes(self) -> int:
         """The memory used by buffered input and by a partly parsed command."""
-        held = len(self._data) + len(self._buffered_input)
+        held = len(self._input_being_parsed) + len(self._buffered_input)
         if self._missing_argument_count:
             held += min(self._argument_bytes, self.bytes_max) + _ARGUMENT_OVERHEAD_BYTES * (
                 1 + len(self._arguments)
@@ -90,25 +90,29 @@ class Parser:
         return held
 
     def feed(self, data: bytes) -> None:
-        if self._data or self._buffered_input:
+        if self._input_being_parsed or self._buffered_input:
             self._buffered_input += data
         else:
-            self._data = data
+            self._input_being_parsed = data
 
     def next(self) -> list[bytes] | None:
         """Return the next command, which may be empty, or None if it is incomplete.
 
         Raises CommandTooLarge, or ProtocolError, after which the parser must not be used.
         """
-        command = self._parse() if self._data else None
+        command = self._parse() if self._input_being_parsed else None
         if command is None and len(self._buffered_input) >= self._bytes_needed:
-            self._data += self._buffered_input
+            self._input_being_parsed += self._buffered_input
             self._buffered_input.clear()
             return self._parse()
         return command
 
     def _parse(self) -> list[bytes] | None:
-        data, position, missing = self._data, self._position, self._missing_argument_count
+        data, position, missing = (
+            self._input_being_parsed,
+            self._position,
+            self._missing_argument_count,
+        )
         if missing:
             arguments, size = self._arguments, self._argument_bytes
         elif header := _MATCH_ARRAY_HEADER(data, position):
@@ -202,11 +206,11 @@ class Parser:
 
     def _buffer_remainder(self, data: bytes, position: int, wanted: int) -> None:
         """Keep the input from ``position`` on, and resume parsing after ``wanted`` more bytes."""
-        self._data, self._position, self._bytes_needed = data[position:], 0, wanted
+        self._input_being_parsed, self._position, self._bytes_needed = data[position:], 0, wanted
 
     def _advance_to_next_command(self, data: bytes, position: int) -> None:
         """Move to the next command at ``position``, and free the previous command's arguments."""
         self._arguments = []
-        self._data, self._position, self._bytes_needed = (
+        self._input_being_parsed, self._position, self._bytes_needed = (
             (data, position, 1) if position < len(data) else (b"", 0, 1)
         )

@@ -92,10 +92,10 @@ def error_code(error: Exception) -> str:
 
 def error_reply(error: Exception) -> bytes:
     # A line break would end the reply early, and the rest would pass for the next reply.
-    return b"-%b\r\n" % " ".join(_message(error).split()).encode(errors="backslashreplace")
+    return b"-%b\r\n" % " ".join(_error_message(error).split()).encode(errors="backslashreplace")
 
 
-def _message(error: Exception) -> str:
+def _error_message(error: Exception) -> str:
     match error:
         case CommandError():
             message = str(error)

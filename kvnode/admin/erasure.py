@@ -20,7 +20,7 @@ from kvnode.codec import encode
 from kvnode.errors import Malformed, Refused, StoreError
 from kvnode.node import Node
 from kvnode.record import Record, Tombstone
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.security.identity import NAME_RULE, is_valid_name
@@ -104,7 +104,7 @@ def _requested_document_id(node: Node, request: EraseRequest) -> DocumentId:
 
 async def _send_erase_to_all(
     node: Node, stored_id: bytes, tombstone: Tombstone
-) -> dict[NodeId, Outcome]:
+) -> dict[NodeId, ResponseOrFailure]:
     fields = [stored_id, encode(stored_id, Record(tombstone=tombstone))]
     requester = Requester(node.transport, node.clock, _REQUEST_TIMEOUT_S)
     outcomes = dict(await requester.send_all(node.all_peers(), Op.ERASE, fields))
@@ -112,13 +112,13 @@ async def _send_erase_to_all(
         own = node.background.erase_requests.request(stored_id, tombstone)
         outcomes[node.own_settings.node_id] = list(msgspec.structs.astuple(own))
     except StoreError as error:
-        outcomes[node.own_settings.node_id] = Lost(error.code, str(error), sent=False)
+        outcomes[node.own_settings.node_id] = RpcFailure(error.code, str(error), sent=False)
     return {name: outcomes[name] for name in (*node.rings.nodes, *outcomes) if name in outcomes}
 
 
-def _build_node_receipt(node: Node, name: NodeId, outcome: Outcome) -> NodeReceipt:
+def _build_node_receipt(node: Node, name: NodeId, outcome: ResponseOrFailure) -> NodeReceipt:
     region = node.rings.region_of.get(name, node.region)
-    if isinstance(outcome, Lost):
+    if isinstance(outcome, RpcFailure):
         if node.replica.region_states.is_gone(region):
             return NodeReceipt(name, region, "unreachable", reason="its region is declared gone")
         is_down = outcome.code in ("unreachable", "timeout")

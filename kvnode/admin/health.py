@@ -140,7 +140,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     lag_s, contradicted = background.budget.lag_s, background.removal_verifier.surviving_copy_count
     corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
     damage: Code = "damage" if healed >= corrupt else "damage-left"
-    why = certificates.provider_warning() if certificates else ""
+    why = certificates.identity_provider_warning() if certificates else ""
     guard = replica.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000

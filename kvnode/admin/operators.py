@@ -31,9 +31,9 @@ from kvnode.security.identity import (
     is_valid_name,
     operator_revocation_name,
     peer_issued_at_s,
-    subject_of,
+    peer_subject,
 )
-from kvnode.security.tokens import Grant, Rejected, Scope, Signer, Unverifiable, Verifier
+from kvnode.security.tokens import Grant, Rejected, Scope, Signer, TokenUnverifiable, Verifier
 from kvnode.topology.settings import ClusterSettings
 
 SIGN_IN_PATH: Final = "/ui/sign-in"
@@ -122,7 +122,7 @@ class OperatorAuthenticator:
                     f"The Authorization header has no bearer token. {_CREDENTIALS_ADVICE}"
                 )
             return self.verify_token(token.strip(), address, path)
-        subject = subject_of(certificate)
+        subject = peer_subject(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
             name = operator_revocation_name(subject.name)
             if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
@@ -147,7 +147,7 @@ class OperatorAuthenticator:
             grant = self._token_cache.verify(token, address)
         except Rejected as error:
             raise AuthError(str(error)) from error
-        except Unverifiable as error:
+        except TokenUnverifiable as error:
             raise AuthError(
                 f"The token cannot be verified yet: {error}. Retry shortly.", 503
             ) from error

@@ -26,7 +26,7 @@ from kvnode.replica.handlers import (
     inspection_from_wire,
 )
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document_id, partition_of
@@ -333,7 +333,7 @@ async def report_document_replicas(
     primaries = list(dict.fromkeys([*local, *node.rings.owners(partition)]))
     peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own_settings.node_id]
     requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
-    responses: dict[NodeId, Outcome | Inspection] = {
+    responses: dict[NodeId, ResponseOrFailure | Inspection] = {
         node.own_settings.node_id: inspect_document(node.replica, document_id, partition)
     }
     responses |= await requester.send_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
@@ -348,14 +348,18 @@ async def report_document_replicas(
     )
 
 
-def _replica_view(name: NodeId, region: str, response: Outcome | Inspection) -> nodes.ReplicaView:
+def _replica_view(
+    name: NodeId, region: str, response: ResponseOrFailure | Inspection
+) -> nodes.ReplicaView:
     try:
         held = (
-            response if isinstance(response, Inspection | Lost) else inspection_from_wire(response)
+            response
+            if isinstance(response, Inspection | RpcFailure)
+            else inspection_from_wire(response)
         )
     except ValueError as error:
-        held = Lost(f"invalid response: {error}", "", sent=True)
-    if isinstance(held, Lost):
+        held = RpcFailure(f"invalid response: {error}", "", sent=True)
+    if isinstance(held, RpcFailure):
         return nodes.ReplicaView(name, region, has_responded=False, failure_reason=held.code)
     return nodes.ReplicaView(
         name,

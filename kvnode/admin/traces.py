@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import Malformed
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.requests import Requester
 from kvnode.topology.ids import DocumentId, NodeId, parse_document_id
@@ -109,10 +109,10 @@ class TraceEndpoints(msgspec.Struct):
         id. Returns the spans, and the peers that did not respond.
         """
         responses = await self.requester.send_all(peers, Op.TRACES, fields)
-        unresponsive = [peer for peer, response in responses if isinstance(response, Lost)]
+        unresponsive = [peer for peer, response in responses if isinstance(response, RpcFailure)]
         spans = find_requested_spans(self.tracer, fields)
         for _, response in responses:
-            if not isinstance(response, Lost):
+            if not isinstance(response, RpcFailure):
                 spans += spans_from_wire(response)
         by_id = {span.span_id: span for span in spans}
         return sorted(

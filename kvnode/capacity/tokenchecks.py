@@ -17,7 +17,7 @@ import msgspec
 
 from kvnode.ports import Clock
 from kvnode.recent import RecentCache
-from kvnode.security.tokens import Grant, Reason, Rejected, Verifier
+from kvnode.security.tokens import Grant, Rejected, TokenRejectionReason, Verifier
 
 #: The limits on invalid tokens verified per second, in total and per address. A verification takes
 #: up to a millisecond.
@@ -36,7 +36,7 @@ class TooManyInvalidTokens(Exception):
 
 
 class _InvalidToken(msgspec.Struct, frozen=True):
-    reason: Reason
+    reason: TokenRejectionReason
     error_message: str
     token_name: str
     cached_until_s: float
@@ -63,7 +63,7 @@ class TokenCache:
         Raises:
             Rejected: The token is invalid.
             TooManyInvalidTokens: The rate limit has been reached (rule 3).
-            Unverifiable: The identity provider's keys are unavailable.
+            TokenUnverifiable: The identity provider's keys are unavailable.
         """
         wall_s = self._clock.wall_ms() / 1000
         grant = self._valid_tokens.get(token)

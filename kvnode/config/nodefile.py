@@ -19,12 +19,12 @@ from kvnode.config.clusterfile import CREDENTIALS_TABLES
 from kvnode.config.secret import decode_secret, permission_problem
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
-from kvnode.security.identity import Credentials, Redacted
+from kvnode.security.identity import Credentials, RedactedRepr
 
 _TABLE_START_PATTERN: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 
 
-class TrustBundle(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class TrustBundle(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The secrets and certificates in a node file or an operator file."""
 
     #: The certificate of the cluster's CA, as PEM.

@@ -21,7 +21,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.coordinator.context import RequestContext
-from kvnode.rpc.connection import OnOutcome, Outcome
+from kvnode.rpc.connection import ResponseCallback, ResponseOrFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.store import PeerConfirmationCallback, ReadOptions
 from kvnode.topology.ids import PartitionId
@@ -69,10 +69,10 @@ class PeerConfirmation:
         # Connections and timers call back in their own context, which may have a request's span.
         self._context_variables = copy_context()
         #: The callback of the ordinary read that now waits for the peer's response.
-        self._fallback_read_callback: OnOutcome | None = None
+        self._fallback_read_callback: ResponseCallback | None = None
         self.header, self.request_deadline_s = header, deadline_s
         #: The peer's response, or None while it is outstanding.
-        self.peer_outcome: Outcome | None = None
+        self.peer_outcome: ResponseOrFailure | None = None
         # The plan starts with this node, which may be the only one in its region.
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
         if len(targets) == 1:
@@ -84,7 +84,7 @@ class PeerConfirmation:
         context.peers.request(
             node, _FETCH, deadline_s, [document_id, header], 0, self._on_peer_outcome
         )
-        #: When to hedge (``kvnode.rpc.timers.Expiring``).
+        #: When to hedge (``kvnode.rpc.timers.DeadlineEntry``).
         self.deadline_s = self._sent_at_s + context.latencies.hedge_delay_s(node)
         self._hedge_timer_handle = context.hedge_timers.add(self)
 
@@ -97,14 +97,14 @@ class PeerConfirmation:
             self._on_done, replace(self._options, reusable_peer_request=self)
         )
 
-    def forward_response(self, reader: OnOutcome) -> None:
+    def forward_response(self, reader: ResponseCallback) -> None:
         """Call ``reader`` with the peer's response, immediately or as soon as it arrives."""
         if self.peer_outcome is None:
             self._fallback_read_callback = reader
         else:
             reader(self.peer_outcome)
 
-    def _on_peer_outcome(self, outcome: Outcome) -> None:
+    def _on_peer_outcome(self, outcome: ResponseOrFailure) -> None:
         context, self.peer_outcome = self._context, outcome
         if isinstance(outcome, list) or outcome.code == "timeout":
             context.latencies.add(self.target.node, context.clock.monotonic_s() - self._sent_at_s)

@@ -13,9 +13,9 @@ from kvnode.errors import Overloaded, StoreError
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import Reservations
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
-from kvnode.rpc.merges import MergeBatcher, MergeDiscrepancies, Sender
+from kvnode.rpc.merges import MergeBatcher, MergeDiscrepancies, MergeResponseHandler
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.rpc.transport import Transport
@@ -79,7 +79,11 @@ class RequestContext:
         return min(now_s + PROBE_TIMEOUT_S, attempt_deadline_s(now_s, deadline_s))
 
     def merge_locally(
-        self, flat: Sequence[bytes], target: ReplicaTarget, sender: Sender, span: OpenSpan | None
+        self,
+        flat: Sequence[bytes],
+        target: ReplicaTarget,
+        sender: MergeResponseHandler,
+        span: OpenSpan | None,
     ) -> MergeDiscrepancies:
         """Merge records into the local replica, and notify ``sender`` once they are durable.
 
@@ -96,7 +100,7 @@ class RequestContext:
         def on_durable(discrepancies: Mapping[int, bytes | StoreError]) -> None:
             response = _to_peer_response_format(discrepancies) if discrepancies else {}
             if part is not None:
-                codes = (held.code for held in response.values() if isinstance(held, Lost))
+                codes = (held.code for held in response.values() if isinstance(held, RpcFailure))
                 part.end(next(codes, ""))
             sender.on_replica_response(target, response)
 
@@ -110,6 +114,6 @@ class RequestContext:
 
 def _to_peer_response_format(discrepancies: Mapping[int, bytes | StoreError]) -> MergeDiscrepancies:
     return {
-        position: held if isinstance(held, bytes) else Lost(held.code, str(held), sent=False)
+        position: held if isinstance(held, bytes) else RpcFailure(held.code, str(held), sent=False)
         for position, held in discrepancies.items()
     }

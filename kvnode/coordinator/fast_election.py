@@ -28,7 +28,7 @@ from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
 from kvnode.errors import Overloaded, VoteNotGranted
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import Op
 from kvnode.store import EncodedRecords, Result, WriteOptions
@@ -142,7 +142,7 @@ class FastElection:
         self, write: Write, target: ReplicaTarget, discrepancies: MergeDiscrepancies
     ) -> None:
         if any(
-            isinstance(held, Lost) and held.code == VoteNotGranted.code
+            isinstance(held, RpcFailure) and held.code == VoteNotGranted.code
             for held in discrepancies.values()
         ):
             # The bodies have won without this peer's vote, but the peer still needs their records.

@@ -16,8 +16,14 @@ from kvnode.record import SeenVersion
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.batches import RECORDS_MAX, check_id, parse_record_pairs, unpack
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.dispatch import RequestTasks, SizedResponse
-from kvnode.rpc.operations import Fields, Op, fetched_to_wire, stored_to_wire, taken_to_wire
+from kvnode.rpc.dispatch import RequestTasks, ResponseWithSize
+from kvnode.rpc.operations import (
+    Fields,
+    Op,
+    encode_read_response,
+    encode_take_response,
+    encode_write_response,
+)
 from kvnode.store import (
     EncodedRecords,
     ReadDocument,
@@ -28,24 +34,24 @@ from kvnode.store import (
 from kvnode.topology.ids import NodeId
 
 #: Executes a request, given its fields and its deadline.
-OperationHandler = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, SizedResponse]]
+OperationHandler = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, ResponseWithSize]]
 
 
 async def _handle_create(
     coordinator: Coordinator, fields: Fields, deadline_s: float
-) -> SizedResponse:
+) -> ResponseWithSize:
     document_id, encoded, keyed, required, sloppy, each_region = fields
     options = WriteOptions(_parse_quorum(required), bool(sloppy), bool(each_region), bool(keyed))
     verify(document_id, encoded)
     records = EncodedRecords([document_id, encoded])
-    return stored_to_wire(
+    return encode_write_response(
         document_id, single_result_or_raise(await coordinator.create(records, options, deadline_s))
     )
 
 
 async def _handle_read(
     coordinator: Coordinator, fields: Fields, deadline_s: float
-) -> SizedResponse:
+) -> ResponseWithSize:
     *fields, each_region = fields
     return await _respond_to_read(
         coordinator.read, fields, deadline_s, each_region=bool(each_region)
@@ -54,23 +60,23 @@ async def _handle_read(
 
 async def _handle_read_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
-) -> SizedResponse:
+) -> ResponseWithSize:
     return await _respond_to_read(coordinator.read_in_this_region, fields, deadline_s)
 
 
 async def _respond_to_read(
     read: ReadDocument, fields: Fields, deadline_s: float, *, each_region: bool = False
-) -> SizedResponse:
+) -> ResponseWithSize:
     document_id, required, sloppy, seen_create = fields
     options = ReadOptions(
         _parse_quorum(required), bool(sloppy), each_region, _parse_seen_version(seen_create)
     )
-    return fetched_to_wire(document_id, await read(document_id, options, deadline_s))
+    return encode_read_response(document_id, await read(document_id, options, deadline_s))
 
 
 async def _handle_delete(
     coordinator: Coordinator, fields: Fields, deadline_s: float
-) -> SizedResponse:
+) -> ResponseWithSize:
     document_id, encoded, required, sloppy, each_region = fields
     stored = await coordinator.delete(
         document_id,
@@ -78,27 +84,29 @@ async def _handle_delete(
         WriteOptions(_parse_quorum(required), bool(sloppy), bool(each_region)),
         deadline_s,
     )
-    return stored_to_wire(document_id, stored)
+    return encode_write_response(document_id, stored)
 
 
 async def _handle_take(
     coordinator: Coordinator, fields: Fields, deadline_s: float
-) -> SizedResponse:
+) -> ResponseWithSize:
     document_id, encoded = fields
     record = decode(document_id, encoded)
     if record.tombstone is None or not record.tombstone.erased:
         raise ValueError("a TAKE request must contain a tombstone with the erased flag set")
-    return taken_to_wire(document_id, await coordinator.take(document_id, record, deadline_s))
+    return encode_take_response(
+        document_id, await coordinator.take(document_id, record, deadline_s)
+    )
 
 
 async def _handle_write_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
-) -> SizedResponse:
+) -> ResponseWithSize:
     document_id, encoded = fields
     write = coordinator.store_from_other_region(
         document_id, encoded, deadline_s, count_quarantined=False
     )
-    return stored_to_wire(document_id, single_result_or_raise(await write))
+    return encode_write_response(document_id, single_result_or_raise(await write))
 
 
 def _parse_quorum(required: object) -> int:
@@ -176,7 +184,7 @@ class CoordinatorHandlers:
 
     async def _store_batch(
         self, pairs: list[tuple[bytes, bytes]], deadline_s: float
-    ) -> SizedResponse:
+    ) -> ResponseWithSize:
         """Store a batch. If any write fails, wait for the others and then raise the first error."""
         writes = [self._coordinator.store_from_other_region(*pair, deadline_s) for pair in pairs]
         for results in [await write for write in writes]:

@@ -38,9 +38,14 @@ from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.quorum import Verdict
 from kvnode.errors import CorruptRecord, KeyReused, StoreError, Unavailable, UnsupportedFormat
 from kvnode.record import Record
-from kvnode.rpc.connection import Lost, OnOutcome, Outcome, future_callback
+from kvnode.rpc.connection import (
+    ResponseCallback,
+    ResponseOrFailure,
+    RpcFailure,
+    callback_that_resolves,
+)
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import attempt_deadline_s, request_in_span
+from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT_SPAN
@@ -98,10 +103,10 @@ async def hold_election(
     pending_count = len(voters)
     result: asyncio.Future[Record | None] = context.loop.create_future()
 
-    def on_vote_response(outcome: Outcome) -> None:
+    def on_vote_response(outcome: ResponseOrFailure) -> None:
         nonlocal pending_count
         pending_count -= 1
-        if isinstance(outcome, Lost):
+        if isinstance(outcome, RpcFailure):
             context.assume_voter_down_until_s = context.clock.monotonic_s() + _VOTER_ASSUMED_DOWN_S
         if result.done():
             return
@@ -155,9 +160,14 @@ async def _request_first_vote(
     until_s, remaining = attempt_deadline_s(now_s(), deadline_s), list(voters)
     winner_due_s = None
     while remaining and now_s() < until_s:
-        outcome: asyncio.Future[Outcome] = context.loop.create_future()
+        outcome: asyncio.Future[ResponseOrFailure] = context.loop.create_future()
         _request_vote(
-            context, remaining[0], document_id, fingerprint, deadline_s, future_callback(outcome)
+            context,
+            remaining[0],
+            document_id,
+            fingerprint,
+            deadline_s,
+            callback_that_resolves(outcome),
         )
         await asyncio.wait([outcome], timeout=context.straggler_deadline_s(deadline_s) - now_s())
         vote = _parse_vote(outcome.result(), document_id) if outcome.done() else None
@@ -178,24 +188,26 @@ def _request_vote(
     document_id: bytes,
     fingerprint: bytes,
     deadline_s: float,
-    on_outcome: OnOutcome,
+    on_outcome: ResponseCallback,
 ) -> None:
     if node != context.node:
         span, fields = CURRENT_SPAN.get(), [document_id, fingerprint]
-        request_in_span(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
+        request_with_tracing(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
         return
     try:
         context.replica.vote(document_id, fingerprint, lambda *vote: on_outcome([*vote]))
     except StoreError as error:
-        context.loop.call_soon(on_outcome, Lost(error.code, str(error), sent=False))
+        context.loop.call_soon(on_outcome, RpcFailure(error.code, str(error), sent=False))
 
 
-def _parse_vote(outcome: Outcome, document_id: bytes) -> tuple[bytes, Record | None] | None:
+def _parse_vote(
+    outcome: ResponseOrFailure, document_id: bytes
+) -> tuple[bytes, Record | None] | None:
     """Return the body hash that a replica voted for, and its stored record if it has one.
 
     Returns None if the request failed or the record can't be decoded.
     """
-    if isinstance(outcome, Lost):
+    if isinstance(outcome, RpcFailure):
         return None
     voted, held = outcome
     try:

@@ -34,10 +34,10 @@ from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.quorum import ReadTally, Verdict
 from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable, UnsupportedFormat
 from kvnode.record import Record, SeenVersion, merge
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.rpc.requests import request_in_span
+from kvnode.rpc.requests import request_with_tracing
 from kvnode.store import Fetched
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
@@ -86,7 +86,7 @@ class Read:
         self._queried_count = 0
         self._requests_in_flight = 0
         self._has_request_timed_out = False
-        #: When to hedge, or to give up the repairs (``kvnode.rpc.timers.Expiring``).
+        #: When to hedge, or to give up the repairs (``kvnode.rpc.timers.DeadlineEntry``).
         self.deadline_s = 0.0
         self._hedge_timer_handle = 0
         self.result: asyncio.Future[Fetched] = context.loop.create_future()
@@ -226,16 +226,16 @@ class Read:
             target = ReplicaTarget(node)
             if node != context.node:
                 context.merges.send([target], flat, deadline_s, self, awaited=awaited, span=span)
-            elif isinstance(context.merge_locally(flat, target, self, span).get(0), Lost):
+            elif isinstance(context.merge_locally(flat, target, self, span).get(0), RpcFailure):
                 # The replica is low on disk or being rebuilt, or the copy is stale. The next read
                 # finds the difference again.
                 continue
             context.counts.read_repairs += 1
 
     def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:  # noqa: ARG002
-        """Handle a replica's response to a read repair (``kvnode.rpc.merges.Sender``)."""
+        """Handle a replica's response to a read repair (``MergeResponseHandler``)."""
         self._repairs_in_flight -= 1
-        self._up_to_date_replica_count += not isinstance(discrepancies.get(0), Lost)
+        self._up_to_date_replica_count += not isinstance(discrepancies.get(0), RpcFailure)
         if self._record_being_repaired is not None and not self.result.done():
             self._finish_if_repaired(self._record_being_repaired)
 
@@ -293,7 +293,7 @@ class Read:
             outcome = list(context.replica.fetch(self._document_id, None))
             context.loop.call_soon(self._on_fetch_response, target, 0.0, outcome)
             return
-        request_in_span(
+        request_with_tracing(
             self._span,
             context.peers,
             target.node,
@@ -313,12 +313,14 @@ class Read:
         self._queried_count = 1
         self._add_response(target, record, encoded)
 
-    def _on_fetch_response(self, target: ReplicaTarget, sent_s: float, outcome: Outcome) -> None:
+    def _on_fetch_response(
+        self, target: ReplicaTarget, sent_s: float, outcome: ResponseOrFailure
+    ) -> None:
         self._requests_in_flight -= 1
         if sent_s and (isinstance(outcome, list) or outcome.code == "timeout"):
             context = self._context
             context.latencies.add(target.node, context.clock.monotonic_s() - sent_s)
-        if isinstance(outcome, Lost):
+        if isinstance(outcome, RpcFailure):
             self._has_request_timed_out = self._has_request_timed_out or outcome.code == "timeout"
             self._tally.fail()
             self._take_next_step()

@@ -65,9 +65,9 @@ from kvnode.coordinator.idempotency import hold_election
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
 from kvnode.record import Record, SeenVersion, merge, region_tag
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.connection import Lost
-from kvnode.rpc.operations import Fields, Op, fetched_from_wire
-from kvnode.rpc.requests import attempt_deadline_s, request_in_turn
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.operations import Fields, Op, decode_read_response
+from kvnode.rpc.requests import attempt_deadline_s, request_with_failover
 from kvnode.store import Fetched, ReadDocument, ReadOptions, Result, Stored, single_result_or_raise
 from kvnode.topology.ids import NodeId, creation_time_ms, partition_of
 from kvnode.topology.rings import Rings
@@ -87,7 +87,7 @@ class _RegionResult(msgspec.Struct, frozen=True):
     copies: int = 0
     record: Record | None = None
     #: The error if the region reached no quorum, and None otherwise.
-    failure: Lost | None = None
+    failure: RpcFailure | None = None
 
     def __str__(self) -> str:
         counts = f"{self.region} {self.acked} of {self.required}"
@@ -105,16 +105,16 @@ async def _send_to_region(
 ) -> _RegionResult:
     """Send a request to another region, trying its nodes in turn until one responds (rule 1)."""
     nodes = _connected_nodes_in(context, region, document_id)
-    response = await request_in_turn(
+    response = await request_with_failover(
         context.peers, context.clock, nodes, op, deadline_s, fields, size_bytes
     )
     outcome = response.outcome
-    if isinstance(outcome, Lost):
+    if isinstance(outcome, RpcFailure):
         acked, required = (*outcome.extra, 0, 0)[:2]
         required = required or _quorum_size(context.rings, region, document_id)
         return _RegionResult(region, acked, required, failure=outcome)
     # A write's response starts with the same fields as a read's.
-    found = fetched_from_wire(document_id, outcome[:4])
+    found = decode_read_response(document_id, outcome[:4])
     return _RegionResult(region, found.response_count, found.required, found.copies, found.record)
 
 
@@ -278,7 +278,7 @@ class OtherRegions:
         return found, lost
 
 
-def _region_error(region: str, lost: Lost) -> Unavailable:
+def _region_error(region: str, lost: RpcFailure) -> Unavailable:
     kind = ReadTimeout if lost.code in _READ_TIMEOUT_CODES else Unavailable
     return kind(f"region {region} may have the document, but can't be queried: {lost.detail}")
 
@@ -410,7 +410,7 @@ class EachRegion:
             here = await read
         except Unavailable as error:
             required = error.required or _quorum_size(self._rings, self._region, document_id)
-            lost = Lost(error.code, error.detail, sent=False)
+            lost = RpcFailure(error.code, error.detail, sent=False)
             return _RegionResult(self._region, error.acked, required, failure=lost)
         return _RegionResult(
             self._region, here.response_count, here.required, here.copies, here.record

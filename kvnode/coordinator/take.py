@@ -48,9 +48,9 @@ from kvnode.errors import CorruptRecord, StoreError, Unavailable, UnsupportedFor
 from kvnode.ports import Entropy
 from kvnode.record import Create, Record, Status, merge
 from kvnode.replica.reservations import RESERVATION_TOKEN_BYTES, TAKE_TIMEOUT_MAX_S
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, ReserveResult
-from kvnode.rpc.requests import attempt_deadline_s, request_in_span
+from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
 from kvnode.store import EncodedRecords, Result, Taken, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.tracing import CURRENT_SPAN
@@ -240,13 +240,13 @@ class _TakeAttempt:
         try:
             on_outcome([*reserve(self._first_record_header, left_s)])
         except StoreError as error:
-            on_outcome(Lost(error.code, str(error), sent=False))
+            on_outcome(RpcFailure(error.code, str(error), sent=False))
 
-    def _on_reserve_response(self, node: NodeId, outcome: Outcome) -> None:
+    def _on_reserve_response(self, node: NodeId, outcome: ResponseOrFailure) -> None:
         if self._is_erasing:
             return
         self._nodes_yet_to_respond.remove(node)
-        if isinstance(outcome, Lost):
+        if isinstance(outcome, RpcFailure):
             if not outcome.sent:
                 self._possible_reservation_holders.remove(node)
         else:
@@ -345,9 +345,9 @@ class _TakeAttempt:
                 lambda vote: on_outcome([vote]),
             )
         except StoreError as error:
-            on_outcome(Lost(error.code, str(error), sent=False))
+            on_outcome(RpcFailure(error.code, str(error), sent=False))
 
-    def _on_vote_response(self, node: NodeId, outcome: Outcome) -> None:
+    def _on_vote_response(self, node: NodeId, outcome: ResponseOrFailure) -> None:
         self._nodes_yet_to_respond.remove(node)
         if outcome == [True]:
             self._nodes_that_voted.append(node)
@@ -356,11 +356,15 @@ class _TakeAttempt:
     # Both phases --------------------------------------------------------------------------------
 
     def _send_request(
-        self, node: NodeId, op: Op, fields: list[object], on_outcome: Callable[[Outcome], None]
+        self,
+        node: NodeId,
+        op: Op,
+        fields: list[object],
+        on_outcome: Callable[[ResponseOrFailure], None],
     ) -> None:
         fields = [self._document_id, self._reservation_token, *fields]
         peers = self._context.peers
-        request_in_span(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
+        request_with_tracing(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
 
     def _is_majority(self, nodes: Sequence[NodeId]) -> bool:
         return all(

@@ -51,7 +51,7 @@ from kvnode.coordinator.quorum import Verdict, WriteTally
 from kvnode.coordinator.timestamps import with_safe_timestamps
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.record import merge
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.store import EncodedRecords, Result, Stored, UniformWriteResults, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
@@ -98,7 +98,7 @@ class Write:
         self.waits_for_all_replicas = not from_replica and any(
             map(has_tombstone, records.flat[1::2])
         )
-        #: When ``expire`` is called (``kvnode.rpc.timers.Expiring``).
+        #: When ``expire`` is called (``kvnode.rpc.timers.DeadlineEntry``).
         self.deadline_s = (
             context.straggler_deadline_s(request_deadline_s)
             if self.waits_for_all_replicas
@@ -156,7 +156,7 @@ class Write:
         else:
             needed -= 1
             if discrepancies := context.merge_locally(flat, plan.local_target, self, span):
-                absent = {at for at, held in discrepancies.items() if isinstance(held, Lost)}
+                absent = {at for at, held in discrepancies.items() if isinstance(held, RpcFailure)}
         if not already_sent:
             context.merges.send(
                 plan.peer_targets, flat, self.request_deadline_s, self, awaited=needed, span=span
@@ -350,34 +350,38 @@ class DocumentWrite:
             self._store_hint_locally(target.hint_for)
         else:
             discrepancies = context.merge_locally(flat, target, self, write.span)
-            self.is_stored_locally = not isinstance(discrepancies.get(0), Lost)
+            self.is_stored_locally = not isinstance(discrepancies.get(0), RpcFailure)
 
     def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Handle a node's response, or its failure (``kvnode.rpc.merges``)."""
         held = discrepancies.get(0)
-        if isinstance(held, Lost) and self._write.count_quarantined and held.code == StaleCopy.code:
+        if (
+            isinstance(held, RpcFailure)
+            and self._write.count_quarantined
+            and held.code == StaleCopy.code
+        ):
             held = None
         if isinstance(held, bytes) and held != self._last_response_record:
             try:
                 self._merged_record = merge(self._merged_record, decode(self._document_id, held))
                 self._last_response_record = held
             except (CorruptRecord, UnsupportedFormat) as error:
-                held = Lost(error.code, str(error), sent=True)
+                held = RpcFailure(error.code, str(error), sent=True)
         if not self._write.from_replica and self._was_quarantined_or_ignored(held):
             self.tally.fail(maybe_stored=True)
-        elif isinstance(held, Lost):
+        elif isinstance(held, RpcFailure):
             self._store_hint_for_failed_target(target, held)
         else:
             self._acknowledge(target)
         self.complete_if_decided()
 
-    def _was_quarantined_or_ignored(self, held: bytes | Lost | None) -> bool:
+    def _was_quarantined_or_ignored(self, held: bytes | RpcFailure | None) -> bool:
         """Return whether a replica's response shows that the write took no effect there (rule 8).
 
         Either the replica quarantined the document as possibly deleted, or it ignored the
         tombstone.
         """
-        if isinstance(held, Lost):
+        if isinstance(held, RpcFailure):
             return held.code == StaleCopy.code
         return held is not None and has_tombstone(self._encoded_record) and not has_tombstone(held)
 
@@ -392,7 +396,7 @@ class DocumentWrite:
         else:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
 
-    def _store_hint_for_failed_target(self, target: ReplicaTarget, lost: Lost) -> None:
+    def _store_hint_for_failed_target(self, target: ReplicaTarget, lost: RpcFailure) -> None:
         """Store a hint for a replica that failed, on a fallback node or on this node (rule 3)."""
         primary = target.hint_for or target.node
         if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):

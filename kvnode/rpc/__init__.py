@@ -13,6 +13,6 @@
     dispatch.py     routes an incoming request to the handler of its operation
     rejections.py   recent handshake failures and their reasons
 
-Invariant: a failed request returns a value (``kvnode.rpc.connection.Lost``) and never raises, so
-one slow replica cannot cancel the requests to the others.
+Invariant: a failed request returns a value (``kvnode.rpc.connection.RpcFailure``) and never raises,
+so one slow replica cannot cancel the requests to the others.
 """

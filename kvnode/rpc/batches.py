@@ -15,8 +15,8 @@ import msgpack
 
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
-PLAIN: Final = 0
-ZLIB: Final = 1
+CODEC_UNCOMPRESSED: Final = 0
+CODEC_ZLIB: Final = 1
 #: The limit on records in a batch, which equals the size of one read from the outbox.
 RECORDS_MAX: Final = 1024
 #: The limit on a batch's decompressed size.
@@ -43,12 +43,12 @@ class BatchPacker:
         plain: bytes = msgpack.packb([part for pair in pairs for part in pair])
         if self._uncompressed_batches_left:
             self._uncompressed_batches_left -= 1
-            return PLAIN, plain
+            return CODEC_UNCOMPRESSED, plain
         packed = zlib.compress(plain, _ZLIB_LEVEL)
         if len(packed) > _COMPRESSED_RATIO_MAX * len(plain):
             self._uncompressed_batches_left = _COMPRESSION_PAUSE_BATCHES
-            return PLAIN, plain
-        return ZLIB, packed
+            return CODEC_UNCOMPRESSED, plain
+        return CODEC_ZLIB, packed
 
 
 def unpack(codec: object, batch: object) -> list[object]:
@@ -56,9 +56,9 @@ def unpack(codec: object, batch: object) -> list[object]:
 
     Raises ValueError.
     """
-    if not isinstance(batch, bytes) or codec not in (PLAIN, ZLIB):
+    if not isinstance(batch, bytes) or codec not in (CODEC_UNCOMPRESSED, CODEC_ZLIB):
         raise ValueError("a batch of records must be bytes, either uncompressed or zlib-compressed")
-    if codec == ZLIB:
+    if codec == CODEC_ZLIB:
         decompressor = zlib.decompressobj()
         try:
             batch = decompressor.decompress(batch, UNPACKED_BYTES_MAX)

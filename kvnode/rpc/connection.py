@@ -3,7 +3,7 @@
 Rules
 -----
 1. The messages of one tick (event loop iteration) are sent as one frame at the end of the tick, or
-   earlier if they exceed FLUSH_BYTES.
+   earlier if they exceed FLUSH_THRESHOLD_BYTES.
 2. Every request gets exactly one outcome: a response, an error from the peer, a timeout, or a
    closed connection. ``request`` never calls back before it returns.
 3. If a peer stops reading, requests to it fail immediately instead of queueing without limit.
@@ -44,21 +44,21 @@ from kvnode.rpc.operations import (
     validate_response,
 )
 from kvnode.rpc.rejections import Refusal
-from kvnode.rpc.timers import Coalescing, DeadlineSweep
+from kvnode.rpc.timers import DeadlineSweep, TimerCoalescer
 from kvnode.security.listener import TLS_FIRST_BYTE, TLS_MISMATCH_REASON
 from kvnode.views.rejections import Rejection, classify_rejection
 
 #: A frame is sent before the end of the tick once this many bytes are queued. This is well below
 #: the frame size limit.
-FLUSH_BYTES: Final = 256 * 1024
+FLUSH_THRESHOLD_BYTES: Final = 256 * 1024
 #: New requests are rejected while more bytes than this are unsent.
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
 #: Replies larger than _SMALL_REPLY_BYTES are dropped while more bytes than this are unsent.
 UNSENT_REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
 _SMALL_REPLY_BYTES: Final = 4096
 #: The error codes for a request that does not fit in a frame, and for a dropped reply.
-TOO_LARGE: Final = "too-large"
-REPLY_DROPPED: Final = "reply-dropped"
+TOO_LARGE_CODE: Final = "too-large"
+REPLY_DROPPED_CODE: Final = "reply-dropped"
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 _SWEEP_TICK_S: Final = 0.05
 _MESSAGE_OVERHEAD_BYTES: Final = 64
@@ -68,7 +68,7 @@ _REASON_LENGTH_MAX: Final = 200
 _REPLY, _FAILED, _PULSE, _TRACED = Op.REPLY, Op.FAILED, Op.PULSE, Op.TRACED
 
 
-class Lost(msgspec.Struct):
+class RpcFailure(msgspec.Struct):
     """The outcome of a failed request. If ``sent`` is true, the peer may have executed it."""
 
     code: str
@@ -79,14 +79,14 @@ class Lost(msgspec.Struct):
 
 
 #: A request's response fields, or the reason why it failed.
-Outcome = Fields | Lost
-OnOutcome = Callable[[Outcome], None]
+ResponseOrFailure = Fields | RpcFailure
+ResponseCallback = Callable[[ResponseOrFailure], None]
 
 
-def future_callback(outcome: "asyncio.Future[Outcome]") -> OnOutcome:
+def callback_that_resolves(outcome: "asyncio.Future[ResponseOrFailure]") -> ResponseCallback:
     """Return a callback that sets a future's result, unless the future was cancelled."""
 
-    def on_outcome(result: Outcome) -> None:
+    def on_outcome(result: ResponseOrFailure) -> None:
         if not outcome.done():
             outcome.set_result(result)
 
@@ -111,17 +111,17 @@ Handler = Callable[[Responder, int, float, Fields], None]
 
 
 class _PendingRequest(msgspec.Struct):
-    """A request in flight. Implements ``kvnode.rpc.timers.Expiring``."""
+    """A request in flight. Implements ``kvnode.rpc.timers.DeadlineEntry``."""
 
     op: Op
     #: The operation whose response is expected. For TRACED this is the wrapped operation.
     response_op: Op
     sent_at_s: float
     deadline_s: float
-    on_outcome: OnOutcome
+    on_outcome: ResponseCallback
 
     def expire(self) -> None:
-        self.on_outcome(Lost("timeout", "no response before the deadline", sent=True))
+        self.on_outcome(RpcFailure("timeout", "no response before the deadline", sent=True))
 
 
 class ResponseStats(msgspec.Struct):
@@ -134,7 +134,7 @@ class ResponseStats(msgspec.Struct):
 class ConnectionListener(Protocol):
     """The interface that receives a connection's events. ``Transport`` implements it."""
 
-    def established(self, connection: "Connection", peer: str) -> None:
+    def on_established(self, connection: "Connection", peer: str) -> None:
         """Handle a completed handshake with ``peer``."""
 
     def request_received(self, connection: "Connection", message: Message) -> None:
@@ -143,7 +143,7 @@ class ConnectionListener(Protocol):
     def on_unresponsive(self, connection: "Connection") -> None:
         """Called when a monitored peer has not responded to a probe."""
 
-    def closed(self, connection: "Connection", reason: str) -> None:
+    def on_closed(self, connection: "Connection", reason: str) -> None:
         """Handle the end of a connection."""
 
 
@@ -165,7 +165,7 @@ class Connection(asyncio.Protocol):
         handshake: Handshake,
         listener: ConnectionListener,
         check_peer: Callable[["Connection"], str] = lambda _: "",
-        coalescing: Coalescing | None = None,
+        coalescing: TimerCoalescer | None = None,
     ) -> None:
         self._loop = loop
         self._clock = clock
@@ -175,20 +175,22 @@ class Connection(asyncio.Protocol):
         self._coalescing = coalescing
         self._decoder = FrameDecoder()
         self._transport: asyncio.Transport | None = None
-        self._outgoing: list[Any] = []
+        self._outgoing_messages: list[Any] = []
         self._outgoing_bytes = 0
         self._flush_scheduled = False
-        self._pending = DeadlineSweep(
-            loop, clock, _SWEEP_TICK_S, self._on_requests_late, HEARTBEAT_INTERVAL_S
+        self._pending_requests = DeadlineSweep(
+            loop, clock, _SWEEP_TICK_S, self._probe_peer_if_requests_are_late, HEARTBEAT_INTERVAL_S
         )
-        self._established = False
+        self._is_established = False
         self._close_reason = ""
         #: Why either end rejected the other; None if neither did.
         self.refusal: Refusal | None = None
         #: The times of the last receive, the last send, and the start of the incoming frame.
-        self.last_received_s = self.last_sent_s = self.frame_started_s = clock.monotonic_s()
+        self.last_received_at_s = self.last_sent_at_s = self.incoming_frame_started_at_s = (
+            clock.monotonic_s()
+        )
         self._handshake_timer: asyncio.TimerHandle | None = None
-        self._liveness: LivenessMonitor | None = None
+        self._liveness_monitor: LivenessMonitor | None = None
         #: Statistics by operation. The transport may substitute a table that outlives the
         #: connection.
         self.response_stats: dict[Op, ResponseStats] = {}
@@ -196,7 +198,7 @@ class Connection(asyncio.Protocol):
     @property
     def in_flight_count(self) -> int:
         """The number of requests in flight."""
-        return len(self._pending)
+        return len(self._pending_requests)
 
     # asyncio.Protocol
 
@@ -212,34 +214,34 @@ class Connection(asyncio.Protocol):
             self.abort(reason)
             return
         self._transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
-        self.send([Op.HELLO, *self.handshake.hello()], 0)
+        self.send([Op.HELLO, *self.handshake.hello_fields()], 0)
         self._handshake_timer = self._loop.call_later(
             HANDSHAKE_TIMEOUT_S, self._on_handshake_timeout
         )
 
     def data_received(self, data: bytes) -> None:
         """Decode all complete frames, and handle their messages."""
-        self.last_received_s = self._clock.monotonic_s()
+        self.last_received_at_s = self._clock.monotonic_s()
         if not self._decoder.has_partial_frame:
-            self.frame_started_s = self.last_received_s
-        elif self._liveness is not None:
-            self._liveness.on_partial_frame()
+            self.incoming_frame_started_at_s = self.last_received_at_s
+        elif self._liveness_monitor is not None:
+            self._liveness_monitor.on_partial_frame()
         try:
             self._decoder.feed(data)
             while (messages := self._decoder.next_frame()) is not None:
                 # Any remaining bytes start the next frame.
-                self.frame_started_s = self.last_received_s
+                self.incoming_frame_started_at_s = self.last_received_at_s
                 for message in messages:
                     if self._close_reason:
                         # An earlier message closed the connection.
                         return
-                    if self._established:
-                        self._receive(message)
+                    if self._is_established:
+                        self._handle_message(message)
                     else:
                         self._receive_handshake(message)
         except ProtocolError as error:
             # A TLS record header reads as a frame that is too long for a HELLO.
-            is_tls = not self._established and data.startswith(TLS_FIRST_BYTE)
+            is_tls = not self._is_established and data.startswith(TLS_FIRST_BYTE)
             code = error.code if isinstance(error, HandshakeError) else Rejection.OTHER
             refusal = (
                 Refusal(TLS_MISMATCH_REASON, Rejection.TLS_MISMATCH)
@@ -252,20 +254,25 @@ class Connection(asyncio.Protocol):
         """Fail all requests in flight. The peer may or may not have executed them."""
         if self._handshake_timer is not None:
             self._handshake_timer.cancel()
-        if self._liveness is not None:
-            self._liveness.stop()
+        if self._liveness_monitor is not None:
+            self._liveness_monitor.stop()
         self._transport = None
         reason = self._close_reason or (f"connection lost: {exc}" if exc else "closed by peer")
         self._close_reason = reason
-        lost = Lost("unreachable", reason, sent=True)
-        for entry in self._pending.drain():
+        lost = RpcFailure("unreachable", reason, sent=True)
+        for entry in self._pending_requests.drain():
             cast("_PendingRequest", entry).on_outcome(lost)
-        self._listener.closed(self, reason)
+        self._listener.on_closed(self, reason)
 
     # Requests and responses
 
     def request(
-        self, op: Op, deadline_s: float, fields: Fields, size_bytes: int, on_outcome: OnOutcome
+        self,
+        op: Op,
+        deadline_s: float,
+        fields: Fields,
+        size_bytes: int,
+        on_outcome: ResponseCallback,
     ) -> None:
         """Send a request. ``on_outcome`` is called exactly once, after this method has returned.
 
@@ -274,22 +281,22 @@ class Connection(asyncio.Protocol):
             size_bytes: The approximate size of the fields.
         """
         transport = self._transport
-        if transport is None or not self._established:
-            lost = Lost("unreachable", self._close_reason or "not connected", sent=False)
+        if transport is None or not self._is_established:
+            lost = RpcFailure("unreachable", self._close_reason or "not connected", sent=False)
             self._loop.call_soon(on_outcome, lost)
             return
         if (
-            len(self._pending) >= PENDING_REQUESTS_MAX
+            len(self._pending_requests) >= PENDING_REQUESTS_MAX
             or transport.get_write_buffer_size() > UNSENT_BYTES_MAX
         ):
-            lost = Lost("overloaded", "the peer cannot keep up with requests", sent=False)
+            lost = RpcFailure("overloaded", "the peer cannot keep up with requests", sent=False)
             self._loop.call_soon(on_outcome, lost)
             return
         now_s = self._clock.monotonic_s()
         timeout_ms = max(0, int((deadline_s - now_s) * 1000))
         response_op = fields[1] if op is _TRACED else op
         request = _PendingRequest(op, response_op, now_s, deadline_s, on_outcome)
-        number = self._pending.add(request)
+        number = self._pending_requests.add(request)
         self.send([op, number, timeout_ms, *fields], size_bytes)
 
     def reply(self, request_id: int, fields: Fields, size_bytes: int) -> None:
@@ -298,7 +305,7 @@ class Connection(asyncio.Protocol):
             and self._transport is not None
             and self._transport.get_write_buffer_size() > UNSENT_REPLY_BYTES_MAX
         ):
-            self.fail(request_id, REPLY_DROPPED, "the peer's send queue is full")
+            self.fail(request_id, REPLY_DROPPED_CODE, "the peer's send queue is full")
         else:
             self.send([_REPLY, request_id, *fields], size_bytes)
 
@@ -310,9 +317,9 @@ class Connection(asyncio.Protocol):
         if self._transport is None:
             return
         size_bytes += _MESSAGE_OVERHEAD_BYTES
-        if self._outgoing_bytes + size_bytes > FLUSH_BYTES and self._outgoing:
+        if self._outgoing_bytes + size_bytes > FLUSH_THRESHOLD_BYTES and self._outgoing_messages:
             self._flush()
-        self._outgoing.append(message)
+        self._outgoing_messages.append(message)
         self._outgoing_bytes += size_bytes
         if not self._flush_scheduled:
             self._flush_scheduled = True
@@ -340,7 +347,7 @@ class Connection(asyncio.Protocol):
             self._close_reason = self._close_reason or reason
             self._transport.abort()
 
-    def abandon(self) -> None:
+    def clean_up_cancelled_dial(self) -> None:
         """Clean up after a cancelled connection attempt, whose socket the event loop has closed.
 
         The attempt may have connected just as it was cancelled. In that case uvloop never calls
@@ -358,14 +365,14 @@ class Connection(asyncio.Protocol):
         self._flush()
 
     def _flush(self) -> None:
-        if self._outgoing and self._transport is not None:
+        if self._outgoing_messages and self._transport is not None:
             try:
-                frames = encode_frame(self._outgoing)
+                frames = encode_frame(self._outgoing_messages)
             except FrameTooLarge:
-                frames = b"".join(map(self._encode_as_own_frame, self._outgoing))
+                frames = b"".join(map(self._encode_as_own_frame, self._outgoing_messages))
             self._transport.write(frames)
-            self.last_sent_s = self._clock.monotonic_s()
-        self._outgoing = []
+            self.last_sent_at_s = self._clock.monotonic_s()
+        self._outgoing_messages = []
         self._outgoing_bytes = 0
 
     def _encode_as_own_frame(self, message: Message) -> bytes:
@@ -374,14 +381,16 @@ class Connection(asyncio.Protocol):
             return encode_frame([message])
         except FrameTooLarge as error:
             if message[0] in (_REPLY, _FAILED):
-                return encode_frame([[_FAILED, message[1], REPLY_DROPPED, str(error)]])
+                return encode_frame([[_FAILED, message[1], REPLY_DROPPED_CODE, str(error)]])
             assert message[0] > _PULSE, "messages of the handshake are small"
-            request = cast("_PendingRequest | None", self._pending.pop(message[1]))
+            request = cast("_PendingRequest | None", self._pending_requests.pop(message[1]))
             if request is not None:
-                self._loop.call_soon(request.on_outcome, Lost(TOO_LARGE, str(error), sent=False))
+                self._loop.call_soon(
+                    request.on_outcome, RpcFailure(TOO_LARGE_CODE, str(error), sent=False)
+                )
             return b""
 
-    def _receive(self, message: Message) -> None:
+    def _handle_message(self, message: Message) -> None:
         op = message[0]
         if op > _PULSE:
             self._listener.request_received(self, message)
@@ -403,7 +412,7 @@ class Connection(asyncio.Protocol):
             or (failed and not all(isinstance(count, int) for count in message[4:]))
         ):
             raise ProtocolError("the peer sent a malformed response")
-        entry = self._pending.pop(message[1])
+        entry = self._pending_requests.pop(message[1])
         if entry is None:
             # The request has timed out, and its caller has been notified.
             return
@@ -416,14 +425,14 @@ class Connection(asyncio.Protocol):
         on_outcome = request.on_outcome
         if failed:
             _, _, code, detail, *extra = message
-            if code == REPLY_DROPPED:
-                on_outcome(Lost("unreachable", f"its reply was dropped: {detail}", sent=True))
+            if code == REPLY_DROPPED_CODE:
+                on_outcome(RpcFailure("unreachable", f"its reply was dropped: {detail}", sent=True))
             else:
-                on_outcome(Lost(str(code), str(detail), sent=False, extra=extra))
+                on_outcome(RpcFailure(str(code), str(detail), sent=False, extra=extra))
             return
         fields = message[2:]
         fault = validate_response(request.response_op, fields)
-        on_outcome(Lost(MALFORMED_RESPONSE, fault, sent=True) if fault else fields)
+        on_outcome(RpcFailure(MALFORMED_RESPONSE, fault, sent=True) if fault else fields)
 
     @property
     def certificate(self) -> Mapping[str, Any] | None:
@@ -448,12 +457,12 @@ class Connection(asyncio.Protocol):
             self._flush()
         elif op == Op.PROOF:
             peer = self.handshake.receive_proof(message)
-            self._established = True
+            self._is_established = True
             self._decoder.payload_bytes_max = FRAME_BYTES_MAX
             assert self._handshake_timer is not None
             self._handshake_timer.cancel()
-            self._liveness = self._new_liveness_monitor()
-            self._listener.established(self, peer)
+            self._liveness_monitor = self._new_liveness_monitor()
+            self._listener.on_established(self, peer)
         elif op == Op.REFUSED:
             self._receive_rejection(message)
         else:
@@ -467,7 +476,7 @@ class Connection(asyncio.Protocol):
         self.close(f"refused by peer: {self.refusal.reason}")
 
     def _reject_protocol_error(self, refusal: Refusal) -> None:
-        if not self._established:
+        if not self._is_established:
             self.refusal = self.refusal or refusal
         self.send([Op.REFUSED, *refusal], 0)
         self.close(f"protocol error: {refusal.reason}")
@@ -488,26 +497,26 @@ class Connection(asyncio.Protocol):
 
     def _new_liveness_monitor(self) -> LivenessMonitor:
         probes_first, kind = (
-            self.handshake.dialer,
+            self.handshake.is_dialer,
             ProbeMonitor if self.uses_probes else HeartbeatMonitor,
         )
         return kind(self._loop, self._clock, self, self._coalescing, probes_first=probes_first)
 
     def watch(self, watched: bool) -> None:
         """Enable or disable continuous monitoring of the peer's liveness."""
-        if self._liveness is not None:
-            self._liveness.watch(watched)
+        if self._liveness_monitor is not None:
+            self._liveness_monitor.watch(watched)
 
     def suspect(self) -> None:
         """Probe the peer, and close the connection unless it responds soon."""
-        if self._liveness is not None:
-            self._liveness.suspect()
+        if self._liveness_monitor is not None:
+            self._liveness_monitor.suspect()
 
-    def _on_requests_late(self, timed_out: bool) -> None:
+    def _probe_peer_if_requests_are_late(self, timed_out: bool) -> None:
         """Probe the peer if a request has timed out, or if the peer has sent nothing recently."""
-        is_silent = self._clock.monotonic_s() - self.last_received_s >= HEARTBEAT_INTERVAL_S
-        if self._liveness is not None and (timed_out or is_silent):
-            self._liveness.suspect(report=True)
+        is_silent = self._clock.monotonic_s() - self.last_received_at_s >= HEARTBEAT_INTERVAL_S
+        if self._liveness_monitor is not None and (timed_out or is_silent):
+            self._liveness_monitor.suspect(report=True)
 
     @property
     def has_partial_frame(self) -> bool:
@@ -518,7 +527,7 @@ class Connection(asyncio.Protocol):
         """Send a heartbeat, which is an empty frame."""
         if self._transport is not None:
             self._transport.write(encode_frame([]))
-            self.last_sent_s = self._clock.monotonic_s()
+            self.last_sent_at_s = self._clock.monotonic_s()
 
     def send_probe(self) -> None:
         """Send a liveness probe (PULSE). The peer responds with a heartbeat."""

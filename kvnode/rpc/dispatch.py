@@ -44,7 +44,7 @@ _TRACEABLE_OPS: Final = (
 )
 
 #: The fields of a response, and their approximate size.
-SizedResponse = tuple[Fields, int]
+ResponseWithSize = tuple[Fields, int]
 
 
 class RequestTasks:
@@ -56,37 +56,38 @@ class RequestTasks:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         #: The size of each task's request.
-        self._tasks: dict[asyncio.Task[None], int] = {}
-        self._size_bytes = 0
+        self._request_bytes_by_task: dict[asyncio.Task[None], int] = {}
+        self._in_flight_bytes = 0
 
     def start(
         self,
         connection: Responder,
         request_id: int,
-        operation: Coroutine[Any, Any, SizedResponse],
+        operation: Coroutine[Any, Any, ResponseWithSize],
         size_bytes: int = 0,
     ) -> None:
         """Run an operation in a task, and send its result as the response."""
         if (
-            len(self._tasks) >= REQUEST_TASKS_MAX
-            or self._size_bytes + size_bytes > IN_FLIGHT_BYTES_MAX
+            len(self._request_bytes_by_task) >= REQUEST_TASKS_MAX
+            or self._in_flight_bytes + size_bytes > IN_FLIGHT_BYTES_MAX
         ):
             operation.close()
-            detail = f"{len(self._tasks)} requests with {self._size_bytes} bytes are in flight"
+            count = len(self._request_bytes_by_task)
+            detail = f"{count} requests with {self._in_flight_bytes} bytes are in flight"
             connection.fail(request_id, "overloaded", detail)
             return
         task = self._loop.create_task(_run_and_respond(connection, request_id, operation))
-        self._tasks[task] = size_bytes
-        self._size_bytes += size_bytes
+        self._request_bytes_by_task[task] = size_bytes
+        self._in_flight_bytes += size_bytes
         task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
-        self._size_bytes -= self._tasks.pop(task)
+        self._in_flight_bytes -= self._request_bytes_by_task.pop(task)
 
     async def close(self) -> None:
-        for task in self._tasks:
+        for task in self._request_bytes_by_task:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._request_bytes_by_task, return_exceptions=True)
 
 
 class Dispatch:
@@ -117,7 +118,7 @@ class Dispatch:
                 f"{peer} sent operation {message[0]} with invalid fields: {error}"
             ) from error
         except StoreError as error:
-            _fail(connection, request_id, error)
+            _send_error_response(connection, request_id, error)
 
     def _handle_traced(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
@@ -135,7 +136,7 @@ class Dispatch:
             with use_span(spans[0] if op in _COORDINATOR_OPS else None):
                 self._handlers[op](responder, request_id, timeout_s, fields)
         except StoreError as error:
-            _fail(responder, request_id, error)
+            _send_error_response(responder, request_id, error)
 
     def _handle_span_lookup(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -169,19 +170,19 @@ class _TracedResponder:
 
 
 async def _run_and_respond(
-    connection: Responder, request_id: int, operation: Coroutine[Any, Any, SizedResponse]
+    connection: Responder, request_id: int, operation: Coroutine[Any, Any, ResponseWithSize]
 ) -> None:
     try:
         fields, size_bytes = await operation
     except StoreError as error:
-        _fail(connection, request_id, error)
+        _send_error_response(connection, request_id, error)
     except (ValueError, TypeError) as error:
         connection.abort(f"protocol error: the request has invalid fields: {error}")
     else:
         connection.reply(request_id, fields, size_bytes)
 
 
-def _fail(connection: Responder, request_id: int, error: StoreError) -> None:
+def _send_error_response(connection: Responder, request_id: int, error: StoreError) -> None:
     counts = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
     code = error.rpc_code if isinstance(error, NotMember) else error.code
     connection.fail(request_id, code, str(error), *counts)

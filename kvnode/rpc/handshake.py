@@ -29,7 +29,7 @@ import msgpack
 import msgspec
 
 from kvnode.rpc.frames import Message, ProtocolError
-from kvnode.security.identity import subject_of
+from kvnode.security.identity import peer_subject
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.rings import LayoutVersion
 from kvnode.views.rejections import Rejection
@@ -48,7 +48,7 @@ VOTE_MERGE_FEATURE: Final = "vote-merge"
 FEATURES: Final = ("access", *NODE_FEATURES, *_FORMAT_BY_FEATURE, VOTE_MERGE_FEATURE)
 NONCE_BYTES: Final = 16
 #: The prefix of every document service's name. It is not valid in a node id.
-CLIENT_PREFIX: Final = "client/"
+CLIENT_NAME_PREFIX: Final = "client/"
 #: The prefix of a nonce that carries feature flags, which are in the following byte. Enough random
 #: bytes remain, because a nonce only needs to be unique.
 FEATURE_NONCE_PREFIX: Final = b"stele+"
@@ -111,15 +111,23 @@ class Handshake:
         assert len(nonce) == NONCE_BYTES
         self._secret = secret
         self._cluster_id = cluster_id
-        self._epochs = {region: (epoch, digest) for region, epoch, digest in layouts}
-        self.dialer = dialer
+        self._epoch_and_digest_by_region = {
+            region: (epoch, digest) for region, epoch, digest in layouts
+        }
+        self.is_dialer = dialer
         self.features = frozenset(features)
         if not release:
             nonce = _embed_features(nonce, features)
-        self._own_fields = [PROTOCOL_VERSION, cluster_id, name, list(map(list, layouts)), nonce]
+        self._own_hello_fields = [
+            PROTOCOL_VERSION,
+            cluster_id,
+            name,
+            list(map(list, layouts)),
+            nonce,
+        ]
         if release:
-            self._own_fields += [release, list(features), *([process] if process else [])]
-        self._peer_fields: list[Any] | None = None
+            self._own_hello_fields += [release, list(features), *([process] if process else [])]
+        self._peer_hello_fields: list[Any] | None = None
         #: The name in the peer's HELLO, which may not be authenticated yet.
         self.claimed_name = ""
         #: The versions of the peer's layouts.
@@ -127,17 +135,17 @@ class Handshake:
         #: The optional protocol features that the peer supports.
         self.peer_features: frozenset[str] = frozenset()
         #: The peer's process id; empty if it sent none.
-        self.peer_process = b""
+        self.peer_process_id = b""
 
     @property
-    def peer_format(self) -> int:
+    def newest_peer_format(self) -> int:
         """The newest cluster format (version of stored and sent data) that the peer supports."""
         return max(
             _FORMAT_BY_FEATURE.get(feature, OLDEST_FORMAT) for feature in ("", *self.peer_features)
         )
 
-    def hello(self) -> list[Any]:
-        return self._own_fields
+    def hello_fields(self) -> list[Any]:
+        return self._own_hello_fields
 
     def receive_hello(self, message: Message) -> bytes:
         """Validate the peer's HELLO, and return the proof to send.
@@ -147,12 +155,12 @@ class Handshake:
                 differs.
         """
         fields = message[1:]
-        if self._peer_fields is not None or not fields:
+        if self._peer_hello_fields is not None or not fields:
             raise ProtocolError("the HELLO message is empty or was sent twice")
         self.claimed_name = _printable_field(fields, _NAME_INDEX, _NAME_BYTES_MAX)
         if (
             isinstance(fields[_VERSION_INDEX], int)
-            and fields[_VERSION_INDEX] != self._own_fields[_VERSION_INDEX]
+            and fields[_VERSION_INDEX] != self._own_hello_fields[_VERSION_INDEX]
         ):
             # Check the version first, because another version may differ in everything else, even
             # in the number of fields.
@@ -168,7 +176,7 @@ class Handshake:
         if not 0 < len(hello.name.encode()) <= _NAME_BYTES_MAX:
             raise ProtocolError(f"the name in HELLO must have 1 to {_NAME_BYTES_MAX} bytes")
         for region, epoch, digest in hello.layouts:
-            known = self._epochs.get(region)
+            known = self._epoch_and_digest_by_region.get(region)
             if known is not None and epoch == known[0] and digest != known[1]:
                 raise HandshakeError(
                     Rejection.LAYOUT,
@@ -177,14 +185,14 @@ class Handshake:
                 )
         self.peer_layouts = hello.layouts
         self.peer_features = hello.features | _extract_features(hello.nonce)
-        self.peer_process = hello.process if isinstance(hello.process, bytes) else b""
-        self._peer_fields = fields
-        return self._proof(self._own_fields, fields, dialer=self.dialer)
+        self.peer_process_id = hello.process if isinstance(hello.process, bytes) else b""
+        self._peer_hello_fields = fields
+        return self._compute_proof(self._own_hello_fields, fields, dialer=self.is_dialer)
 
     def _describe_version_mismatch(self, fields: Sequence[Any]) -> str:
         """Describe a protocol version mismatch and its fix. Both ends produce the same text."""
         sides = []
-        for side in sorted((self._own_fields, fields), key=itemgetter(_VERSION_INDEX)):
+        for side in sorted((self._own_hello_fields, fields), key=itemgetter(_VERSION_INDEX)):
             name = _printable_field(side, _NAME_INDEX, _NAME_BYTES_MAX) or "the other side"
             release = _printable_field(side, _RELEASE_INDEX, _RELEASE_LENGTH_MAX)
             sides.append(
@@ -198,18 +206,28 @@ class Handshake:
         Raises:
             ProtocolError: PROOF arrived before HELLO, or the peer does not know the secret.
         """
-        if self._peer_fields is None or len(message) != 2 or not isinstance(message[1], bytes):
+        if (
+            self._peer_hello_fields is None
+            or len(message) != 2
+            or not isinstance(message[1], bytes)
+        ):
             raise ProtocolError("the PROOF message is malformed or arrived before HELLO")
-        expected = self._proof(self._peer_fields, self._own_fields, dialer=not self.dialer)
+        expected = self._compute_proof(
+            self._peer_hello_fields, self._own_hello_fields, dialer=not self.is_dialer
+        )
         if not hmac.compare_digest(expected, message[1]):
             raise HandshakeError(Rejection.SECRET, "cluster secret differs")
-        name: str = self._peer_fields[2]
+        name: str = self._peer_hello_fields[2]
         # Free the memory: the connection retains this object, and a node may have a thousand
         # connections.
-        self._own_fields, self._peer_fields, self._epochs = [], [], {}
+        self._own_hello_fields, self._peer_hello_fields, self._epoch_and_digest_by_region = (
+            [],
+            [],
+            {},
+        )
         return name
 
-    def _proof(self, prover: list[Any], other: list[Any], *, dialer: bool) -> bytes:
+    def _compute_proof(self, prover: list[Any], other: list[Any], *, dialer: bool) -> bytes:
         role = b"dialer" if dialer else b"acceptor"
         covered: bytes = msgpack.packb([role, prover, other])
         return hmac.new(self._secret, covered, hashlib.sha256).digest()
@@ -246,9 +264,9 @@ def certificate_mismatch(certificate: Mapping[str, Any] | None, cluster_id: str,
     The description is for an error message. If ``peer`` is a document service, any certificate of
     the cluster is accepted.
     """
-    subject = subject_of(certificate)
+    subject = peer_subject(certificate)
     if subject is None or subject.cluster_id != cluster_id:
         return "somebody outside this cluster"
-    if peer.startswith(CLIENT_PREFIX) or subject[::2] == ("node", peer):
+    if peer.startswith(CLIENT_NAME_PREFIX) or subject[::2] == ("node", peer):
         return ""
     return f"{subject.kind} {subject.name}"

@@ -35,8 +35,14 @@ from typing import Final, Protocol
 import msgspec
 
 from kvnode.ports import Clock, Entropy
-from kvnode.rpc.connection import UNSENT_BYTES_MAX, Connection, Lost, OnOutcome, Outcome
-from kvnode.rpc.handshake import CLIENT_PREFIX
+from kvnode.rpc.connection import (
+    UNSENT_BYTES_MAX,
+    Connection,
+    ResponseCallback,
+    ResponseOrFailure,
+    RpcFailure,
+)
+from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.topology.ids import NodeId
@@ -50,7 +56,7 @@ DIAL_BACK_WAIT_S: Final = 2.0
 DIAL_BACK_BACKOFF_MAX_S: Final = 8.0
 #: How long a node waits for reports that a peer is up before it dials, and the maximum backoff for
 #: such a peer.
-DIAL_DELAY_S: Final = 5.0
+OPTIONAL_LINK_DIAL_DELAY_S: Final = 5.0
 IDLE_PEER_BACKOFF_MAX_S: Final = 30.0
 #: The time limit for reconnecting to an idle peer.
 RECONNECT_TIMEOUT_S: Final = 3.0
@@ -58,21 +64,21 @@ QUEUED_REQUESTS_MAX: Final = 1024
 #: A link may be closed after this long without a message. Leases are renewed more often.
 IDLE_CLOSE_AFTER_S: Final = 90.0
 #: The interval between checks for idle links, and the timeout of a proposal to close one.
-IDLE_CHECK_S: Final = 15.0
+IDLE_CHECK_INTERVAL_S: Final = 15.0
 _IDLE_CLOSE_TIMEOUT_S: Final = 5.0
 #: The delay between dials when connecting to all idle peers.
 _DIAL_SPACING_S: Final = 0.01
 _SWEEP_TICK_S: Final = 0.05
 
 
-class LinkOwner(Protocol):
+class LinkTransport(Protocol):
     """The part of ``kvnode.rpc.transport.Transport`` that ``Dialer`` and ``IdlePeers`` use."""
 
     name: str
     clock: Clock
     entropy: Entropy
     links: dict[NodeId, Connection]
-    peers: dict[NodeId, Connection]
+    usable_links: dict[NodeId, Connection]
     dialer: "Dialer"
     idle_peers: "IdlePeers"
     may_communicate: Callable[[NodeId], bool]
@@ -89,20 +95,20 @@ class LinkOwner(Protocol):
 class Dialer:
     """Dials each peer that needs a link, and retries with backoff."""
 
-    def __init__(self, transport: LinkOwner) -> None:
+    def __init__(self, transport: LinkTransport) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport, self._links = transport, transport.links
-        self._tasks: dict[NodeId, asyncio.Task[None]] = {}
+        self._dial_tasks: dict[NodeId, asyncio.Task[None]] = {}
         #: The peers whose task is sleeping until its next attempt.
-        self._backing_off: dict[NodeId, None] = {}
+        self._peers_in_backoff: dict[NodeId, None] = {}
         #: Whether dialling is enabled, which it is from start-up until shutdown.
         self.is_enabled = False
 
     def is_dialer_for(self, node: NodeId) -> bool:
         """Return whether this process is responsible for dialling ``node`` (rule 1)."""
-        return self._transport.name.startswith(CLIENT_PREFIX) or self._transport.name < node
+        return self._transport.name.startswith(CLIENT_NAME_PREFIX) or self._transport.name < node
 
-    def in_dial_order(self, nodes: Iterable[NodeId]) -> list[NodeId]:
+    def sort_in_dial_order(self, nodes: Iterable[NodeId]) -> list[NodeId]:
         """Sort nodes by id, starting after this process's own id and wrapping around.
 
         Each process thus dials in a different order, and no node is dialled by all of them at once.
@@ -116,7 +122,7 @@ class Dialer:
         then (rule 3).
         """
         if self._transport.may_go_idle(node):
-            pause_s = self._transport.entropy.uniform(1.0, 2.0) * DIAL_DELAY_S
+            pause_s = self._transport.entropy.uniform(1.0, 2.0) * OPTIONAL_LINK_DIAL_DELAY_S
             self._loop.call_later(pause_s, self.dial, node)
         else:
             self.dial(node)
@@ -130,9 +136,9 @@ class Dialer:
         needs_link = self._transport.idle_peers.needs_link(node)
         if not self.is_enabled or node in self._links or not needs_link:
             return
-        task = self._tasks.get(node)
+        task = self._dial_tasks.get(node)
         if task is not None and not task.done():
-            if not (at_once and node in self._backing_off):
+            if not (at_once and node in self._peers_in_backoff):
                 return
             task.cancel()
         attempts = (
@@ -140,13 +146,13 @@ class Dialer:
             if self.is_dialer_for(node)
             else self._await_dial_back(node, at_once)
         )
-        self._tasks[node] = self._loop.create_task(attempts, name=f"dial {node}")
+        self._dial_tasks[node] = self._loop.create_task(attempts, name=f"dial {node}")
 
     async def close(self) -> None:
         self.is_enabled = False
-        for task in self._tasks.values():
+        for task in self._dial_tasks.values():
             task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await asyncio.gather(*self._dial_tasks.values(), return_exceptions=True)
 
     async def _dial_with_backoff(self, node: NodeId) -> None:
         # The link outlives the request for which it is opened.
@@ -178,50 +184,50 @@ class Dialer:
             pause_s = min(DIAL_BACK_BACKOFF_MAX_S, pause_s * 2)
 
     async def _back_off(self, node: NodeId, pause_s: float) -> None:
-        self._backing_off[node] = None
+        self._peers_in_backoff[node] = None
         try:
             await asyncio.sleep(pause_s)
         finally:
-            self._backing_off.pop(node, None)
+            self._peers_in_backoff.pop(node, None)
 
 
 class QueuedRequest(msgspec.Struct):
-    """A request that is queued for a connection. Implements ``kvnode.rpc.timers.Expiring``."""
+    """A request that is queued for a connection. Implements ``kvnode.rpc.timers.DeadlineEntry``."""
 
     op: Op
     deadline_s: float
     fields: Fields
     size_bytes: int
-    on_outcome: OnOutcome
+    on_outcome: ResponseCallback
 
     def expire(self) -> None:
-        self.on_outcome(Lost("unreachable", "timed out waiting for a connection", sent=False))
+        self.on_outcome(RpcFailure("unreachable", "timed out waiting for a connection", sent=False))
 
 
 class IdlePeers:
     """Tracks the peers that are up but have no open connection, and queues requests for them."""
 
-    def __init__(self, transport: LinkOwner) -> None:
+    def __init__(self, transport: LinkTransport) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport, self._links = transport, transport.links
         #: The idle peers, the peers that other nodes report as up, and the peers whose links must
         #: stay open.
-        self._peers: dict[NodeId, None] = {}
-        self._reported_up: frozenset[NodeId] = frozenset()
+        self._idle_peers: dict[NodeId, None] = {}
+        self._peers_reported_up: frozenset[NodeId] = frozenset()
         self._persistent_peers: frozenset[NodeId] = frozenset()
         #: For each idle peer that is being reconnected, its queued requests and its timeout.
-        self._reconnecting: dict[NodeId, tuple[DeadlineSweep, asyncio.TimerHandle]] = {}
+        self._pending_reconnects: dict[NodeId, tuple[DeadlineSweep, asyncio.TimerHandle]] = {}
         #: The total size of each peer's queued requests.
         self._queued_bytes: Counter[NodeId] = Counter()
         #: The connections that this node has proposed to close. They are served until they close.
         self._closing_links: dict[Connection, None] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._idle_check_timer: asyncio.TimerHandle | None = None
 
     def __contains__(self, peer: NodeId) -> bool:
-        return peer in self._peers
+        return peer in self._idle_peers
 
     def __iter__(self) -> Iterator[NodeId]:
-        return iter(self._peers)
+        return iter(self._idle_peers)
 
     def is_closing(self, link: Connection) -> bool:
         """Return whether this node has proposed to close a link.
@@ -234,37 +240,41 @@ class IdlePeers:
 
     def set_reported_up(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers that other nodes report as up."""
-        before, self._reported_up = self._reported_up, frozenset(nodes)
-        for node in sorted(self._reported_up - before - self._links.keys() - self._peers.keys()):
+        before, self._peers_reported_up = self._peers_reported_up, frozenset(nodes)
+        for node in sorted(
+            self._peers_reported_up - before - self._links.keys() - self._idle_peers.keys()
+        ):
             if self._transport.may_communicate(node):
-                self._peers[node] = None
+                self._idle_peers[node] = None
                 self._transport.on_peer_change(node, True, "other nodes report it as up")
-        for node in sorted(before - self._reported_up):
-            if node in self._peers:
+        for node in sorted(before - self._peers_reported_up):
+            if node in self._idle_peers:
                 self._disconnect(node, "other nodes report it as down")
-        if self._reported_up and self._timer is None:
-            self._timer = self._loop.call_later(IDLE_CHECK_S, self._close_idle_links)
+        if self._peers_reported_up and self._idle_check_timer is None:
+            self._idle_check_timer = self._loop.call_later(
+                IDLE_CHECK_INTERVAL_S, self._close_idle_links
+            )
 
     def set_persistent_peers(self, nodes: Iterable[NodeId]) -> None:
         """Replace the set of peers whose links must stay open."""
         self._persistent_peers = frozenset(nodes)
-        for node in sorted(self._persistent_peers.intersection(self._peers)):
+        for node in sorted(self._persistent_peers.intersection(self._idle_peers)):
             self.reconnect(node)
 
     def reconnect_all(self) -> None:
         """Reconnect to all idle peers in quick succession, so that each can be sent a message."""
-        for index, node in enumerate(self._transport.dialer.in_dial_order(self._peers)):
+        for index, node in enumerate(self._transport.dialer.sort_in_dial_order(self._idle_peers)):
             self._loop.call_later(index * _DIAL_SPACING_S, self.reconnect, node)
 
     def apply_communication_policy(self) -> None:
         """Mark idle peers as disconnected if ``may_communicate`` now bans them."""
-        for node in list(self._peers):
+        for node in list(self._idle_peers):
             # On a new link, the two nodes may still exchange the state that permits communication.
             if node not in self._links and not self._transport.may_communicate(node):
                 self._disconnect(node, "an operator changed a region's state")
 
     def _disconnect(self, node: NodeId, reason: str) -> None:
-        self.stop_idling(node, None)
+        self.remove_and_flush_queue(node, None)
         self._transport.on_peer_change(node, False, reason)
         self._transport.dialer.schedule_dial(node)
 
@@ -275,12 +285,12 @@ class IdlePeers:
 
         An idle peer needs one only while it is being reconnected, for example for a queued request.
         """
-        return peer not in self._peers or peer in self._reconnecting
+        return peer not in self._idle_peers or peer in self._pending_reconnects
 
     def reconnect(self, peer: NodeId) -> None:
         """Start reconnecting to an idle peer."""
-        if peer in self._peers and peer not in self._reconnecting:
-            self._reconnecting[peer] = (
+        if peer in self._idle_peers and peer not in self._pending_reconnects:
+            self._pending_reconnects[peer] = (
                 DeadlineSweep(self._loop, self._transport.clock, _SWEEP_TICK_S),
                 self._loop.call_later(RECONNECT_TIMEOUT_S, self._on_reconnect_timeout, peer),
             )
@@ -289,24 +299,26 @@ class IdlePeers:
     def enqueue(self, peer: NodeId, request: QueuedRequest) -> None:
         """Queue a request for an idle peer, and reconnect to it."""
         self.reconnect(peer)
-        waiting, _ = self._reconnecting[peer]
+        waiting, _ = self._pending_reconnects[peer]
         if len(waiting) >= QUEUED_REQUESTS_MAX or self._queued_bytes[peer] > UNSENT_BYTES_MAX:
-            lost = Lost("overloaded", "too many requests are queued for a connection", sent=False)
+            lost = RpcFailure(
+                "overloaded", "too many requests are queued for a connection", sent=False
+            )
             self._loop.call_soon(request.on_outcome, lost)
         else:
             waiting.add(request)
             self._queued_bytes[peer] += request.size_bytes
 
-    def stop_idling(self, peer: NodeId, link: Connection | None) -> None:
+    def remove_and_flush_queue(self, peer: NodeId, link: Connection | None) -> None:
         """Stop treating a peer as idle, and send or fail its queued requests.
 
         Args:
             link: The connection on which to send the queued requests. If None, they fail.
         """
-        self._peers.pop(peer, None)
-        if peer not in self._reconnecting:
+        self._idle_peers.pop(peer, None)
+        if peer not in self._pending_reconnects:
             return
-        waiting, timer = self._reconnecting.pop(peer)
+        waiting, timer = self._pending_reconnects.pop(peer)
         timer.cancel()
         del self._queued_bytes[peer]
         for entry in waiting.drain():
@@ -317,31 +329,35 @@ class IdlePeers:
                 link.request(*msgspec.structs.astuple(entry))
 
     def _on_reconnect_timeout(self, peer: NodeId) -> None:
-        self.stop_idling(peer, None)
+        self.remove_and_flush_queue(peer, None)
         self._transport.on_peer_change(peer, False, "reconnecting to the idle peer timed out")
         self._transport.dialer.dial(peer)
 
     def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        for node in list(self._peers):
-            self.stop_idling(node, None)
+        if self._idle_check_timer is not None:
+            self._idle_check_timer.cancel()
+        for node in list(self._idle_peers):
+            self.remove_and_flush_queue(node, None)
 
     # Closing idle links (rule 7)
 
     def is_persistent(self, node: NodeId) -> bool:
         """Return whether the link to ``node`` must stay open even when it is unused."""
-        return node not in self._reported_up or node in self._persistent_peers
+        return node not in self._peers_reported_up or node in self._persistent_peers
 
     def _may_close(self, node: NodeId, link: Connection) -> bool:
         return not (self.is_persistent(node) or link.in_flight_count)
 
     def _close_idle_links(self) -> None:
         """Propose to close each link that has been unused for IDLE_CLOSE_AFTER_S."""
-        self._timer = self._loop.call_later(IDLE_CHECK_S, self._close_idle_links)
+        self._idle_check_timer = self._loop.call_later(
+            IDLE_CHECK_INTERVAL_S, self._close_idle_links
+        )
         now_s = self._transport.clock.monotonic_s()
-        for node, link in list(self._transport.peers.items()):
-            is_unused = now_s - max(link.last_received_s, link.last_sent_s) >= IDLE_CLOSE_AFTER_S
+        for node, link in list(self._transport.usable_links.items()):
+            is_unused = (
+                now_s - max(link.last_received_at_s, link.last_sent_at_s) >= IDLE_CLOSE_AFTER_S
+            )
             if (
                 is_unused
                 and self._transport.dialer.is_dialer_for(node)
@@ -353,21 +369,23 @@ class IdlePeers:
                 link.request(Op.REST, now_s + _IDLE_CLOSE_TIMEOUT_S, [], 0, on_response)
 
     def _mark_idle(self, node: NodeId) -> None:
-        del self._transport.peers[node], self._links[node]
-        self._peers[node] = None
+        del self._transport.usable_links[node], self._links[node]
+        self._idle_peers[node] = None
 
-    def _on_idle_close_response(self, node: NodeId, link: Connection, outcome: Outcome) -> None:
+    def _on_idle_close_response(
+        self, node: NodeId, link: Connection, outcome: ResponseOrFailure
+    ) -> None:
         """Close an idle link if the peer agreed to that, or resume using it if it declined."""
         self._closing_links.pop(link, None)
-        if outcome == [False] and node in self._peers and node not in self._links:
-            self._links[node] = self._transport.peers[node] = link
-            self.stop_idling(node, link)
+        if outcome == [False] and node in self._idle_peers and node not in self._links:
+            self._links[node] = self._transport.usable_links[node] = link
+            self.remove_and_flush_queue(node, link)
         else:
             link.close("the link is idle")
 
     def handle_idle_close(self, node: NodeId, link: Connection, request_id: int) -> None:
         """Respond to a peer's proposal to close a link. If this node agrees, the peer closes it."""
-        closes = self._transport.peers.get(node) is link and self._may_close(node, link)
+        closes = self._transport.usable_links.get(node) is link and self._may_close(node, link)
         if closes:
             self._mark_idle(node)
         link.reply(request_id, [closes], 0)

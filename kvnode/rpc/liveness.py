@@ -28,7 +28,7 @@ import asyncio
 from typing import Final, Protocol
 
 from kvnode.ports import Clock
-from kvnode.rpc.timers import Coalescing
+from kvnode.rpc.timers import TimerCoalescer
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
 #: This allows for two missed heartbeats, plus a process pause of half a second.
@@ -51,9 +51,9 @@ class MonitoredConnection(Protocol):
     """The part of ``kvnode.rpc.connection.Connection`` that a monitor uses."""
 
     #: The times of the last receive, the last send, and the start of the incoming frame.
-    last_received_s: float
-    last_sent_s: float
-    frame_started_s: float
+    last_received_at_s: float
+    last_sent_at_s: float
+    incoming_frame_started_at_s: float
 
     @property
     def has_partial_frame(self) -> bool:
@@ -85,7 +85,7 @@ class LivenessMonitor:
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
         connection: MonitoredConnection,
-        coalescing: Coalescing | None,
+        coalescing: TimerCoalescer | None,
         *,
         probes_first: bool,
     ) -> None:
@@ -97,7 +97,7 @@ class LivenessMonitor:
             HEARTBEAT_INTERVAL_S if probes_first else HEARTBEAT_INTERVAL_S + _ACCEPTOR_PROBE_DELAY_S
         )
         self._timer: asyncio.TimerHandle | None = None
-        self._schedule()
+        self._schedule_check()
 
     def watch(self, watched: bool) -> None:
         """Enable or disable continuous monitoring of the peer."""
@@ -116,21 +116,21 @@ class LivenessMonitor:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _schedule(self) -> None:
+    def _schedule_check(self) -> None:
         raise NotImplementedError
 
-    def _coalesce(self, due_s: float) -> float:
+    def _coalesced_due_s(self, due_s: float) -> float:
         """Round a timer's due time down, so that the timers of all connections fire together."""
         return due_s if self._coalescing is None else self._coalescing.round_down(due_s)
 
-    def _abort_if_stalled(self, now_s: float) -> bool:
+    def _abort_if_frame_stalled(self, now_s: float) -> bool:
         """Abort the connection if a frame is still incomplete after FRAME_TIMEOUT_S.
 
         Returns whether it was aborted.
         """
         if (
             self._connection.has_partial_frame
-            and now_s - self._connection.frame_started_s > FRAME_TIMEOUT_S
+            and now_s - self._connection.incoming_frame_started_at_s > FRAME_TIMEOUT_S
         ):
             self._connection.abort(f"a frame is still incomplete after {FRAME_TIMEOUT_S:g} s")
             return True
@@ -140,29 +140,33 @@ class LivenessMonitor:
 class HeartbeatMonitor(LivenessMonitor):
     """Detects an unresponsive peer through periodic heartbeats in both directions."""
 
-    def _check(self) -> None:
+    def _check_peer(self) -> None:
         connection, now_s = self._connection, self._clock.monotonic_s()
-        if now_s - connection.last_received_s >= HEARTBEAT_TIMEOUT_S:
+        if now_s - connection.last_received_at_s >= HEARTBEAT_TIMEOUT_S:
             connection.abort(f"nothing received for {HEARTBEAT_TIMEOUT_S:g} s")
             return
-        if self._abort_if_stalled(now_s):
+        if self._abort_if_frame_stalled(now_s):
             return
         # A coalesced timer may fire slightly early. Sending early is cheaper than setting another
         # timer.
         early_s = 0.0 if self._coalescing is None else _CHECK_DELAY_MIN_S
-        if now_s + early_s >= self._coalesce(connection.last_sent_s + HEARTBEAT_INTERVAL_S):
+        if now_s + early_s >= self._coalesced_due_s(
+            connection.last_sent_at_s + HEARTBEAT_INTERVAL_S
+        ):
             connection.send_heartbeat()
-        self._schedule()
+        self._schedule_check()
 
-    def _schedule(self) -> None:
+    def _schedule_check(self) -> None:
         # Schedule the check for the exact due time. A check every second would detect a timeout up
         # to a second late.
         connection, now_s = self._connection, self._clock.monotonic_s()
         due_s = min(
-            self._coalesce(connection.last_sent_s + HEARTBEAT_INTERVAL_S),
-            connection.last_received_s + HEARTBEAT_TIMEOUT_S,
+            self._coalesced_due_s(connection.last_sent_at_s + HEARTBEAT_INTERVAL_S),
+            connection.last_received_at_s + HEARTBEAT_TIMEOUT_S,
         )
-        self._timer = self._loop.call_later(max(due_s - now_s, _CHECK_DELAY_MIN_S), self._check)
+        self._timer = self._loop.call_later(
+            max(due_s - now_s, _CHECK_DELAY_MIN_S), self._check_peer
+        )
 
 
 class ProbeMonitor(LivenessMonitor):
@@ -172,7 +176,7 @@ class ProbeMonitor(LivenessMonitor):
     #: Silence before this time is ignored.
     _monitoring_since_s = 0.0
     #: When the last routine probe was sent.
-    _last_probe_s = 0.0
+    _last_probe_at_s = 0.0
     #: When the peer became suspect and was probed; None if it is not suspect.
     _suspected_since_s: float | None = None
     #: Whether other nodes must be notified, because this watcher raised the suspicion itself.
@@ -183,28 +187,28 @@ class ProbeMonitor(LivenessMonitor):
         if watched and not self._is_watched:
             self._monitoring_since_s = self._clock.monotonic_s()
         self._is_watched = watched
-        self._schedule()
+        self._schedule_check()
 
     def suspect(self, *, report: bool = False) -> None:
         """Suspect and probe the peer, unless an earlier probe is still outstanding."""
         if (
             self._suspected_since_s is None
-            or self._connection.last_received_s > self._suspected_since_s
+            or self._connection.last_received_at_s > self._suspected_since_s
         ):
             self._suspected_since_s = self._clock.monotonic_s()
             self._must_report_suspicion = report and self._is_watched
             self._connection.send_probe()
-            self._schedule()
+            self._schedule_check()
 
     def on_partial_frame(self) -> None:
         """Start a timer, if there is none, to detect a frame that is never completed."""
         if self._timer is None:
-            self._schedule()
+            self._schedule_check()
 
-    def _check(self) -> None:
+    def _check_peer(self) -> None:
         self._timer = None
         connection, now_s = self._connection, self._clock.monotonic_s()
-        if self._abort_if_stalled(now_s):
+        if self._abort_if_frame_stalled(now_s):
             return
         if now_s - self._timer_due_s > _PAUSE_THRESHOLD_S:
             self._monitoring_since_s = now_s
@@ -212,7 +216,7 @@ class ProbeMonitor(LivenessMonitor):
                 self._suspected_since_s = now_s
                 connection.send_probe()
         if self._suspected_since_s is not None:
-            if connection.last_received_s > self._suspected_since_s:
+            if connection.last_received_at_s > self._suspected_since_s:
                 self._suspected_since_s = None
             elif self._must_report_suspicion and now_s >= self._report_due_s() - _CHECK_DELAY_MIN_S:
                 self._must_report_suspicion = False
@@ -221,20 +225,20 @@ class ProbeMonitor(LivenessMonitor):
                 connection.abort(f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
                 return
         elif self._is_watched and now_s >= self._probe_due_s() - _CHECK_DELAY_MIN_S:
-            if self._last_probe_s >= self._silence_start_s():
+            if self._last_probe_at_s >= self._silence_start_s():
                 connection.on_unresponsive()
                 self.suspect()
             else:
-                self._last_probe_s = now_s
+                self._last_probe_at_s = now_s
                 connection.send_probe()
-        self._schedule()
+        self._schedule_check()
 
     def _report_due_s(self) -> float:
         """Return when a suspect peer will be reported to other nodes, unless it responds."""
         assert self._suspected_since_s is not None
         probed_s = (
-            self._last_probe_s
-            if self._last_probe_s >= self._silence_start_s()
+            self._last_probe_at_s
+            if self._last_probe_at_s >= self._silence_start_s()
             else self._suspected_since_s
         )
         return probed_s + PROBE_TIMEOUT_S
@@ -247,20 +251,20 @@ class ProbeMonitor(LivenessMonitor):
         """
         assert self._suspected_since_s is not None
         return SUSPECT_TIMEOUT_S + max(
-            self._suspected_since_s, self._connection.last_received_s + PROBE_TIMEOUT_S
+            self._suspected_since_s, self._connection.last_received_at_s + PROBE_TIMEOUT_S
         )
 
     def _silence_start_s(self) -> float:
-        return max(self._connection.last_received_s, self._monitoring_since_s)
+        return max(self._connection.last_received_at_s, self._monitoring_since_s)
 
     def _probe_due_s(self) -> float:
         """Return when the next probe is due, or when an outstanding probe times out."""
         from_s = self._silence_start_s()
-        if self._last_probe_s >= from_s:
-            return self._last_probe_s + PROBE_TIMEOUT_S
-        return self._coalesce(from_s + self._probe_after_s)
+        if self._last_probe_at_s >= from_s:
+            return self._last_probe_at_s + PROBE_TIMEOUT_S
+        return self._coalesced_due_s(from_s + self._probe_after_s)
 
-    def _schedule(self) -> None:
+    def _schedule_check(self) -> None:
         due_times_s = []
         if self._suspected_since_s is not None:
             # On a watched link, monitoring must resume as soon as this suspicion is cleared.
@@ -272,11 +276,11 @@ class ProbeMonitor(LivenessMonitor):
         elif self._is_watched:
             due_times_s.append(self._probe_due_s())
         if self._connection.has_partial_frame:
-            due_times_s.append(self._connection.frame_started_s + FRAME_TIMEOUT_S)
+            due_times_s.append(self._connection.incoming_frame_started_at_s + FRAME_TIMEOUT_S)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if due_times_s:
             now_s = self._clock.monotonic_s()
             self._timer_due_s = max(min(due_times_s), now_s + _CHECK_DELAY_MIN_S)
-            self._timer = self._loop.call_later(self._timer_due_s - now_s, self._check)
+            self._timer = self._loop.call_later(self._timer_due_s - now_s, self._check_peer)

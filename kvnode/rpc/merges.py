@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Final, Protocol
 
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import (
     MALFORMED_RESPONSE,
     MERGE_RECORDS_MAX,
@@ -45,31 +45,32 @@ _BatchKey = tuple[NodeId, NodeId | None, int | None, Op]
 
 #: Lists the records of a batch that were not stored as sent. It maps the index of each one to the
 #: different record that the replica now has, or to the error.
-MergeDiscrepancies = Mapping[int, bytes | Lost]
+MergeDiscrepancies = Mapping[int, bytes | RpcFailure]
 
 
-class Sender(Protocol):
+class MergeResponseHandler(Protocol):
     """The callback interface for code that sends records through ``MergeBatcher``."""
 
     def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Called once for each target replica, when its response arrives or the request fails.
 
-        The records are durable on that replica, unless ``discrepancies`` maps them to ``Lost``.
+        The records are durable on that replica, unless ``discrepancies`` maps them to
+        ``RpcFailure``.
         """
 
 
-class FutureSender:
-    """A ``Sender`` for a single record. Its future, ``outcome``, receives the replica's result."""
+class MergeResponseFuture:
+    """A response handler for a single record, which puts the result in ``result_future``."""
 
     def __init__(self) -> None:
-        self.outcome: asyncio.Future[bytes | Lost | None] = (
+        self.result_future: asyncio.Future[bytes | RpcFailure | None] = (
             asyncio.get_running_loop().create_future()
         )
 
     def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:  # noqa: ARG002
         """Set the result, unless the future was cancelled."""
-        if not self.outcome.done():
-            self.outcome.set_result(discrepancies.get(0))
+        if not self.result_future.done():
+            self.result_future.set_result(discrepancies.get(0))
 
 
 class _Batch:
@@ -78,14 +79,14 @@ class _Batch:
     def __init__(self) -> None:
         self.fields: Fields = []
         #: Each sender with its target and its number of records, in the records' order.
-        self.senders: list[tuple[Sender, ReplicaTarget, int]] = []
+        self.senders: list[tuple[MergeResponseHandler, ReplicaTarget, int]] = []
         self.size_bytes = 0
         self.deadline_s = 0.0
         self.deferrable = True
         #: The spans that wait for the response.
         self.spans: list[OpenSpan] = []
 
-    def trace(self, span: OpenSpan, target: ReplicaTarget) -> None:
+    def start_child_span(self, span: OpenSpan, target: ReplicaTarget) -> None:
         """Start a child span of ``span``, which ends when the target replica responds."""
         child = span.child("rpc.merge", "client", peer=target.node)
         if target.hint_for is not None:
@@ -98,19 +99,19 @@ class _Batch:
             and len(self.fields) // 2 + count <= MERGE_RECORDS_MAX
         )
 
-    def on_outcome(self, outcome: Outcome) -> None:
+    def on_outcome(self, outcome: ResponseOrFailure) -> None:
         discrepancies: MergeDiscrepancies = {}
-        if not isinstance(outcome, Lost):
+        if not isinstance(outcome, RpcFailure):
             try:
                 discrepancies = _parse_merge_response(outcome)
             except (TypeError, ValueError):
-                outcome = Lost(
+                outcome = RpcFailure(
                     MALFORMED_RESPONSE, "the response to a merge is malformed", sent=True
                 )
-        if isinstance(outcome, Lost):
+        if isinstance(outcome, RpcFailure):
             discrepancies = dict.fromkeys(range(len(self.fields) // 2), outcome)
         for span in self.spans:
-            span.end(outcome.code if isinstance(outcome, Lost) else "")
+            span.end(outcome.code if isinstance(outcome, RpcFailure) else "")
         first, own = 0, discrepancies
         for sender, target, count in self.senders:
             if discrepancies:
@@ -134,14 +135,14 @@ class MergeBatcher:
         self._last_flush_s = -inf
         #: The next flush, if it is scheduled, and whether an urgent sender waits for it.
         self._flush_handle: asyncio.Handle | None = None
-        self._has_urgent_sender = False
+        self._is_response_awaited = False
 
     def send(
         self,
         targets: Iterable[ReplicaTarget],
         flat: Sequence[bytes],
         deadline_s: float,
-        sender: Sender,
+        sender: MergeResponseHandler,
         *,
         awaited: int = 0,
         sender_purged: int | None = None,
@@ -159,9 +160,9 @@ class MergeBatcher:
             flat: Alternating ids and encoded records, at most MERGE_RECORDS_MAX of each.
             awaited: How many of the first targets the sender waits for. The other targets may delay
                 their commit.
-            sender_purged: How far this node has purged the partition's tombstones. Setting it tells
-                the target that the records are known to be current, as in an anti-entropy repair
-                (see PROTOCOL.md).
+            sender_purged: How far this node has purged the partition's tombstones. Passing it
+                asserts that this node has just compared the partition with the target, as in an
+                anti-entropy repair (see PROTOCOL.md).
             span: The span of a traced request.
             op: MERGE or VOTE_MERGE.
         """
@@ -172,7 +173,7 @@ class MergeBatcher:
             key = (target.node, target.hint_for, sender_purged, op)
             batch = batches.get(key)
             if batch is None or not batch.can_hold(size_bytes, count):
-                batch = self._next_batch(key)
+                batch = self._start_new_batch(key)
             batch.fields += flat
             batch.senders.append((sender, target, count))
             batch.size_bytes += size_bytes
@@ -182,10 +183,10 @@ class MergeBatcher:
                 batch.deferrable = False
                 awaited -= 1
             if span is not None:
-                batch.trace(span, target)
-        if self._flush_handle is None or (is_urgent and not self._has_urgent_sender):
-            self._has_urgent_sender = is_urgent
-            self._schedule()
+                batch.start_child_span(span, target)
+        if self._flush_handle is None or (is_urgent and not self._is_response_awaited):
+            self._is_response_awaited = is_urgent
+            self._schedule_flush()
 
     def flush(self) -> None:
         """Send all batches now.
@@ -197,19 +198,19 @@ class MergeBatcher:
             self._flush_handle.cancel()
             self._flush()
 
-    def _next_batch(self, key: _BatchKey) -> _Batch:
+    def _start_new_batch(self, key: _BatchKey) -> _Batch:
         """Start a new batch for ``key``. If there is a full batch for that key, send it first."""
         full = self._batches.get(key)
         if full is not None:
-            self._request(key, full)
+            self._send_batch(key, full)
         batch = self._batches[key] = _Batch()
         return batch
 
-    def _schedule(self) -> None:
+    def _schedule_flush(self) -> None:
         """Schedule the next flush, with a shorter delay if a sender is waiting for the response."""
         if self._flush_handle is not None:
             self._flush_handle.cancel()
-        pause_s = BATCH_DELAY_S if self._has_urgent_sender else DEFERRED_BATCH_DELAY_S
+        pause_s = BATCH_DELAY_S if self._is_response_awaited else DEFERRED_BATCH_DELAY_S
         if self._loop.time() - self._last_flush_s <= pause_s:
             self._flush_handle = self._loop.call_later(pause_s, self._flush)
         else:
@@ -217,13 +218,13 @@ class MergeBatcher:
 
     def _flush(self) -> None:
         self._flush_handle = None
-        self._has_urgent_sender = False
+        self._is_response_awaited = False
         self._last_flush_s = self._loop.time()
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
-            self._request(key, batch)
+            self._send_batch(key, batch)
 
-    def _request(self, key: _BatchKey, batch: _Batch) -> None:
+    def _send_batch(self, key: _BatchKey, batch: _Batch) -> None:
         node, hint_for, sender_purged, op = key
         fields = [hint_for, batch.deferrable, sender_purged, batch.fields]
         if batch.spans:
@@ -242,10 +243,10 @@ def _parse_merge_response(response: Fields) -> MergeDiscrepancies:
     replica now has. Raises TypeError or ValueError.
     """
     (rows,) = response
-    discrepancies: dict[int, bytes | Lost] = {}
+    discrepancies: dict[int, bytes | RpcFailure] = {}
     for index, held, code, detail in rows or ():
         if code is not None:
-            discrepancies[index] = Lost(str(code), str(detail), sent=False)
+            discrepancies[index] = RpcFailure(str(code), str(detail), sent=False)
         elif isinstance(held, bytes):
             discrepancies[index] = held
         elif held is not None:

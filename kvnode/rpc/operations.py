@@ -233,7 +233,7 @@ def wrap_in_traced_request(contexts: bytes, op: Op, fields: Fields) -> tuple[Op,
     return Op.TRACED, [contexts, op, *fields]
 
 
-def stored_to_wire(document_id: bytes, stored: Stored) -> tuple[Fields, int]:
+def encode_write_response(document_id: bytes, stored: Stored) -> tuple[Fields, int]:
     """Encode the result of a write as response fields, and return them with their size.
 
     This is the response to CREATE, DELETE or WRITE_HERE.
@@ -243,12 +243,12 @@ def stored_to_wire(document_id: bytes, stored: Stored) -> tuple[Fields, int]:
     return fields, len(encoded)
 
 
-def stored_from_wire(document_id: bytes, fields: Fields) -> Stored:
+def decode_write_response(document_id: bytes, fields: Fields) -> Stored:
     encoded, acked, required, copies, hints = fields
     return Stored(decode(document_id, encoded), acked, required, copies, hints)
 
 
-def fetched_to_wire(document_id: bytes, fetched: Fetched) -> tuple[Fields, int]:
+def encode_read_response(document_id: bytes, fetched: Fetched) -> tuple[Fields, int]:
     """Encode the result of a read as response fields, and return them with their size.
 
     This is the response to READ or READ_HERE.
@@ -258,13 +258,13 @@ def fetched_to_wire(document_id: bytes, fetched: Fetched) -> tuple[Fields, int]:
     return fields, len(encoded) if encoded else 0
 
 
-def fetched_from_wire(document_id: bytes, fields: Fields) -> Fetched:
+def decode_read_response(document_id: bytes, fields: Fields) -> Fetched:
     encoded, answered, required, copies = fields
     record = decode(document_id, encoded) if encoded is not None else None
     return Fetched(record, answered, required, copies)
 
 
-def taken_to_wire(document_id: bytes, taken: Taken) -> tuple[Fields, int]:
+def encode_take_response(document_id: bytes, taken: Taken) -> tuple[Fields, int]:
     """Encode the result of a read-and-erase as response fields, and return them with their size.
 
     This is the response to TAKE.
@@ -275,7 +275,7 @@ def taken_to_wire(document_id: bytes, taken: Taken) -> tuple[Fields, int]:
     return fields, len(won or b"") + len(encoded or b"")
 
 
-def taken_from_wire(document_id: bytes, fields: Fields) -> Taken:
+def decode_take_response(document_id: bytes, fields: Fields) -> Taken:
     won, encoded, acked, required, copies = fields
     create = decode(document_id, won).create if won is not None else None
     record = decode(document_id, encoded) if encoded is not None else None

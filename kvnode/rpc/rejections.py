@@ -55,17 +55,17 @@ class RecentRejections:
     """The latest handshake failure of each peer, with rate-limited logging."""
 
     def __init__(self) -> None:
-        self._peers: dict[str, _Entry] = {}
+        self._entries_by_peer: dict[str, _Entry] = {}
         self._log_sampler = Sampler(per_s=1)
 
-    def note(self, peer: str, refusal: Refusal, now_s: float) -> bool:
+    def record_and_should_log(self, peer: str, refusal: Refusal, now_s: float) -> bool:
         """Record a failed handshake, and return whether it should be logged.
 
         Args:
             peer: The node that was dialled, or the name that the peer claims; empty if neither is
                 known.
         """
-        before, reason = self._peers.pop(peer, _Entry(refusal)), refusal.reason
+        before, reason = self._entries_by_peer.pop(peer, _Entry(refusal)), refusal.reason
         is_new = (
             reason != before.last_logged_reason
             or now_s - before.last_logged_at_s >= REPEAT_LOG_INTERVAL_S
@@ -74,19 +74,19 @@ class RecentRejections:
         logged, last_logged_at_s = (
             (reason, now_s) if is_logged else (before.last_logged_reason, before.last_logged_at_s)
         )
-        self._peers[peer] = _Entry(refusal, now_s, logged, last_logged_at_s)
-        if len(self._peers) > _PEERS_MAX:
-            del self._peers[next(iter(self._peers))]
+        self._entries_by_peer[peer] = _Entry(refusal, now_s, logged, last_logged_at_s)
+        if len(self._entries_by_peer) > _PEERS_MAX:
+            del self._entries_by_peer[next(iter(self._entries_by_peer))]
         return is_logged
 
-    def forget(self, peer: str) -> None:
+    def mark_resolved(self, peer: str) -> None:
         """Mark a peer's rejection as obsolete, because its handshake has succeeded."""
-        if peer in self._peers:
-            self._peers[peer] = self._peers[peer]._replace(recorded_at_s=-inf)
+        if peer in self._entries_by_peer:
+            self._entries_by_peer[peer] = self._entries_by_peer[peer]._replace(recorded_at_s=-inf)
 
-    def current(self, now_s: float) -> dict[str, Refusal]:
+    def current_by_peer(self, now_s: float) -> dict[str, Refusal]:
         """Return each peer's latest rejection, if it happened within the last REJECTION_TTL_S."""
-        known = self._peers.items()
+        known = self._entries_by_peer.items()
         return {
             peer: entry.refusal
             for peer, entry in known

@@ -1,6 +1,6 @@
 """Helpers that send a request to one node, to all nodes, or to each node in turn.
 
-``request_in_turn`` fails over to the next node if a node is unreachable, times out, sends a
+``request_with_failover`` fails over to the next node if a node is unreachable, times out, sends a
 malformed response, is overloaded or is not a cluster member. Any other response is final, even an
 error. A node that failed may still execute the request, so the request must be idempotent.
 """
@@ -12,7 +12,12 @@ from typing import Final, NamedTuple
 
 from kvnode.errors import NotMember
 from kvnode.ports import Clock
-from kvnode.rpc.connection import Lost, OnOutcome, Outcome, future_callback
+from kvnode.rpc.connection import (
+    ResponseCallback,
+    ResponseOrFailure,
+    RpcFailure,
+    callback_that_resolves,
+)
 from kvnode.rpc.operations import MALFORMED_RESPONSE, Fields, Op, wrap_in_traced_request
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
@@ -29,15 +34,17 @@ class Requester:
 
     def send(
         self, node: NodeId, op: Op, fields: Fields, size_bytes: int = 64
-    ) -> "asyncio.Future[Outcome]":
-        outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+    ) -> "asyncio.Future[ResponseOrFailure]":
+        outcome: asyncio.Future[ResponseOrFailure] = asyncio.get_running_loop().create_future()
         deadline_s = self._clock.monotonic_s() + self._timeout_s
-        self._transport.request(node, op, deadline_s, fields, size_bytes, future_callback(outcome))
+        self._transport.request(
+            node, op, deadline_s, fields, size_bytes, callback_that_resolves(outcome)
+        )
         return outcome
 
     async def send_all(
         self, nodes: Iterable[NodeId], op: Op, fields: Fields
-    ) -> list[tuple[NodeId, Outcome]]:
+    ) -> list[tuple[NodeId, ResponseOrFailure]]:
         sent = [(node, self.send(node, op, fields)) for node in nodes]
         return [(node, await outcome) for node, outcome in sent]
 
@@ -51,7 +58,7 @@ _FAILOVER_CODES: Final = (
 )
 
 
-def request_in_span(
+def request_with_tracing(
     span: OpenSpan | None,
     transport: Transport,
     node: NodeId,
@@ -59,7 +66,7 @@ def request_in_span(
     deadline_s: float,
     fields: Fields,
     size_bytes: int,
-    on_outcome: OnOutcome,
+    on_outcome: ResponseCallback,
 ) -> None:
     """Call ``Transport.request``, and record the request as a child of ``span`` if that is set."""
     if span is not None:
@@ -69,23 +76,23 @@ def request_in_span(
     transport.request(node, op, deadline_s, fields, size_bytes, on_outcome)
 
 
-def _end_span(child: OpenSpan, on_outcome: OnOutcome, outcome: Outcome) -> None:
-    child.end(outcome.code if isinstance(outcome, Lost) else "")
+def _end_span(child: OpenSpan, on_outcome: ResponseCallback, outcome: ResponseOrFailure) -> None:
+    child.end(outcome.code if isinstance(outcome, RpcFailure) else "")
     on_outcome(outcome)
 
 
 class FailoverResult(NamedTuple):
-    """The result of ``request_in_turn``, which tries a request on one node after another."""
+    """The result of ``request_with_failover``, which tries a request on one node after another."""
 
     #: The first response, or else the last node's failure.
-    outcome: Outcome
+    outcome: ResponseOrFailure
     #: Whether a skipped node may have executed the request.
     maybe_applied: bool
 
     @property
     def all_nodes_failed(self) -> bool:
         """Whether no node could serve the request, for example because all were unreachable."""
-        return isinstance(self.outcome, Lost) and self.outcome.code in _FAILOVER_CODES
+        return isinstance(self.outcome, RpcFailure) and self.outcome.code in _FAILOVER_CODES
 
 
 def attempt_deadline_s(now_s: float, deadline_s: float) -> float:
@@ -93,7 +100,7 @@ def attempt_deadline_s(now_s: float, deadline_s: float) -> float:
     return now_s + (deadline_s - now_s) * _ATTEMPT_TIME_FRACTION
 
 
-async def request_in_turn(
+async def request_with_failover(
     transport: Transport,
     clock: Clock,
     nodes: Iterable[NodeId],
@@ -104,18 +111,20 @@ async def request_in_turn(
 ) -> FailoverResult:
     """Try each node in turn until one responds. Each attempt gets part of the remaining time."""
     loop = asyncio.get_running_loop()
-    lost = Lost("unreachable", "no node can be reached", sent=False)
+    lost = RpcFailure("unreachable", "no node can be reached", sent=False)
     maybe_applied = False
     for node in nodes:
         now_s = clock.monotonic_s()
         if now_s >= deadline_s:
             break
         until_s = attempt_deadline_s(now_s, deadline_s)
-        outcome: asyncio.Future[Outcome] = loop.create_future()
-        done = future_callback(outcome)
-        request_in_span(CURRENT_SPAN.get(), transport, node, op, until_s, fields, size_bytes, done)
+        outcome: asyncio.Future[ResponseOrFailure] = loop.create_future()
+        done = callback_that_resolves(outcome)
+        request_with_tracing(
+            CURRENT_SPAN.get(), transport, node, op, until_s, fields, size_bytes, done
+        )
         result = await outcome
-        if not isinstance(result, Lost) or result.code not in _FAILOVER_CODES:
+        if not isinstance(result, RpcFailure) or result.code not in _FAILOVER_CODES:
             return FailoverResult(result, maybe_applied)
         maybe_applied = maybe_applied or result.sent
         lost = result

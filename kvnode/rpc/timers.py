@@ -21,7 +21,7 @@ from kvnode.ports import Clock
 COALESCING_INTERVAL_S: Final = 0.1
 
 
-class Coalescing:
+class TimerCoalescer:
     """Aligns timers to multiples of COALESCING_INTERVAL_S, so that they fire together.
 
     Args:
@@ -46,7 +46,7 @@ class Coalescing:
         return self.round_down(now_s + pause_s + COALESCING_INTERVAL_S / 2) - now_s
 
 
-class Expiring(Protocol):
+class DeadlineEntry(Protocol):
     """An object with a deadline that a ``DeadlineSweep`` can track, such as a pending request."""
 
     #: A reading of ``Clock.monotonic_s``.
@@ -60,7 +60,7 @@ class DeadlineSweep:
     """Expires entries at their deadlines, with a single timer.
 
     Args:
-        on_late: Called whenever the timer fires and there are entries. The argument is true if any
+        on_sweep: Called whenever the timer fires and there are entries. The argument is true if any
             entry has just expired.
         interval_max_s: While there are entries, the timer fires at least this often.
     """
@@ -70,15 +70,15 @@ class DeadlineSweep:
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
         tick_s: float,
-        on_late: Callable[[bool], None] = lambda _: None,
+        on_sweep: Callable[[bool], None] = lambda _: None,
         interval_max_s: float = inf,
     ) -> None:
         self._loop = loop
         self._clock = clock
         self._tick_s = tick_s
-        self._on_late = on_late
+        self._on_sweep = on_sweep
         self._interval_max_s = interval_max_s
-        self._entries: dict[int, Expiring] = {}
+        self._entries: dict[int, DeadlineEntry] = {}
         self._last_entry_number = 0
         self._timer: asyncio.TimerHandle | None = None
         #: When the timer is due.
@@ -87,24 +87,24 @@ class DeadlineSweep:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def add(self, entry: Expiring) -> int:
+    def add(self, entry: DeadlineEntry) -> int:
         """Track an entry, and return the number to pass to ``pop``."""
         self._last_entry_number += 1
         self._entries[self._last_entry_number] = entry
         if entry.deadline_s < self._timer_due_s:
-            self._schedule(entry.deadline_s)
+            self._schedule_sweep(entry.deadline_s)
         return self._last_entry_number
 
-    def pop(self, number: int) -> Expiring | None:
+    def pop(self, number: int) -> DeadlineEntry | None:
         """Remove and return an entry; None if it has expired or was already removed."""
         return self._entries.pop(number, None)
 
-    def drain(self) -> list[Expiring]:
+    def drain(self) -> list[DeadlineEntry]:
         entries, self._entries = self._entries, {}
         self._cancel_timer()
         return list(entries.values())
 
-    def _schedule(self, deadline_s: float) -> None:
+    def _schedule_sweep(self, deadline_s: float) -> None:
         now_s = self._clock.monotonic_s()
         due_s = max(min(deadline_s, now_s + self._interval_max_s), now_s + self._tick_s)
         if due_s < self._timer_due_s:
@@ -126,6 +126,6 @@ class DeadlineSweep:
             if entry is not None:
                 entry.expire()
         if overdue or self._entries:
-            self._on_late(bool(overdue))
+            self._on_sweep(bool(overdue))
         if self._entries:
-            self._schedule(min(entry.deadline_s for entry in self._entries.values()))
+            self._schedule_sweep(min(entry.deadline_s for entry in self._entries.values()))

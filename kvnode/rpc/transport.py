@@ -37,10 +37,16 @@ from functools import partial
 from typing import Final
 
 from kvnode.ports import Clock, Entropy
-from kvnode.rpc.connection import Connection, Lost, OnOutcome, Outcome, ResponseStats
+from kvnode.rpc.connection import (
+    Connection,
+    ResponseCallback,
+    ResponseOrFailure,
+    ResponseStats,
+    RpcFailure,
+)
 from kvnode.rpc.frames import Message, encode_frame
 from kvnode.rpc.handshake import (
-    CLIENT_PREFIX,
+    CLIENT_NAME_PREFIX,
     FEATURES,
     NODE_FEATURES,
     NONCE_BYTES,
@@ -50,7 +56,7 @@ from kvnode.rpc.handshake import (
 from kvnode.rpc.links import Dialer, IdlePeers, QueuedRequest
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.rejections import RecentRejections, Refusal, outdated_release_refusal
-from kvnode.rpc.timers import Coalescing
+from kvnode.rpc.timers import TimerCoalescer
 from kvnode.security.contexts import NodeContexts
 from kvnode.security.listener import (
     OWN_CERTIFICATE_REJECTED,
@@ -71,10 +77,10 @@ from kvnode.views.rejections import (
 DIAL_TIMEOUT_S: Final = 2.0
 #: The idle time before TCP keepalives start. Firewalls drop connections that are idle for a few
 #: minutes.
-KEEP_ALIVE_S: Final = 60
+TCP_KEEPALIVE_IDLE_S: Final = 60
 #: The limit on accepted connections that are not yet authenticated, or the number of known nodes if
 #: that is higher. Handshakes are quick, but all peers may dial at once after a restart.
-UNAUTHENTICATED_MAX: Final = 32
+UNAUTHENTICATED_CONNECTIONS_MAX: Final = 32
 
 #: Handles a request, given its connection and peer. The response must use the same connection.
 OnRequest = Callable[[Connection, str, Message], None]
@@ -128,7 +134,7 @@ class Transport:
         on_peer_unresponsive: Callable[[NodeId], None] = lambda _: None,
         tls: NodeContexts | None = None,
         release: str = "",
-        coalescing: Coalescing | None = None,
+        coalescing: TimerCoalescer | None = None,
         may_go_idle: Callable[[NodeId], bool] = lambda _: False,
         process: bytes = b"",
     ) -> None:
@@ -136,7 +142,7 @@ class Transport:
         self.name = name
         self._cluster_id = cluster_id
         self._secret = secret
-        self._layouts = layouts
+        self._get_layout_versions = layouts
         self._release = release
         self._coalescing = coalescing
         self._addresses = {node: address for node, address in addresses.items() if node != name}
@@ -161,15 +167,15 @@ class Transport:
         #: The connection of each linked peer.
         self.links: dict[NodeId, Connection] = {}
         #: The connection of each connected peer, a subset of ``links``. Requests use these.
-        self.peers: dict[NodeId, Connection] = {}
+        self.usable_links: dict[NodeId, Connection] = {}
         #: The peers whose liveness is monitored continuously.
         self._watched_peers: frozenset[NodeId] = frozenset()
         #: The peer name of each established connection, including those of clients.
         self._peer_names: dict[Connection, str] = {}
         #: All open connections in order of arrival, each with an event that is set when it closes.
-        self._connections: dict[Connection, asyncio.Event] = {}
+        self._closed_events: dict[Connection, asyncio.Event] = {}
         #: Accepted connections that have not completed the handshake.
-        self._unauthenticated: dict[Connection, None] = {}
+        self._unauthenticated_connections: dict[Connection, None] = {}
         self.dialer: Dialer = Dialer(self)
         self.idle_peers: IdlePeers = IdlePeers(self)
         self._server: asyncio.Server | SecureServer | None = None
@@ -186,10 +192,10 @@ class Transport:
         The new transport does not connect until ``dial_all`` is called.
         """
         return Transport(
-            name=CLIENT_PREFIX + self.name,
+            name=CLIENT_NAME_PREFIX + self.name,
             cluster_id=self._cluster_id,
             secret=self._secret,
-            layouts=self._layouts,
+            layouts=self._get_layout_versions,
             addresses=self._addresses,
             clock=self.clock,
             entropy=self.entropy,
@@ -213,7 +219,7 @@ class Transport:
             on_refused=lambda address, reason: self._record_rejection(
                 "", Refusal(f"{reason} ({address})", classify_rejection(reason))
             ),
-            handshakes_max=self._unauthenticated_max(),
+            handshakes_max=self._unauthenticated_connections_max(),
         )
         await self._server.start(host, port)
 
@@ -249,7 +255,7 @@ class Transport:
         # for using a peer's name implies nothing about the peer itself.
         return {
             name: refusal
-            for name, refusal in self._rejections.current(self.clock.monotonic_s()).items()
+            for name, refusal in self._rejections.current_by_peer(self.clock.monotonic_s()).items()
             if name in self._addresses and name not in self.links
             if not (refusal.is_node_name_rejection and refusal.reason.startswith(f"{name} "))
         }
@@ -269,39 +275,39 @@ class Transport:
     def newest_peer_format(self, node: NodeId) -> int | None:
         """Return the newest cluster format that a peer supports, or None without a connection."""
         link = self.links.get(node)
-        return None if link is None else link.handshake.peer_format
+        return None if link is None else link.handshake.newest_peer_format
 
     def supports(self, node: NodeId, feature: str) -> bool:
         """Return whether a peer has an open connection and supports a protocol feature."""
-        link = self.peers.get(node)
+        link = self.usable_links.get(node)
         return link is not None and feature in link.handshake.peer_features
 
     def peer_formats(self) -> dict[str, int]:
         """Return the newest cluster format that each peer supports, including document services."""
-        return {peer: link.handshake.peer_format for link, peer in self._peer_names.items()}
+        return {peer: link.handshake.newest_peer_format for link, peer in self._peer_names.items()}
 
     def connected(self, node: NodeId) -> bool:
         """Return whether requests can be sent to ``node``.
 
         This is also true for an idle peer, whose connection is reopened on demand.
         """
-        return node in self.peers or node in self.idle_peers
+        return node in self.usable_links or node in self.idle_peers
 
     def has_usable_link(self, node: NodeId) -> bool:
         """Return whether requests can be sent to ``node`` on a connection that is already open."""
-        return node in self.peers
+        return node in self.usable_links
 
     def is_persistent(self, node: NodeId) -> bool:
         """Return whether ``node`` has an open link that stays open even when it is unused."""
-        return node in self.peers and self.idle_peers.is_persistent(node)
+        return node in self.usable_links and self.idle_peers.is_persistent(node)
 
     def connected_peers(self) -> list[NodeId]:
         """Return the peers that can be sent requests, including idle ones."""
-        return [*self.peers, *self.idle_peers]
+        return [*self.usable_links, *self.idle_peers]
 
     def peers_with_usable_link(self) -> list[NodeId]:
         """Return the peers that can be sent requests on a connection that is already open."""
-        return list(self.peers)
+        return list(self.usable_links)
 
     def persistent_peers(self) -> list[NodeId]:
         """Return the connected peers whose links stay open even when they are unused.
@@ -309,7 +315,7 @@ class Transport:
         Send periodic messages only to these peers. Such messages would prevent the other peers'
         links from being closed as idle.
         """
-        return [node for node in self.peers if self.idle_peers.is_persistent(node)]
+        return [node for node in self.usable_links if self.idle_peers.is_persistent(node)]
 
     @property
     def is_secure(self) -> bool:
@@ -340,10 +346,10 @@ class Transport:
         deadline_s: float,
         fields: Fields,
         size_bytes: int,
-        on_outcome: OnOutcome,
+        on_outcome: ResponseCallback,
     ) -> None:
         """Send a request (``Connection.request``). It fails at once if ``node`` is disconnected."""
-        connection = self.peers.get(node)
+        connection = self.usable_links.get(node)
         if connection is None and op in _ALWAYS_ACCEPTED_OPS:
             connection = self.links.get(node)
         if connection is not None:
@@ -353,7 +359,7 @@ class Transport:
                 node, QueuedRequest(op, deadline_s, fields, size_bytes, on_outcome)
             )
         else:
-            lost = Lost("unreachable", f"{node} is not connected", sent=False)
+            lost = RpcFailure("unreachable", f"{node} is not connected", sent=False)
             self._loop.call_soon(on_outcome, lost)
 
     def broadcast(
@@ -383,12 +389,12 @@ class Transport:
     def apply_communication_policy(self) -> None:
         """Disconnect the peers that ``may_communicate`` now bans, and connect those it allows."""
         for node, link in list(self.links.items()):
-            connected = self.peers.get(node) is link
+            connected = self.usable_links.get(node) is link
             if connected == self.may_communicate(node):
                 continue
             if connected:
-                del self.peers[node]
-                self._unlink(node)
+                del self.usable_links[node]
+                self._remove_link(node)
                 link.close("communication with the peer is suspended")
                 self.on_peer_change(node, False, "an operator changed a region's state")
             else:
@@ -405,7 +411,7 @@ class Transport:
         if self._server is not None:
             self._server.close()
         await self.dialer.close()
-        waiting = list(self._connections.items())
+        waiting = list(self._closed_events.items())
         for connection, _ in waiting:
             connection.close("this process is stopping")
         for _, closed_event in waiting:
@@ -413,15 +419,15 @@ class Transport:
 
     # Callbacks from connections
 
-    def established(self, connection: Connection, peer: str) -> None:
+    def on_established(self, connection: Connection, peer: str) -> None:
         """Adopt an authenticated connection as the link to ``peer``, or reject it."""
         self._peer_names[connection] = peer
-        self._unauthenticated.pop(connection, None)
+        self._unauthenticated_connections.pop(connection, None)
         if subject := self._certificate_mismatch(connection, peer):
             reason = f"{peer} shows the certificate of {subject}"
             connection.refuse(Refusal(reason, Rejection.WRONG_CERTIFICATE))
             return
-        if self._reject_if_too_old(connection, peer) or peer.startswith(CLIENT_PREFIX):
+        if self._reject_if_too_old(connection, peer) or peer.startswith(CLIENT_NAME_PREFIX):
             return
         node = NodeId(peer)
         expected = self._dialled_peers.get(connection, node)
@@ -435,7 +441,7 @@ class Transport:
             return
         if self._reject_if_duplicate(node, connection):
             return
-        self._rejections.forget(peer)
+        self._rejections.mark_resolved(peer)
         if connection.uses_probes and self.dialer.is_dialer_for(node) != (
             connection in self._dialled_peers
         ):
@@ -452,7 +458,7 @@ class Transport:
         self._on_linked(node, connection.handshake.peer_layouts)
         if self.may_communicate(node):
             self._mark_connected(node, connection)
-        elif self.peers.pop(node, None) is not None:
+        elif self.usable_links.pop(node, None) is not None:
             self.on_peer_change(node, False, "replaced by a newer connection")
 
     def _reject_if_too_old(self, connection: Connection, peer: str) -> bool:
@@ -460,7 +466,7 @@ class Transport:
 
         Returns whether it was rejected.
         """
-        supported = connection.handshake.peer_format
+        supported = connection.handshake.newest_peer_format
         if supported < self._required_format:
             connection.refuse(outdated_release_refusal(peer, supported, self._required_format))
         return supported < self._required_format
@@ -473,7 +479,7 @@ class Transport:
         reason, link = self.check_replaced_host(node, connection), self.links.get(node)
         code = Rejection.HOST_REPLACED
         if not reason and link is not None:
-            processes = {link.handshake.peer_process, connection.handshake.peer_process}
+            processes = {link.handshake.peer_process_id, connection.handshake.peer_process_id}
             # Older releases send no process id.
             if len(processes - {b""}) > 1:
                 reason, code = f"{node} {NAME_IN_USE_SUFFIX}", Rejection.NAME_IN_USE
@@ -486,8 +492,8 @@ class Transport:
         """Pass a request to ``on_request``, or reject it if the peer is banned (rule 4)."""
         peer = self._peer_names[connection]
         is_allowed = (
-            peer.startswith(CLIENT_PREFIX)
-            or self.peers.get(NodeId(peer)) is connection
+            peer.startswith(CLIENT_NAME_PREFIX)
+            or self.usable_links.get(NodeId(peer)) is connection
             or self.idle_peers.is_closing(connection)
         )
         if message[0] == Op.REST and len(message) == _REQUEST_HEADER_FIELD_COUNT:
@@ -503,13 +509,13 @@ class Transport:
     def on_unresponsive(self, connection: Connection) -> None:
         """Report that a monitored peer has become unresponsive."""
         node = NodeId(self._peer_names[connection])
-        if self.peers.get(node) is connection:
+        if self.usable_links.get(node) is connection:
             self._on_peer_unresponsive(node)
 
-    def closed(self, connection: Connection, reason: str) -> None:
+    def on_closed(self, connection: Connection, reason: str) -> None:
         """Clean up after a closed connection, and report any disconnect or rejection."""
-        self._unauthenticated.pop(connection, None)
-        closed_event = self._connections.pop(connection, None)
+        self._unauthenticated_connections.pop(connection, None)
+        closed_event = self._closed_events.pop(connection, None)
         if closed_event is not None:
             closed_event.set()
         if reason.startswith("protocol error"):
@@ -532,21 +538,21 @@ class Transport:
                 dialled or peer or connection.handshake.claimed_name, connection.refusal
             )
         if peer is not None and self.links.get(NodeId(peer)) is connection:
-            self._unlink(NodeId(peer))
-        if peer is not None and self.peers.get(NodeId(peer)) is connection:
-            del self.peers[NodeId(peer)]
+            self._remove_link(NodeId(peer))
+        if peer is not None and self.usable_links.get(NodeId(peer)) is connection:
+            del self.usable_links[NodeId(peer)]
             self.on_peer_change(NodeId(peer), False, reason)
 
     # Internals
 
-    def _unlink(self, node: NodeId) -> None:
+    def _remove_link(self, node: NodeId) -> None:
         """Remove the link to ``node``. If ``node`` is the end that dials, wait for it to redial."""
         del self.links[node]
         if not self.dialer.is_dialer_for(node):
             self.dialer.dial(node)
 
     def _record_rejection(self, name: str, refusal: Refusal) -> None:
-        if self._rejections.note(name, refusal, self.clock.monotonic_s()):
+        if self._rejections.record_and_should_log(name, refusal, self.clock.monotonic_s()):
             self._on_refused(name, refusal.reason)
 
     def _check_dialled_peer(self, connection: Connection) -> str:
@@ -568,27 +574,27 @@ class Transport:
         )
 
     def _mark_connected(self, node: NodeId, link: Connection) -> None:
-        self.peers[node] = link
+        self.usable_links[node] = link
         if node in self.idle_peers:
             self.on_peer_change(node, True, "")
-            self.idle_peers.stop_idling(node, link)
+            self.idle_peers.remove_and_flush_queue(node, link)
         else:
             self.on_peer_change(node, True, "connected")
 
-    def _unauthenticated_max(self) -> int:
-        return max(UNAUTHENTICATED_MAX, len(self._addresses))
+    def _unauthenticated_connections_max(self) -> int:
+        return max(UNAUTHENTICATED_CONNECTIONS_MAX, len(self._addresses))
 
     def _accept(self) -> Connection:
         """Create the ``Connection`` for a newly accepted socket.
 
         If too many connections are still unauthenticated, the oldest of them is aborted first.
         """
-        if len(self._unauthenticated) >= self._unauthenticated_max():
-            oldest = next(iter(self._unauthenticated))
-            del self._unauthenticated[oldest]
+        if len(self._unauthenticated_connections) >= self._unauthenticated_connections_max():
+            oldest = next(iter(self._unauthenticated_connections))
+            del self._unauthenticated_connections[oldest]
             oldest.abort("too many connections without a handshake")
         connection = self._new_connection(dialer=False)
-        self._unauthenticated[connection] = None
+        self._unauthenticated_connections[connection] = None
         return connection
 
     def _handle_dial_back_request(self, node: NodeId, connection: Connection) -> None:
@@ -612,7 +618,7 @@ class Transport:
             secret=self._secret,
             cluster_id=self._cluster_id,
             name=self.name,
-            layouts=self._layouts(),
+            layouts=self._get_layout_versions(),
             dialer=dialer,
             nonce=self.entropy.random_bytes(NONCE_BYTES),
             release=self._release,
@@ -622,7 +628,7 @@ class Transport:
         connection = Connection(
             self._loop, self.clock, handshake, self, self._check_dialled_peer, self._coalescing
         )
-        self._connections[connection] = asyncio.Event()
+        self._closed_events[connection] = asyncio.Event()
         return connection
 
     async def connect(self, node: NodeId) -> bool:
@@ -633,15 +639,15 @@ class Transport:
         host, port = self._addresses[node]
         connection = self._new_connection(dialer=True)
         self._dialled_peers[connection] = node
-        closed_event = self._connections[connection]
+        closed_event = self._closed_events[connection]
         tls = self._tls.rpc_client_context if self._tls is not None else None
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await self._loop.create_connection(lambda: connection, host, port, ssl=tls)
         except BaseException as error:
-            connection.abandon()
+            connection.clean_up_cancelled_dial()
             # Otherwise ``close`` would wait for this connection forever.
-            self._connections.pop(connection, None)
+            self._closed_events.pop(connection, None)
             self._dialled_peers.pop(connection, None)
             if not isinstance(error, OSError | TimeoutError | UnicodeError):
                 raise
@@ -657,16 +663,16 @@ def advertised_features(name: str) -> Sequence[str]:
 
     A document service omits the features that only nodes support (NODE_FEATURES).
     """
-    is_client = name.startswith(CLIENT_PREFIX)
+    is_client = name.startswith(CLIENT_NAME_PREFIX)
     return [feature for feature in FEATURES if not (is_client and feature in NODE_FEATURES)]
 
 
 def _enable_tcp_keepalive(link_socket: TransportSocket) -> None:
     """Enable TCP keepalives, which the kernel sends at no cost to this process."""
     link_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    link_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_S)
+    link_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, TCP_KEEPALIVE_IDLE_S)
 
 
-def _close_on_failure(link: Connection, outcome: Outcome) -> None:
-    if isinstance(outcome, Lost):
+def _close_on_failure(link: Connection, outcome: ResponseOrFailure) -> None:
+    if isinstance(outcome, RpcFailure):
         link.close(f"a required message to the peer failed: {outcome.code}")

@@ -24,31 +24,31 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvnode.security.identity import (
-    BACKDATE_S,
+    CERTIFICATE_BACKDATING_S,
     SHARED_NODE_DNS_NAME,
     Credentials,
     Kind,
-    Redacted,
+    RedactedRepr,
     Subject,
     parse_subject,
-    uri_of,
+    subject_uri,
 )
 
-AUTHORITY_DAYS: Final = 20 * 365
+CA_VALIDITY_DAYS: Final = 20 * 365
 #: Apple's browsers reject certificates that are valid for more than 825 days.
-CREDENTIALS_DAYS: Final = 820
+CERTIFICATE_VALIDITY_DAYS: Final = 820
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 #: The maximum length of a common name in RFC 5280.
 _COMMON_NAME_MAX: Final = 64
 
 
-class Authority(Redacted, msgspec.Struct, frozen=True):
+class Authority(RedactedRepr, msgspec.Struct, frozen=True):
     """A cluster's certificate authority: its certificate and signing key, both as PEM."""
 
     certificate: str
     key: str
 
-    def credentials(
+    def issue_credentials(
         self,
         kind: Kind,
         cluster_id: str,
@@ -56,19 +56,20 @@ class Authority(Redacted, msgspec.Struct, frozen=True):
         hosts: Sequence[str] = (),
         *,
         now_s: float,
-        days: float = CREDENTIALS_DAYS,
+        days: float = CERTIFICATE_VALIDITY_DAYS,
         listen: str = "",
     ) -> Credentials:
         """Issue a certificate with a new private key."""
         key = ec.generate_private_key(ec.SECP256R1())
         issuer = x509.load_pem_x509_certificate(self.certificate.encode())
-        subject = uri_of(Subject(kind, cluster_id, name))
+        subject = subject_uri(Subject(kind, cluster_id, name))
         names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(subject)]
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if kind != "operator":
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
             names += map(
-                _general_name, dict.fromkeys((*hosts, *_LOCAL_HOSTS, SHARED_NODE_DNS_NAME))
+                _subject_alternative_name,
+                dict.fromkeys((*hosts, *_LOCAL_HOSTS, SHARED_NODE_DNS_NAME)),
             )
         signer = serialization.load_pem_private_key(self.key.encode(), None)
         public = issuer.public_key()
@@ -83,7 +84,7 @@ class Authority(Redacted, msgspec.Struct, frozen=True):
             )
             .sign(cast("ec.EllipticCurvePrivateKey", signer), hashes.SHA256())
         )
-        return Credentials(kind, name, _pem(certificate), _pem_of_key(key), listen)
+        return Credentials(kind, name, _certificate_to_pem(certificate), _key_to_pem(key), listen)
 
 
 def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
@@ -102,13 +103,13 @@ def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
         decipher_only=False,
     )
     certificate = (
-        _certificate_builder(f"{name} {cluster_id[:8]}", own, key, now_s, AUTHORITY_DAYS)
+        _certificate_builder(f"{name} {cluster_id[:8]}", own, key, now_s, CA_VALIDITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return Authority(_pem(certificate), _pem_of_key(key))
+    return Authority(_certificate_to_pem(certificate), _key_to_pem(key))
 
 
 def certificate_subject(certificate: str) -> Subject | None:
@@ -137,7 +138,7 @@ def certificate_hosts(certificate: str) -> set[str]:
 def issued_at_s(certificate: str) -> float:
     """Return when a certificate was issued, as Unix time."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
-    return parsed.not_valid_before_utc.timestamp() + BACKDATE_S
+    return parsed.not_valid_before_utc.timestamp() + CERTIFICATE_BACKDATING_S
 
 
 def expires_at_s(certificate: str) -> float:
@@ -155,7 +156,7 @@ def _certificate_builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - timedelta(seconds=BACKDATE_S))
+        .not_valid_before(now - timedelta(seconds=CERTIFICATE_BACKDATING_S))
         .not_valid_after(now + timedelta(days=days))
     )
 
@@ -164,18 +165,18 @@ def _x509_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:_COMMON_NAME_MAX])])
 
 
-def _general_name(host: str) -> x509.GeneralName:
+def _subject_alternative_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         return x509.DNSName(host)
 
 
-def _pem(certificate: x509.Certificate) -> str:
+def _certificate_to_pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(serialization.Encoding.PEM).decode()
 
 
-def _pem_of_key(key: ec.EllipticCurvePrivateKey) -> str:
+def _key_to_pem(key: ec.EllipticCurvePrivateKey) -> str:
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,

@@ -39,7 +39,7 @@ _EXPIRY_WARNINGS: Final = {
 class PresentedCertificates(NamedTuple):
     """The TLS certificates that a process presents to its peers and clients."""
 
-    own: Credentials
+    cluster_credentials: Credentials
     #: A separate certificate and key for the HTTP API. If empty, ``own`` is used there too.
     certificate: str = ""
     key: str = ""
@@ -66,39 +66,49 @@ class Certificates:
         save: Callable[[Credentials], None],
         log: Log,
     ) -> None:
-        self._authority = authority
+        self._ca_certificate = authority
         self._files = files
-        self._read = read
-        self._save = save
+        self._read_certificates = read
+        self._save_credentials = save
         self._log = log
         self._loaded_file_versions = self._file_versions()
-        self._presented = read()
-        self._subject = Subject(self._presented.own.kind, cluster_id, self._presented.own.name)
-        self._validate_certificate(self._presented.own)
-        self.contexts = NodeContexts(authority, *self._presented)
+        self._current_certificates = read()
+        self._subject = Subject(
+            self._current_certificates.cluster_credentials.kind,
+            cluster_id,
+            self._current_certificates.cluster_credentials.name,
+        )
+        self._validate_certificate(self._current_certificates.cluster_credentials)
+        self.contexts = NodeContexts(authority, *self._current_certificates)
         #: Returns the warning about the identity provider's keys, if there is a provider.
-        self.provider_warning: Callable[[], str] = lambda: ""
+        self.identity_provider_warning: Callable[[], str] = lambda: ""
         #: Why the last reload failed; empty if it succeeded.
         self._reload_error = ""
 
     @property
     def fingerprint(self) -> bytes:
         """The SHA-256 fingerprint of the HTTP API's certificate. The web console verifies it."""
-        pem = self._presented.certificate or self._presented.own.certificate
+        pem = (
+            self._current_certificates.certificate
+            or self._current_certificates.cluster_credentials.certificate
+        )
         return x509.load_pem_x509_certificate(pem.encode()).fingerprint(SHA256())
 
     @property
     def expiry_times_s(self) -> dict[str, float]:
         """The expiry of each certificate, as Unix time."""
-        presented = {"node": self._presented.own.certificate, "authority": self._authority}
-        if self._presented.certificate:
-            presented["clients"] = self._presented.certificate
+        presented = {
+            "node": self._current_certificates.cluster_credentials.certificate,
+            "authority": self._ca_certificate,
+        }
+        if self._current_certificates.certificate:
+            presented["clients"] = self._current_certificates.certificate
         return {kind: expires_at_s(certificate) for kind, certificate in presented.items()}
 
     @property
     def issued_at_s(self) -> float:
         """When this process's cluster certificate was issued, as Unix time."""
-        return issued_at_s(self._presented.own.certificate)
+        return issued_at_s(self._current_certificates.cluster_credentials.certificate)
 
     def reload_if_changed(self) -> None:
         """Reload the files if they have changed."""
@@ -109,8 +119,8 @@ class Certificates:
 
     def reload(self) -> None:
         try:
-            presented = self._read()
-            if presented != self._presented:
+            presented = self._read_certificates()
+            if presented != self._current_certificates:
                 self._install(presented)
                 self._log.info("certificate.renewed", detail="new connections use it")
             self._reload_error = ""
@@ -126,16 +136,22 @@ class Certificates:
             ValueError: They are invalid.
             OSError: They cannot be saved. The previous certificate then stays in use.
         """
-        before = self._presented
-        own = Credentials(before.own.kind, before.own.name, certificate, key, before.own.listen)
+        before = self._current_certificates
+        own = Credentials(
+            before.cluster_credentials.kind,
+            before.cluster_credentials.name,
+            certificate,
+            key,
+            before.cluster_credentials.listen,
+        )
         try:
-            self._install(before._replace(own=own))
+            self._install(before._replace(cluster_credentials=own))
         except ssl.SSLError as error:
             raise ValueError(
                 f"cannot load the certificate and key: {error.reason or error}"
             ) from error
         try:
-            self._save(own)
+            self._save_credentials(own)
         except OSError:
             self._install(before)
             raise
@@ -158,15 +174,15 @@ class Certificates:
         return ", ".join(warning.problem for warning in self.warnings(now_s))
 
     def _install(self, presented: PresentedCertificates) -> None:
-        self._validate_certificate(presented.own)
+        self._validate_certificate(presented.cluster_credentials)
         self.contexts.renew(*presented)
-        self._presented = presented
+        self._current_certificates = presented
 
     def _validate_certificate(self, own: Credentials) -> None:
         presented = x509.load_pem_x509_certificate(own.certificate.encode())
         try:
             presented.verify_directly_issued_by(
-                x509.load_pem_x509_certificate(self._authority.encode())
+                x509.load_pem_x509_certificate(self._ca_certificate.encode())
             )
         except (ValueError, InvalidSignature) as error:
             raise ValueError("the certificate was not issued by this cluster's CA") from error

@@ -20,7 +20,7 @@ from kvnode.security.identity import Credentials
 
 _ALPN_PROTOCOLS: Final = ["http/1.1"]
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the ``ssl`` module has no constant.
-_NO_CHECK_TIME: Final = ssl.VerifyFlags(0x200000)
+_SKIP_EXPIRY_CHECK_FLAG: Final = ssl.VerifyFlags(0x200000)
 
 
 class NodeContexts:
@@ -38,10 +38,12 @@ class NodeContexts:
     def __init__(
         self, authority: str, own: Credentials, certificate: str = "", key: str = ""
     ) -> None:
-        self._authority = authority
+        self._ca_certificate = authority
         #: The listeners' contexts for new connections, and the context for dialling other nodes.
         #: Read ``rpc_client_context`` for each connection, because a renewal replaces it.
-        *self._newest_contexts, self.rpc_client_context = self._build(own, certificate, key)
+        *self._newest_contexts, self.rpc_client_context = self._build_contexts(
+            own, certificate, key
+        )
         #: The contexts to give to the listeners, once. Nodes must present a certificate, operators
         #: may present one or send a token, and clients of the HTTP API send tokens.
         self.rpc_server_context, self.ops_server_context, self.http_server_context = (
@@ -52,7 +54,9 @@ class NodeContexts:
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
         """Switch to new certificates. If they are invalid, raise and keep the old ones."""
-        *self._newest_contexts, self.rpc_client_context = self._build(own, certificate, key)
+        *self._newest_contexts, self.rpc_client_context = self._build_contexts(
+            own, certificate, key
+        )
 
     def _use_newest_context(
         self, index: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext
@@ -64,17 +68,19 @@ class NodeContexts:
         """
         connection.context = self._newest_contexts[index]
 
-    def _build(self, own: Credentials, certificate: str, key: str) -> tuple[ssl.SSLContext, ...]:
+    def _build_contexts(
+        self, own: Credentials, certificate: str, key: str
+    ) -> tuple[ssl.SSLContext, ...]:
         accept, dial = map(ssl.SSLContext, (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT))
         for context in (accept, dial):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.check_hostname = False
             context.verify_mode = ssl.CERT_REQUIRED
-            context.load_verify_locations(cadata=self._authority)
+            context.load_verify_locations(cadata=self._ca_certificate)
             _load_certificate(context, own.certificate, own.key)
         operations = _http_server_context(own.certificate, own.key)
         operations.verify_mode = ssl.CERT_OPTIONAL
-        operations.load_verify_locations(cadata=self._authority)
+        operations.load_verify_locations(cadata=self._ca_certificate)
         clients = _http_server_context(
             certificate or own.certificate, key if certificate else own.key
         )
@@ -108,7 +114,7 @@ def client_context(
     context.check_hostname = False
     context.load_verify_locations(cadata=authority)
     if allow_expired:
-        context.verify_flags |= _NO_CHECK_TIME
+        context.verify_flags |= _SKIP_EXPIRY_CHECK_FLAG
     if own is not None:
         _load_certificate(context, own.certificate, own.key)
     return context

@@ -19,14 +19,14 @@ SHARED_NODE_DNS_NAME: Final = "node.stele.internal"
 #: then means all addresses of both families.
 ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes authenticate every peer)
 #: Certificates are backdated by this much, to tolerate clock skew.
-BACKDATE_S: Final = 86_400
+CERTIFICATE_BACKDATING_S: Final = 86_400
 _SCHEME: Final = "stele"
 _NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 #: The advice in an error message about a name that fails ``is_valid_name``.
 NAME_RULE: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
 
 
-class Redacted:
+class RedactedRepr:
     """A mixin that keeps secrets out of ``repr``, in case the value is logged."""
 
     __slots__ = ()
@@ -35,7 +35,7 @@ class Redacted:
         return f"{type(self).__name__}(...)"
 
 
-class Credentials(Redacted, msgspec.Struct, frozen=True):
+class Credentials(RedactedRepr, msgspec.Struct, frozen=True):
     """A certificate and its private key, both as PEM, with the subject's kind and name."""
 
     kind: Kind
@@ -54,7 +54,7 @@ class Subject(NamedTuple):
     name: str
 
 
-def uri_of(subject: Subject) -> str:
+def subject_uri(subject: Subject) -> str:
     return f"{_SCHEME}://{subject.cluster_id}/{subject.kind}/{subject.name}"
 
 
@@ -80,7 +80,7 @@ def parse_subject(uri: str) -> Subject | None:
     return Subject(kind, cluster_id, name)
 
 
-def subject_of(peer: Mapping[str, Any] | None) -> Subject | None:
+def peer_subject(peer: Mapping[str, Any] | None) -> Subject | None:
     """Return a peer's identity, given the verified certificate from ``getpeercert``.
 
     Returns None if there is no certificate, or if it has no Stele URI.
@@ -131,4 +131,4 @@ def peer_host_identity(peer: Mapping[str, Any] | None) -> HostIdentity | None:
 def peer_issued_at_s(peer: Mapping[str, Any]) -> int:
     """Return when a peer's certificate was issued, as Unix time."""
     not_before = datetime.strptime(peer["notBefore"], "%b %d %H:%M:%S %Y GMT").replace(tzinfo=UTC)
-    return int(not_before.timestamp()) + BACKDATE_S
+    return int(not_before.timestamp()) + CERTIFICATE_BACKDATING_S

@@ -8,7 +8,7 @@ Rules
 1. A connection's protocol is created only after the handshake has succeeded.
 2. Handshakes have a deadline, and their number is limited. At the limit, new connections wait in
    the kernel's backlog, because all clients may reconnect at once after a restart. However, a
-   handshake older than EVICTABLE_AFTER_S is aborted to admit the next one.
+   handshake older than HANDSHAKE_EVICTABLE_AFTER_S is aborted to admit the next one.
 3. If the process runs out of file descriptors, accepting pauses briefly, as in asyncio.
 """
 
@@ -40,12 +40,12 @@ HANDSHAKE_ABORTED: Final = "it broke off the TLS handshake"
 UNKNOWN_HOST: Final = "the name of its host is not known"
 
 #: The reason for each of OpenSSL's certificate verification errors (X509_V_ERR_...).
-_CERTIFICATE_ERRORS: Final = {
+_REASON_BY_CERTIFICATE_ERROR: Final = {
     9: CERTIFICATE_NOT_YET_VALID,
     10: CERTIFICATE_EXPIRED,
 } | dict.fromkeys((2, 7, 18, 19, 20, 21), FOREIGN_CERTIFICATE)
 #: The reason for each of OpenSSL's protocol errors.
-_PROTOCOL_ERRORS: Final = {
+_REASON_BY_PROTOCOL_ERROR: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": NO_CERTIFICATE,
     "WRONG_VERSION_NUMBER": TLS_MISMATCH_REASON,
     "RECORD_LAYER_FAILURE": TLS_MISMATCH_REASON,
@@ -55,11 +55,11 @@ TLS_HANDSHAKE_TIMEOUT_S: Final = 3.0
 HANDSHAKES_MAX: Final = 256
 _BACKLOG: Final = 1024
 #: At the handshake limit, a handshake of this age is aborted to admit a new one (rule 2).
-EVICTABLE_AFTER_S: Final = 1.0
+HANDSHAKE_EVICTABLE_AFTER_S: Final = 1.0
 _HANDSHAKE_LIMIT_RETRY_S: Final = 0.01
 #: How long accepting pauses when there are no file descriptors left (rule 3).
 _ACCEPT_RETRY_S: Final = 1.0
-_READ_BYTES: Final = 64 * 1024
+_READ_BUFFER_BYTES: Final = 64 * 1024
 #: How long to wait for the peer to close its end of a connection.
 TLS_SHUTDOWN_TIMEOUT_S: Final = 1.0
 #: The host value that means all IPv4 and IPv6 addresses.
@@ -144,19 +144,21 @@ class SecureServer(msgspec.Struct, eq=False):
             except OSError:
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
-            task = self._loop.create_task(self._serve_handshake(stream, str(address[0])))
+            task = self._loop.create_task(
+                self._run_handshake_and_report_failure(stream, str(address[0]))
+            )
             self._handshakes[task] = self._loop.time()
             task.add_done_callback(lambda done: self._handshakes.pop(done, None))
 
     def _abort_oldest_handshake(self) -> bool:
         oldest, started_s = next(iter(self._handshakes.items()))
-        if self._loop.time() - started_s < EVICTABLE_AFTER_S:
+        if self._loop.time() - started_s < HANDSHAKE_EVICTABLE_AFTER_S:
             return False
         del self._handshakes[oldest]
         oldest.cancel()
         return True
 
-    async def _serve_handshake(self, stream: socket.socket, address: str) -> None:
+    async def _run_handshake_and_report_failure(self, stream: socket.socket, address: str) -> None:
         try:
             reason = await self._handshake(stream)
         except asyncio.CancelledError:
@@ -176,7 +178,7 @@ class SecureServer(msgspec.Struct, eq=False):
         The reason is empty if the client sent nothing, as in a load balancer's TCP health check.
         """
         async with asyncio.timeout(TLS_HANDSHAKE_TIMEOUT_S):
-            first = await self._first_byte(stream)
+            first = await self._peek_first_byte(stream)
             if first == TLS_FIRST_BYTE:
                 await self._loop.connect_accepted_socket(
                     partial(_DeferredProtocol, self.new_protocol),
@@ -190,7 +192,7 @@ class SecureServer(msgspec.Struct, eq=False):
                 await self._respond_in_plaintext(stream)
         return TLS_MISMATCH_REASON if first else ""
 
-    async def _first_byte(self, stream: socket.socket) -> bytes:
+    async def _peek_first_byte(self, stream: socket.socket) -> bytes:
         """Wait for the first byte, and return it without consuming it."""
         while True:
             with suppress(BlockingIOError, InterruptedError):
@@ -211,7 +213,7 @@ class SecureServer(msgspec.Struct, eq=False):
             async with asyncio.timeout(TLS_SHUTDOWN_TIMEOUT_S):
                 await self._loop.sock_sendall(stream, self.plaintext_response)
                 stream.shutdown(socket.SHUT_WR)
-                while await self._loop.sock_recv(stream, _READ_BYTES):
+                while await self._loop.sock_recv(stream, _READ_BUFFER_BYTES):
                     pass
 
 
@@ -242,12 +244,12 @@ def handshake_failure_reason(error: BaseException) -> str:
     """Translate the exception of a failed TLS handshake into a reason for operators."""
     if isinstance(error, ssl.SSLCertVerificationError):
         fallback = f"its certificate is not valid: {error.verify_message}"
-        return _CERTIFICATE_ERRORS.get(error.verify_code, fallback)
+        return _REASON_BY_CERTIFICATE_ERROR.get(error.verify_code, fallback)
     if isinstance(error, ssl.SSLError):
         name = error.reason or "no reason"
         if "ALERT" in name and ("CERTIFICATE" in name or "UNKNOWN_CA" in name):
             return OWN_CERTIFICATE_REJECTED
-        return _PROTOCOL_ERRORS.get(
+        return _REASON_BY_PROTOCOL_ERROR.get(
             name, f"the TLS handshake failed: {name.replace('_', ' ').lower()}"
         )
     # uvloop reports a handshake timeout as an aborted connection.

@@ -22,7 +22,14 @@ import jwt
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from kvnode.security.tokens import Grant, PublicKey, Reason, Rejected, Unverifiable, verify_with_key
+from kvnode.security.tokens import (
+    Grant,
+    PublicKey,
+    Rejected,
+    TokenRejectionReason,
+    TokenUnverifiable,
+    verify_with_key,
+)
 from kvnode.topology.settings import AuthSettings
 
 #: The exceptions that PyJWT raises, besides its own, for keys with missing or invalid fields.
@@ -33,7 +40,7 @@ KEYS_MAX: Final = 32
 _RSA_BITS_MIN: Final = 2048
 
 
-class UnusableKeys(Exception):
+class UnusableKeySet(Exception):
     """The identity provider's key set has no usable key."""
 
 
@@ -60,7 +67,7 @@ class IdentityProvider:
         """Replace the keys with a published JSON Web Key Set, and return their number.
 
         Raises:
-            UnusableKeys: The set has no usable key. The previous keys are kept.
+            UnusableKeySet: The set has no usable key. The previous keys are kept.
         """
         if published != self._published_key_set:
             self._keys = _parse_key_set(published)
@@ -86,25 +93,25 @@ class IdentityProvider:
         algorithm, name = header.get("alg"), header.get("kid")
         if algorithm not in ALGORITHMS:
             text = f"The token's algorithm is not supported. Use {', '.join(ALGORITHMS)}."
-            raise Rejected(Reason.ALGORITHM, text)
+            raise Rejected(TokenRejectionReason.ALGORITHM, text)
         rejection = None
         for key in self._keys:
             if key.algorithm == algorithm and (name is None or key.name in {None, name}):
                 try:
                     return verify_with_key(token, key.key, algorithm, self._settings, now_s)
                 except Rejected as error:
-                    if error.reason is not Reason.SIGNATURE:
+                    if error.reason is not TokenRejectionReason.SIGNATURE:
                         raise
                     rejection = error
         if rejection is None:
             self.on_unknown_key()
             if self.fetch_error:
-                raise Unverifiable(
+                raise TokenUnverifiable(
                     "the token cannot be verified, because the identity provider's keys are "
                     "unavailable"
                 )
             text = "The token is signed with an unknown key."
-            rejection = Rejected(Reason.SIGNATURE, text)
+            rejection = Rejected(TokenRejectionReason.SIGNATURE, text)
         raise rejection
 
 
@@ -119,9 +126,9 @@ def _parse_key_set(published: bytes) -> tuple[_Key, ...]:
             and not (isinstance(key.key, RSAPublicKey) and key.key.key_size < _RSA_BITS_MIN)
         )
     except (jwt.PyJWTError, *_MALFORMED_KEY_ERRORS) as error:
-        raise UnusableKeys("This is not a JSON Web Key Set (RFC 7517).") from error
+        raise UnusableKeySet("This is not a JSON Web Key Set (RFC 7517).") from error
     if not keys:
-        raise UnusableKeys(f"The key set has no signing key for {', '.join(ALGORITHMS)}.")
+        raise UnusableKeySet(f"The key set has no signing key for {', '.join(ALGORITHMS)}.")
     if len(keys) > KEYS_MAX:
-        raise UnusableKeys(f"The key set has {len(keys)} keys; the limit is {KEYS_MAX}.")
+        raise UnusableKeySet(f"The key set has {len(keys)} keys; the limit is {KEYS_MAX}.")
     return keys

@@ -47,14 +47,14 @@ TOKEN_LIFETIME_MAX_S: Final = 400 * 86_400
 _KEY_BYTES: Final = 32
 _KEY_DERIVATION_LABEL: Final = b"stele client tokens "
 #: The last second of the year 9999.
-TIME_MAX_S: Final = 253_402_300_799
+UNIX_TIME_MAX_S: Final = 253_402_300_799
 
 #: The longest token name that the revocation list can store (``kvnode.replica.access``).
 _NAME_BYTES_MAX: Final = 128
 #: An optional prefix of scope names, for identity providers that share scopes among services.
 _SCOPE_PREFIX: Final = "stele:"
 #: Some providers use fractional timestamps.
-_Seconds = Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX_S)]
+_UnixTimeSeconds = Annotated[float, msgspec.Meta(ge=0, le=UNIX_TIME_MAX_S)]
 
 
 class Scope(StrEnum):
@@ -82,7 +82,7 @@ class Grant(msgspec.Struct, frozen=True):
     expires_s: int
 
 
-class Reason(StrEnum):
+class TokenRejectionReason(StrEnum):
     """The reason for rejecting a token. The values are used as metric labels."""
 
     MALFORMED = "malformed"
@@ -99,22 +99,22 @@ class Reason(StrEnum):
 class Rejected(Exception):
     """The token is invalid. The message is a sentence for the client."""
 
-    def __init__(self, reason: Reason, text: str, name: str = "") -> None:
+    def __init__(self, reason: TokenRejectionReason, text: str, name: str = "") -> None:
         super().__init__(text)
         self.reason = reason
         #: The token's name, if its signature was valid.
         self.name = name
 
 
-class Unverifiable(Exception):
+class TokenUnverifiable(Exception):
     """The token cannot be verified now, because the identity provider's keys are unavailable."""
 
 
 class _Claims(msgspec.Struct):
     sub: Annotated[str, msgspec.Meta(min_length=1)]
-    iat: _Seconds
-    exp: _Seconds
-    nbf: _Seconds = 0
+    iat: _UnixTimeSeconds
+    exp: _UnixTimeSeconds
+    nbf: _UnixTimeSeconds = 0
 
 
 class ExternalIssuer(Protocol):
@@ -124,7 +124,7 @@ class ExternalIssuer(Protocol):
     key_change_callbacks: list[Callable[[], None]]
 
     def verify(self, token: str, header: Mapping[str, Any], now_s: float) -> Grant:
-        """Verify a token, and return the permissions it grants. Raises Rejected or Unverifiable."""
+        """Verify a token, and return its grant. Raises Rejected or TokenUnverifiable."""
 
 
 class Signer:
@@ -189,11 +189,12 @@ class Verifier:
 
         Raises:
             Rejected: The token is invalid. Revocation is not checked here.
-            Unverifiable: The external issuer's keys are currently unavailable.
+            TokenUnverifiable: The external issuer's keys are currently unavailable.
         """
         if len(token) > TOKEN_LENGTH_MAX:
             raise Rejected(
-                Reason.TOO_LONG, f"The token is longer than {TOKEN_LENGTH_MAX:,} characters."
+                TokenRejectionReason.TOO_LONG,
+                f"The token is longer than {TOKEN_LENGTH_MAX:,} characters.",
             )
         try:
             header = jwt.get_unverified_header(token)
@@ -204,11 +205,13 @@ class Verifier:
             return self._external_issuer.verify(token, header, now_s)
         if header.get("alg") != ALGORITHM:
             raise Rejected(
-                Reason.ALGORITHM,
+                TokenRejectionReason.ALGORITHM,
                 f"The token is not signed with {ALGORITHM}, which this cluster requires.",
             )
         if signer.startswith(_ISSUER_PREFIX) and signer != self._issuer:
-            raise Rejected(Reason.OTHER_CLUSTER, "The token was issued by another cluster.")
+            raise Rejected(
+                TokenRejectionReason.OTHER_CLUSTER, "The token was issued by another cluster."
+            )
         return verify_with_key(token, self._key, ALGORITHM, self._expected_claims, now_s)
 
 
@@ -223,7 +226,7 @@ def verify_with_key(
     Raises:
         Rejected: The signature is invalid, or a claim is missing or invalid.
     """
-    claims, standard = _decode(token, key, algorithm, expected)
+    claims, standard = _verify_and_decode_claims(token, key, algorithm, expected)
     if not _fits_in_revocation_list(standard.sub):
         raise malformed_token_error(
             f"its sub claim must be a string of at most {_NAME_BYTES_MAX} bytes"
@@ -238,14 +241,14 @@ def verify_with_key(
     not_before_s = int(max(standard.iat, standard.nbf))
     if now_s >= expires_s:
         text = f"The token expired at {format_time(expires_s * 1000)} UTC."
-        raise Rejected(Reason.EXPIRED, text, standard.sub)
+        raise Rejected(TokenRejectionReason.EXPIRED, text, standard.sub)
     if now_s + CLOCK_SKEW_S < not_before_s:
         text = f"The token is not valid before {format_time(not_before_s * 1000)} UTC."
-        raise Rejected(Reason.NOT_YET_VALID, text, standard.sub)
+        raise Rejected(TokenRejectionReason.NOT_YET_VALID, text, standard.sub)
     return Grant(standard.sub, tenant, scopes, int(standard.iat), expires_s)
 
 
-def _decode(
+def _verify_and_decode_claims(
     token: str, key: PublicKey, algorithm: str, expected: AuthSettings
 ) -> tuple[dict[str, Any], _Claims]:
     issuer, audience = expected.issuer, expected.audience
@@ -255,10 +258,12 @@ def _decode(
         )
         return claims, msgspec.convert(claims, _Claims)
     except jwt.InvalidSignatureError as error:
-        raise Rejected(Reason.SIGNATURE, "The token's signature is invalid.") from error
+        raise Rejected(
+            TokenRejectionReason.SIGNATURE, "The token's signature is invalid."
+        ) from error
     except (jwt.InvalidIssuerError, jwt.InvalidAudienceError) as error:
         raise Rejected(
-            Reason.OTHER_AUDIENCE, "The token has the wrong issuer or audience."
+            TokenRejectionReason.OTHER_AUDIENCE, "The token has the wrong issuer or audience."
         ) from error
     except msgspec.ValidationError as error:
         raise malformed_token_error(str(error)) from error
@@ -284,7 +289,7 @@ def _parse_scopes(claim: object) -> frozenset[Scope]:
 def malformed_token_error(fault: str = "") -> Rejected:
     """Build the error for a text that is not a JWT, or for a token with an invalid claim."""
     text = f"The token is malformed: {fault}." if fault else "The token is not a valid JWT."
-    return Rejected(Reason.MALFORMED, text)
+    return Rejected(TokenRejectionReason.MALFORMED, text)
 
 
 #: PyJWT's time checks are disabled, because the caller's clock is used instead.

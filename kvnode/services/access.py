@@ -25,7 +25,7 @@ from typing import Final
 
 from kvnode.replica.access import ENTRIES_PER_PAGE, AccessRegistry, Entry
 from kvnode.rpc.connection import Connection, Handler, Responder
-from kvnode.rpc.handshake import CLIENT_PREFIX
+from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.security.identity import peer_host_identity
 from kvnode.security.tokens import Grant
@@ -154,7 +154,7 @@ class AccessSync(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, entries, peer_is_synced = fields
-        if peer.startswith(CLIENT_PREFIX):
+        if peer.startswith(CLIENT_NAME_PREFIX):
             raise ValueError(
                 f"{peer} is not a node, so it may not send token revocations, quotas or addresses"
             )

@@ -16,7 +16,7 @@ from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.replica.replica import Replica
-from kvnode.rpc.connection import Outcome
+from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
@@ -91,7 +91,9 @@ class Component:
         region_of, is_gone = self._rings.region_of, self._replica.region_states.is_gone
         return [owner for owner in owners if owner != self._node and not is_gone(region_of[owner])]
 
-    def _fetch_from_replicas(self, document_id: bytes) -> "dict[NodeId, asyncio.Future[Outcome]]":
+    def _fetch_from_replicas(
+        self, document_id: bytes
+    ) -> "dict[NodeId, asyncio.Future[ResponseOrFailure]]":
         """Send FETCH for a document to each other replica, and return the pending responses."""
         owners, fields = self._other_replicas(document_id), [document_id, None]
         return {owner: self._requester.send(owner, Op.FETCH, fields) for owner in owners}

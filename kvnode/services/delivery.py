@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 
 from kvnode.errors import StaleCopy
-from kvnode.rpc.connection import Lost, Outcome
-from kvnode.rpc.merges import FutureSender, MergeBatcher
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.merges import MergeBatcher, MergeResponseFuture
 from kvnode.rpc.operations import FetchResult
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.ring import ReplicaTarget
@@ -16,7 +16,7 @@ async def deliver(
     deadline_s: float,
     *,
     sender_purged: int | None = None,
-) -> list[bytes | Lost | None]:
+) -> list[bytes | RpcFailure | None]:
     """Send each record to one replica of its document, and wait for all responses.
 
     A record is delivered once the replica has written it to disk. If the document may have been
@@ -29,33 +29,34 @@ async def deliver(
             reported as a failure. With None, a quarantined record counts as delivered.
 
     Returns:
-        One result for each record, in order. The result is ``Lost`` if the delivery failed. It is
-        the replica's merged record if that differs from the record sent. Otherwise it is None.
+        One result for each record, in order. The result is ``RpcFailure`` if the delivery failed.
+        It is the replica's merged record if that differs from the record sent. Otherwise it is
+        None.
     """
     sent = []
     for owner, document_id, encoded in records:
-        sender = FutureSender()
+        sender = MergeResponseFuture()
         sent.append(sender)
         flat = [document_id, encoded]
         merges.send([ReplicaTarget(owner)], flat, deadline_s, sender, sender_purged=sender_purged)
-    outcomes = [await sender.outcome for sender in sent]
+    outcomes = [await sender.result_future for sender in sent]
     if sender_purged is not None:
         return outcomes
     stale = StaleCopy.code
     return [
-        None if isinstance(outcome, Lost) and outcome.code == stale else outcome
+        None if isinstance(outcome, RpcFailure) and outcome.code == stale else outcome
         for outcome in outcomes
     ]
 
 
-def confirms_no_record(response: Outcome) -> bool:
+def confirms_no_record(response: ResponseOrFailure) -> bool:
     """Return whether a FETCH response confirms that the replica has no such record."""
-    return not isinstance(response, Lost) and response[0] == FetchResult.ABSENT
+    return not isinstance(response, RpcFailure) and response[0] == FetchResult.ABSENT
 
 
-def record_from_response(response: Outcome) -> bytes | None:
+def record_from_response(response: ResponseOrFailure) -> bytes | None:
     """Return the record in a FETCH response, or None if it has none or the request failed."""
-    if isinstance(response, Lost) or response[0] != FetchResult.FOUND:
+    if isinstance(response, RpcFailure) or response[0] != FetchResult.FOUND:
         return None
     encoded: bytes | None = response[1]
     return encoded

@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from kvnode.ports import Clock, Entropy
-from kvnode.rpc.timers import Coalescing
+from kvnode.rpc.timers import TimerCoalescer
 from kvnode.services.budget import Budget
 from kvnode.services.service import Service, Work, wake
 
@@ -73,7 +73,7 @@ class Runner:
     """
 
     def __init__(
-        self, clock: Clock, entropy: Entropy, coalescing: Coalescing | None = None
+        self, clock: Clock, entropy: Entropy, coalescing: TimerCoalescer | None = None
     ) -> None:
         self._clock = clock
         self._entropy = entropy

@@ -155,7 +155,7 @@ def regions(setup: Setup) -> bool:
 def _certificate(release: Release) -> str:
     """Store a certificate as cert-manager would, and return that of its issuer."""
     issuer = new_authority("0" * 32, "issuer", now_s=time.time())
-    issued = issuer.credentials("service", "0" * 32, NAME, [NAME], now_s=time.time())
+    issued = issuer.issue_credentials("service", "0" * 32, NAME, [NAME], now_s=time.time())
     data = {"tls.crt": issued.certificate, "tls.key": issued.key}
     release.kubectl("delete", "secret", "certificate", "--ignore-not-found")
     release.create("Secret", "certificate", type="kubernetes.io/tls", stringData=data)

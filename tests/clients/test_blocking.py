@@ -98,7 +98,7 @@ def test_take_does_not_reuse_a_connection_that_the_server_closed(proxy):
 
 
 def test_an_old_idle_connection_is_replaced(proxy, monkeypatch):
-    monkeypatch.setattr(blocking, "IDLE_S_MAX", 0.0)
+    monkeypatch.setattr(blocking, "CONNECTION_IDLE_S_MAX", 0.0)
     with connect(proxy.url) as client:
         client.get(client.create("text").id)
     assert len({request.connection for request in proxy.requests}) == 2

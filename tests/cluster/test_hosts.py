@@ -174,7 +174,7 @@ def test_document_is_readable_via_every_node_and_a_document_service(hosts):
     """Reads use HTTPS and a token. Without a token they are rejected."""
     authority = Authority(hosts.signing.certificate, hosts.signing.key)
     cluster_id, now_s = hosts.nodes[0].cluster_id, time.time()
-    own = authority.credentials("service", cluster_id, "web", ["127.0.0.1"], now_s=now_s)
+    own = authority.issue_credentials("service", cluster_id, "web", ["127.0.0.1"], now_s=now_s)
     trust = TrustBundle(hosts.signing.certificate, (own,), hosts.signing.secret)
     write_credentials_file(hosts.root / "web.stele", hosts.var.settings(), trust)
     port, ops_port = hosts.port_base + 109, hosts.port_base + 2109

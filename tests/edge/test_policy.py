@@ -321,7 +321,7 @@ def test_region_loss_fails_only_requests_in_flight(program, tmp_path):
 
 def certified(authority, name):
     """A new certificate for a node on this machine."""
-    return authority.credentials("node", "0" * 32, name, ["127.0.0.1"], now_s=time.time())
+    return authority.issue_credentials("node", "0" * 32, name, ["127.0.0.1"], now_s=time.time())
 
 
 def _protocol(address, trust, offered):

@@ -21,10 +21,10 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import (
     TOKEN_LENGTH_MAX,
     Grant,
-    Reason,
     Scope,
     Signer,
-    Unverifiable,
+    TokenRejectionReason,
+    TokenUnverifiable,
     Verifier,
 )
 from kvnode.topology.settings import HttpSettings, TraceSettings
@@ -79,7 +79,7 @@ WRONG = {
 
 def test_invalid_token_cases_cover_every_rejection_reason():
     """Only tokens of other issuers can have the wrong audience."""
-    assert WRONG.keys() == set(Reason) - {Reason.OTHER_AUDIENCE}
+    assert WRONG.keys() == set(TokenRejectionReason) - {TokenRejectionReason.OTHER_AUDIENCE}
 
 
 @one_loop
@@ -272,7 +272,7 @@ async def test_unavailable_issuer_keys_give_503_instead_of_401(secure, monkeypat
     """An identity provider may be unreachable, and clients retry a 503 automatically."""
 
     def verify(*_):
-        raise Unverifiable("its keys are away")
+        raise TokenUnverifiable("its keys are away")
 
     monkeypatch.setattr(Verifier, "verify", verify)
     answer = await secure.call("GET", TARGET, **bearer())

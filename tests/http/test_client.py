@@ -352,7 +352,9 @@ def authority():
 
 @asynccontextmanager
 async def over_tls(signer, days=1):
-    own = signer.credentials("node", CLUSTER, "a1", ["127.0.0.1"], now_s=time.time(), days=days)
+    own = signer.issue_credentials(
+        "node", CLUSTER, "a1", ["127.0.0.1"], now_s=time.time(), days=days
+    )
     context = NodeContexts(signer.certificate, own).http_server_context
     async with serving(book=AccessRegistry(), tls=context) as served:
         yield served, f"https://127.0.0.1:{served.port}"

@@ -13,7 +13,7 @@ from kvnode.config.nodefile import read_trust_bundle, sole_credentials_name
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.security.contexts import client_context
-from kvnode.security.identity import subject_of
+from kvnode.security.identity import peer_subject
 from kvnode.security.listener import ALL_INTERFACES, SecureServer
 from kvnode.topology.settings import TlsSettings
 from tests.support.trusted import CLUSTER, DAY_S, authority, credentials, write_cluster
@@ -61,7 +61,9 @@ def files(tmp_path):
 
 
 def renewed(name="a1", days=300):
-    return authority().credentials("node", CLUSTER, name, [HOST], now_s=time.time(), days=days)
+    return authority().issue_credentials(
+        "node", CLUSTER, name, [HOST], now_s=time.time(), days=days
+    )
 
 
 async def seen(certificates):
@@ -77,7 +79,7 @@ async def seen(certificates):
         tls = client_context(authority().certificate, credentials("a2"))
         _, writer = await asyncio.open_connection(HOST, port, ssl=tls)
         shown = writer.get_extra_info("peercert")
-        subject = subject_of(shown)
+        subject = peer_subject(shown)
         found.append(f"{subject.name if subject else ''} {shown['notAfter']}")
         writer.close()
         server.close()
@@ -99,7 +101,7 @@ async def test_changed_node_file_is_reloaded_and_invalid_one_is_ignored(files):
     assert second[0] != first[0]
     assert second[1] != first[1]
 
-    others = authority("1" * 32).credentials("node", CLUSTER, "a1", [], now_s=time.time())
+    others = authority("1" * 32).issue_credentials("node", CLUSTER, "a1", [], now_s=time.time())
     mixed = replace(renewed(), key=others.key)
     for bad in (renewed("a3"), others, mixed, replace(mixed, certificate="no certificate")):
         files.change(bad)

@@ -42,7 +42,7 @@ async def greeting(server):
 
 async def test_burst_of_connections_is_queued_and_served(server, monkeypatch):
     """All clients reconnect at once after a node restarts. None is rejected."""
-    monkeypatch.setattr(listener_module, "EVICTABLE_AFTER_S", 60.0)
+    monkeypatch.setattr(listener_module, "HANDSHAKE_EVICTABLE_AFTER_S", 60.0)
     assert await asyncio.gather(*(greeting(server) for _ in range(24))) == [b"hello"] * 24
 
 

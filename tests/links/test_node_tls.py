@@ -144,7 +144,7 @@ async def test_stalled_handshakes_are_closed_and_do_not_block_peers(new_peer, mo
     )
 
     monkeypatch.setattr(listener, "TLS_HANDSHAKE_TIMEOUT_S", 60.0)
-    monkeypatch.setattr(listener, "EVICTABLE_AFTER_S", 0.1)
+    monkeypatch.setattr(listener, "HANDSHAKE_EVICTABLE_AFTER_S", 0.1)
     crowd = [await RawPeer.connect(address) for _ in range(33)]
     assert await crowd[0].message() is None
     dialler = new_peer("a1", {NodeId("a2"): address}, tls=contexts("a1"))
@@ -161,7 +161,7 @@ async def test_renewed_certificate_applies_only_to_new_connections(link):
     await dialler.until(lambda: dialler.transport.connected(NodeId("a2")))
     before = dialler.connection("a2")
 
-    renewed = authority().credentials("node", "0" * 32, "a2", [], now_s=time.time(), days=300)
+    renewed = authority().issue_credentials("node", "0" * 32, "a2", [], now_s=time.time(), days=300)
     own.renew(renewed)
 
     assert await dialler.ask("a2", b"x").outcome() == [b"x"]

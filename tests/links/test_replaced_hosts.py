@@ -23,7 +23,7 @@ OLD, NEW = "10.0.0.1", "fd00::1"
 def at(name, host, age_s=0.0):
     """Return TLS contexts with a certificate for this host, issued ``age_s`` seconds ago."""
     now_s = time.time() - age_s
-    own = authority().credentials("node", CLUSTER, name, [host], now_s=now_s, days=1)
+    own = authority().issue_credentials("node", CLUSTER, name, [host], now_s=now_s, days=1)
     return NodeContexts(authority().certificate, own)
 
 

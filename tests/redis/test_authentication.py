@@ -2,7 +2,7 @@
 
 import pytest
 
-from docservice.redis.client import HANDSHAKE_BYTES_MAX
+from docservice.redis.client import UNAUTHENTICATED_COMMAND_BYTES_MAX
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
 from kvnode.views.nodes import Quota
@@ -42,13 +42,13 @@ async def test_commands_are_rejected_without_a_valid_token(served, wire):
 
 @pytest.mark.parametrize("words", ["AUTH", "AUTH default", "AUTH anyone", "HELLO 2 AUTH default"])
 async def test_auth_with_a_token_applies_to_the_commands_pipelined_after_it(wire, words):
-    value = b"v" * (2 * HANDSHAKE_BYTES_MAX)
+    value = b"v" * (2 * UNAUTHENTICATED_COMMAND_BYTES_MAX)
     replies = await wire.pipeline([[*words.split(), token()], ["SET", "k", value], ["GET", "k"]])
     assert replies[1:] == [OK, bulk(value)]
 
 
 async def test_unauthenticated_client_cannot_send_large_commands(wire):
-    reply = await wire.call("AUTH", "t" * HANDSHAKE_BYTES_MAX)
+    reply = await wire.call("AUTH", "t" * UNAUTHENTICATED_COMMAND_BYTES_MAX)
     assert reply.startswith(b"-NOAUTH ")
 
 

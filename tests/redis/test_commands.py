@@ -225,6 +225,8 @@ async def test_commands_are_counted_under_a_fixed_set_of_labels(served, wire):
     }
     labels = ["", "set ok", "set key-reused", "get ok", "get unavailable", "del ok", "ping ok"]
     assert counted == {tuple(label.split()): 1 for label in [*labels, "other unsupported"]}
-    total = served.metrics.add_to_traffic(Traffic(requests=1, reads=1, buckets={"+Inf": 1}))
+    total = served.metrics.add_redis_request_counts(
+        Traffic(requests=1, reads=1, buckets={"+Inf": 1})
+    )
     counts = total.requests, total.creates, total.reads, total.deletes, total.errors
     assert (counts, total.buckets["+Inf"]) == ((6, 2, 3, 1, 1), 6)

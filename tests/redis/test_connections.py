@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from docservice.redis.connection import BACKLOG_BYTES, STALLED_BACKLOG_BYTES
+from docservice.redis.connection import BUFFERED_INPUT_BYTES_MAX, STALLED_CLIENT_INPUT_BYTES_MAX
 from kvnode.topology.settings import HttpSettings
 from tests.redis.support import NIL, OK, PONG, RedisWire, bulk, command, serving, until
 from tests.support import http
@@ -80,7 +80,7 @@ async def test_connection_paused_by_backpressure_does_not_time_out(served, wire)
     gate = await held_at_the_store(served, wire, ["GET", "k"], ["GET", "k"])
     wire.send(command("ECHO", bytes(50_000)) * 40)
     await until(lambda: not connection_of(served).transport.is_reading())
-    assert BACKLOG_BYTES < served.http.capacity.reserved_bytes < MIB
+    assert BUFFERED_INPUT_BYTES_MAX < served.http.capacity.reserved_bytes < MIB
     served.http.let_pass(60)
     gate.set()
     assert [await wire.reply() for _ in range(42)] == [NIL] * 2 + [bulk(bytes(50_000))] * 40
@@ -102,9 +102,9 @@ async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(s
     capacity = served.http.capacity
     wire.pause()
     wire.send(command("ECHO", bytes(100_000)) * 300)
-    await until(lambda: capacity.reserved_bytes > STALLED_BACKLOG_BYTES)
+    await until(lambda: capacity.reserved_bytes > STALLED_CLIENT_INPUT_BYTES_MAX)
     assert not connection_of(served).transport.is_reading()
-    assert capacity.reserved_bytes < STALLED_BACKLOG_BYTES + MIB
+    assert capacity.reserved_bytes < STALLED_CLIENT_INPUT_BYTES_MAX + MIB
     served.http.let_pass(11)
     await until(lambda: not served.http.listener.connections)
     assert capacity.reserved_bytes == 0

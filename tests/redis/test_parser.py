@@ -161,11 +161,11 @@ def test_a_large_value_is_not_copied_for_each_chunk():
     parser, data = Parser(100_000), command(b"v" * 100_000)
     parser.feed(data[:100])
     assert parser.next() is None
-    kept = parser._data
+    kept = parser._input_being_parsed
     for at in range(100, 100_000, 100):
         parser.feed(data[at : at + 100])
         assert parser.next() is None
-        assert len(parser._data) == len(kept)
+        assert len(parser._input_being_parsed) == len(kept)
     parser.feed(data[100_000:])
     assert parser.next() == [b"v" * 100_000]
     assert parser.memory_bytes == 0

@@ -24,7 +24,7 @@ from kvnode.client import ClusterClient
 from kvnode.codec import decode
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.node import Node
-from kvnode.security.identity import BACKDATE_S, Subject, uri_of
+from kvnode.security.identity import CERTIFICATE_BACKDATING_S, Subject, subject_uri
 from kvnode.storage.identity import Identity, ReplacementMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY, record_key
 from kvnode.topology.ids import NodeId
@@ -136,8 +136,8 @@ class Papers:
 
     def shown_by(self, own, cluster_id):
         """Return the certificate as the other end of a connection sees it."""
-        begins = datetime.fromtimestamp(self.issued_at_s - BACKDATE_S, UTC)
-        subject = uri_of(Subject("node", cluster_id, own.id))
+        begins = datetime.fromtimestamp(self.issued_at_s - CERTIFICATE_BACKDATING_S, UTC)
+        subject = subject_uri(Subject("node", cluster_id, own.id))
         return {
             "subjectAltName": (("URI", subject), ("DNS", own.host)),
             "notBefore": f"{begins:%b %d %H:%M:%S %Y GMT}",

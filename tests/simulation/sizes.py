@@ -39,7 +39,7 @@ SMALL = {
         "Presence": [partial(Presence, generation_ids=ids, filter_ids=4) for ids in _FEW]
     },
     "kvnode.rpc.batches": {"RECORDS_MAX": _FEW},
-    "kvnode.rpc.connection": {"FLUSH_BYTES": _BYTES},
+    "kvnode.rpc.connection": {"FLUSH_THRESHOLD_BYTES": _BYTES},
     "kvnode.rpc.merges": {"BATCH_BYTES_MAX": _BYTES, "MERGE_RECORDS_MAX": _FEW},
     "kvnode.rpc.operations": {"MERGE_RECORDS_MAX": _FEW},
     "kvnode.services.indexing": {"_RECORDS_PER_RUN": _FEW},

@@ -10,7 +10,7 @@ from kvnode.codec import encode
 from kvnode.errors import StoreError, Unavailable
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
@@ -109,7 +109,9 @@ async def test_purge_is_postponed_if_an_absent_node_returns_during_the_vote(clus
 
     async def until_it_returns(self, nodes, op, fields):
         answers = await send_all(self, nodes, op, fields)
-        if op is Op.PROMISE and not any(isinstance(one, Lost) or one[0] for _, one in answers):
+        if op is Op.PROMISE and not any(
+            isinstance(one, RpcFailure) or one[0] for _, one in answers
+        ):
             voted.append("a3" in nodes)
         return answers
 

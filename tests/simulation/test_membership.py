@@ -67,7 +67,7 @@ async def test_corrupt_frame_length_stalls_a_connection_only_briefly(cluster, mo
     monkeypatch.setattr(SimNetwork, "carried", damaged)
 
     await cluster.until(lambda: not waiting, 2.0, "nothing is sent")
-    peers = cluster.nodes["a2"].serving.transport.peers
+    peers = cluster.nodes["a2"].serving.transport.usable_links
     connection = peers[NodeId("a1")]
     await cluster.until(lambda: peers.get(NodeId("a1")) is not connection, 15.0, "stuck")
     await cluster.ready()
@@ -168,7 +168,7 @@ def large(monkeypatch):
     monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", 8)
     monkeypatch.setattr("kvnode.services.membership.neighbours._CONNECTIONS_PER_REGION", 2)
     monkeypatch.setattr("kvnode.rpc.links.IDLE_CLOSE_AFTER_S", 2.0)
-    monkeypatch.setattr("kvnode.rpc.links.IDLE_CHECK_S", 0.5)
+    monkeypatch.setattr("kvnode.rpc.links.IDLE_CHECK_INTERVAL_S", 0.5)
 
 
 def apart(cluster):

@@ -91,7 +91,9 @@ async def test_status_reports_event_loop_lag_and_identity_provider_errors_separa
         report_status(node).identity_provider_warning,
     ) == ("", "")
     why = "it does not answer"
-    node.certificates = SimpleNamespace(provider_warning=lambda: why, warnings=lambda _: [])
+    node.certificates = SimpleNamespace(
+        identity_provider_warning=lambda: why, warnings=lambda _: []
+    )
     node.background.budget.lag_s = 9.0
     shown = report_status(node)
     assert "9" in shown.event_loop_lag_warning

@@ -10,7 +10,7 @@ import msgpack
 from kvnode.codec import encode
 from kvnode.errors import StoreError
 from kvnode.replica.handlers import ReplicaHandlers
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
@@ -79,7 +79,7 @@ class Owner:
         try:
             self._handlers[op](_Answer(on_outcome), 0, 1.0, fields)
         except StoreError as error:
-            on_outcome(Lost(error.code, str(error), sent=False))
+            on_outcome(RpcFailure(error.code, str(error), sent=False))
 
 
 class Fate(Enum):
@@ -130,10 +130,10 @@ class Wire:
         if fate is Fate.READS:
             fate = Fate.HANGS if op in {Op.MERGE, Op.VOTE_MERGE} else Fate.ANSWERS
         if fate in {Fate.DOWN, Fate.GONE} or op in self.losing:
-            self._loop.call_soon(on_outcome, Lost("unreachable", "it is gone", sent=False))
+            self._loop.call_soon(on_outcome, RpcFailure("unreachable", "it is gone", sent=False))
             return
         if fate is not Fate.ANSWERS:
-            lost = Lost("timeout", "no answer in time", sent=True)
+            lost = RpcFailure("timeout", "no answer in time", sent=True)
             self._loop.call_at(deadline_s, on_outcome, lost)
             on_outcome = self.unheard.append
         if fate is not Fate.HANGS:
@@ -158,7 +158,7 @@ class _Answer:
         self._on_outcome(_over_the_wire(fields))
 
     def fail(self, _request_id, code, detail, *_extra):
-        self._on_outcome(Lost(code, detail, sent=False))
+        self._on_outcome(RpcFailure(code, detail, sent=False))
 
     def abort(self, reason):
         raise AssertionError(reason)

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.handshake import NONCE_BYTES, Handshake
 from kvnode.rpc.operations import Op
@@ -77,7 +77,7 @@ class Peer:
                 await self._changed.wait()
 
     def connection(self, peer):
-        return self.transport.peers[NodeId(peer)]
+        return self.transport.usable_links[NodeId(peer)]
 
     def ask(self, peer, *fields, timeout_s=PATIENCE_S):
         asked = Asked()
@@ -111,7 +111,7 @@ class Asked:
         self._settled = asyncio.Event()
 
     def settle(self, outcome):
-        """Record an outcome. This is an ``OnOutcome`` callback."""
+        """Record an outcome. This is an ``ResponseCallback`` callback."""
         self.outcomes.append(outcome)
         self._settled.set()
 
@@ -124,7 +124,7 @@ class Asked:
     async def lost(self):
         """Check that the request got no response, and return its (code, sent)."""
         outcome = await self.outcome()
-        assert isinstance(outcome, Lost), f"answered: {outcome}"
+        assert isinstance(outcome, RpcFailure), f"answered: {outcome}"
         return outcome.code, outcome.sent
 
 
@@ -172,7 +172,7 @@ class RawPeer:
     async def introduce(self, name, *, then=b""):
         """Complete the handshake as ``name``, and send ``then`` directly after it."""
         handshake = handshake_of(name, dialer=True)
-        self.send([Op.HELLO, *handshake.hello()])
+        self.send([Op.HELLO, *handshake.hello_fields()])
         hello = await self.message()
         assert hello is not None
         self.send_raw(encode_frame([[Op.PROOF, handshake.receive_hello(hello)]]) + then)

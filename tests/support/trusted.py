@@ -33,7 +33,7 @@ def _authority(cluster_id):
 def credentials(name, kind="node", *, cluster_id=CLUSTER, age_days=0):
     """Return credentials for a cluster that are valid for a day and were issued some days ago."""
     issued_at_s = time.time() - age_days * DAY_S
-    return authority(cluster_id).credentials(
+    return authority(cluster_id).issue_credentials(
         kind, cluster_id, name, HOSTS, now_s=issued_at_s, days=1
     )
 

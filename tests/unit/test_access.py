@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvnode.errors import CorruptBlock, Refused
 from kvnode.replica import access
 from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
-from kvnode.rpc.handshake import CLIENT_PREFIX
+from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Op
 from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
@@ -481,5 +481,5 @@ def test_document_service_cannot_revoke_tokens():
     (entry,) = AccessRegistry().revoke("shop", 1, 0)
     hear = nodes.news[NODES[0]].handlers()[Op.ACCESS]
     with pytest.raises(ValueError, match="may not send token revocations"):
-        hear(None, 0, 1.0, [f"{CLIENT_PREFIX}1", [entry], True])
+        hear(None, 0, 1.0, [f"{CLIENT_NAME_PREFIX}1", [entry], True])
     assert nodes.books[NODES[0]].page() == []

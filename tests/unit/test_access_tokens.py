@@ -14,10 +14,10 @@ from kvnode.security.tokens import (
     TOKEN_LENGTH_MAX,
     TOKEN_LIFETIME_MAX_S,
     Grant,
-    Reason,
     Rejected,
     Scope,
     Signer,
+    TokenRejectionReason,
     Verifier,
 )
 
@@ -76,21 +76,21 @@ def test_changing_any_character_invalidates_the_token(at, other):
 
 @given(st.text(max_size=80) | st.binary(max_size=80).map(lambda raw: raw.decode("latin-1")))
 def test_arbitrary_text_is_rejected_as_malformed(text):
-    assert reason(text) is Reason.MALFORMED
+    assert reason(text) is TokenRejectionReason.MALFORMED
 
 
 def test_token_is_valid_until_it_expires():
     """Its start time may be in the future by up to the allowed clock skew."""
     assert VERIFIER.verify(TOKEN, GRANT.expires_s - 0.001) == GRANT
-    assert reason(TOKEN, GRANT.expires_s) is Reason.EXPIRED
+    assert reason(TOKEN, GRANT.expires_s) is TokenRejectionReason.EXPIRED
     assert VERIFIER.verify(TOKEN, GRANT.issued_s - CLOCK_SKEW_S) == GRANT
-    assert reason(TOKEN, GRANT.issued_s - CLOCK_SKEW_S - 1) is Reason.NOT_YET_VALID
+    assert reason(TOKEN, GRANT.issued_s - CLOCK_SKEW_S - 1) is TokenRejectionReason.NOT_YET_VALID
 
 
 def test_rejects_tokens_of_another_cluster_or_secret():
-    assert reason(Signer(SECRET, "f0" * 16).sign(GRANT)) is Reason.OTHER_CLUSTER
-    assert reason(Signer(bytes(32), CLUSTER_ID).sign(GRANT)) is Reason.SIGNATURE
-    assert reason(forged({})) is Reason.SIGNATURE
+    assert reason(Signer(SECRET, "f0" * 16).sign(GRANT)) is TokenRejectionReason.OTHER_CLUSTER
+    assert reason(Signer(bytes(32), CLUSTER_ID).sign(GRANT)) is TokenRejectionReason.SIGNATURE
+    assert reason(forged({})) is TokenRejectionReason.SIGNATURE
 
 
 @pytest.mark.parametrize("algorithm", ["none", "None", "", "HS256", "RS256", None, 7, ["EdDSA"]])
@@ -99,13 +99,16 @@ def test_rejects_tokens_with_another_algorithm(algorithm):
     _, claims, signature = TOKEN.split(".")
     kid = jwt.get_unverified_header(TOKEN)["kid"]
     for end in ("", signature):
-        assert reason(f"{part({'alg': algorithm, 'kid': kid})}.{claims}.{end}") is Reason.ALGORITHM
+        assert (
+            reason(f"{part({'alg': algorithm, 'kid': kid})}.{claims}.{end}")
+            is TokenRejectionReason.ALGORITHM
+        )
 
 
 def test_oversized_token_is_rejected_before_parsing():
     """The length is checked first, so even malformed input is reported as too long."""
-    assert reason("." * TOKEN_LENGTH_MAX) is Reason.MALFORMED
-    assert reason("." * (TOKEN_LENGTH_MAX + 1)) is Reason.TOO_LONG
+    assert reason("." * TOKEN_LENGTH_MAX) is TokenRejectionReason.MALFORMED
+    assert reason("." * (TOKEN_LENGTH_MAX + 1)) is TokenRejectionReason.TOO_LONG
 
 
 @pytest.mark.parametrize(

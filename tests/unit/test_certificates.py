@@ -19,14 +19,14 @@ from kvnode.config.template import render_cluster_file
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.security.authority import (
-    AUTHORITY_DAYS,
-    CREDENTIALS_DAYS,
+    CA_VALIDITY_DAYS,
+    CERTIFICATE_VALIDITY_DAYS,
     certificate_subject,
     expires_at_s,
     new_authority,
 )
 from kvnode.security.contexts import NodeContexts, client_context
-from kvnode.security.identity import Subject, peer_issued_at_s, subject_of
+from kvnode.security.identity import Subject, peer_issued_at_s, peer_subject
 from tests.support.trusted import CLUSTER, DAY_S, authority, contexts, credentials
 
 OURS, A1 = authority().certificate, credentials("a1")
@@ -53,39 +53,39 @@ def shake(server, client, host=None):
 def test_issued_certificate_has_the_right_subject_and_expiry_time():
     now_s = 1_900_000_000.0
     signs = new_authority(CLUSTER, "prod", now_s=now_s)
-    node = signs.credentials("node", CLUSTER, "a1", ["10.0.0.1"], now_s=now_s)
+    node = signs.issue_credentials("node", CLUSTER, "a1", ["10.0.0.1"], now_s=now_s)
     assert certificate_subject(node.certificate) == Subject("node", CLUSTER, "a1")
     assert certificate_subject(signs.certificate) is None
     begins = x509.load_pem_x509_certificate(node.certificate.encode()).not_valid_before_utc
     peer = {"notBefore": f"{begins:%b %d %H:%M:%S %Y} GMT"}
     assert peer_issued_at_s(peer) == now_s, "a revocation counts for those from before"
-    assert expires_at_s(node.certificate) == now_s + CREDENTIALS_DAYS * DAY_S
-    assert expires_at_s(signs.certificate) == now_s + AUTHORITY_DAYS * DAY_S
+    assert expires_at_s(node.certificate) == now_s + CERTIFICATE_VALIDITY_DAYS * DAY_S
+    assert expires_at_s(signs.certificate) == now_s + CA_VALIDITY_DAYS * DAY_S
 
 
 def test_certificate_without_a_stele_uri_has_no_subject():
-    assert subject_of(None) is subject_of({}) is None
+    assert peer_subject(None) is peer_subject({}) is None
     for kind, scheme, name in (
         ("DNS", "stele", "a1"),
         ("URI", "spiffe", "a1"),
         ("URI", "stele", "a1/b2"),
     ):
         named = {"subjectAltName": ((kind, f"{scheme}://{CLUSTER}/node/{name}"),)}
-        assert subject_of(named) is None
+        assert peer_subject(named) is None
 
 
 def test_each_side_sees_the_subject_of_the_peer_certificate():
     """A client certificate is optional on the operations port, because browsers use tokens."""
     accepted, dialled = shake(contexts("a1").rpc_server_context, contexts("a2").rpc_client_context)
-    assert subject_of(accepted.getpeercert()) == Subject("node", CLUSTER, "a2")
-    assert subject_of(dialled.getpeercert()) == Subject("node", CLUSTER, "a1")
+    assert peer_subject(accepted.getpeercert()) == Subject("node", CLUSTER, "a2")
+    assert peer_subject(dialled.getpeercert()) == Subject("node", CLUSTER, "a1")
     assert accepted.version() == "TLSv1.3"
     for own, subject in (
         (credentials("root", "operator"), Subject("operator", CLUSTER, "root")),
         (None, None),
     ):
         accepted, _ = shake(contexts("a1").ops_server_context, client_context(OURS, own))
-        assert subject_of(accepted.getpeercert()) == subject
+        assert peer_subject(accepted.getpeercert()) == subject
 
 
 def test_expired_certificate_can_be_renewed():
@@ -121,7 +121,7 @@ def test_secret_file_readable_by_others_is_rejected_unless_it_is_a_mounted_secre
 
 def test_client_can_verify_a_node_by_its_address_alone():
     hosts = ["10.0.0.1", "a1.example"]
-    own = authority().credentials("node", CLUSTER, "a1", hosts, now_s=time.time())
+    own = authority().issue_credentials("node", CLUSTER, "a1", hosts, now_s=time.time())
     listener = NodeContexts(OURS, own).http_server_context
     browser = ssl.create_default_context(cadata=OURS)
     for host in (*hosts, "localhost"):

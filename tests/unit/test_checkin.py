@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.replica.cluster_state import Incarnation, Incarnations
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.checkin import LEASE_FRACTION_OF_RETENTION, CheckIn, lease_expiry_s
 from kvnode.topology import watching
@@ -29,7 +29,7 @@ PARTITIONS = 4
 LEASE_S, GRACE_S = 100.0, 7.0
 #: The nodes of this region that share a partition with a1.
 LENDERS = {one for owners in OWNERS["a"] if A1 in owners for one in owners if one != A1}
-LOST = Lost("timeout", "no answer in time", sent=True)
+LOST = RpcFailure("timeout", "no answer in time", sent=True)
 OWN = Incarnation(3, b"the 3rd.")
 OTHER = Incarnation(9, b"another.")
 

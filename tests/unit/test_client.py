@@ -632,7 +632,7 @@ def test_a_session_evicts_the_oldest_documents():
         session.note([f"{number}"], f"t{number}", brought="")
     session.note_ids({f"{number}": "" for number in range(RECENT_MAX + 1)} | {"1": "other"})
     session.note_recent({f"{number}": True for number in range(RECENT_MAX + 1)}, 0.0)
-    assert len(session._ids_by_key) == len(session._recent_existence) == RECENT_MAX
+    assert len(session._ids_by_key) == len(session._existence_cache) == RECENT_MAX
     assert [session.header([one]) for one in ("0", "1", "other")] == ["", "t1", ""]
     known = [session.is_older("1", at_s, exists=False) for at_s in (RECENT_S - 1, RECENT_S)]
     assert known == [True, False]

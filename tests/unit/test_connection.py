@@ -21,7 +21,7 @@ from kvnode.rpc import connection as connection_module
 from kvnode.rpc import links as links_module
 from kvnode.rpc import liveness
 from kvnode.rpc import transport as transport_module
-from kvnode.rpc.connection import FLUSH_BYTES, Connection
+from kvnode.rpc.connection import FLUSH_THRESHOLD_BYTES, Connection
 from kvnode.rpc.frames import FRAME_BYTES_MAX, HELLO_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION
 from kvnode.rpc.operations import Op
@@ -144,7 +144,7 @@ def test_dial_that_times_out_just_as_it_connects_logs_no_traceback(run, monkeypa
         connection_made = Connection.connection_made
 
         def cancel_first(connection, transport):
-            if connection.handshake.dialer:
+            if connection.handshake.is_dialer:
                 dialling.cancel()
             connection_made(connection, transport)
 
@@ -175,7 +175,7 @@ async def test_large_burst_is_split_into_several_frames(connected):
     """No frame may come near the size limit."""
     dialler, _ = connected
     writes = Writes(dialler.connection("a2"))
-    size_bytes = FLUSH_BYTES // 10
+    size_bytes = FLUSH_THRESHOLD_BYTES // 10
     asked = [dialler.ask("a2", bytes(size_bytes)) for _ in range(40)]
     for one in asked:
         assert await one.outcome() == [bytes(size_bytes)]
@@ -205,7 +205,7 @@ async def test_failure_response_carries_its_error_code_and_ack_counts(connected)
 
 
 async def test_latency_stats_per_peer_persist_across_reconnects(connected):
-    """Counters must not reset with each connection. Lost requests add no latency sample."""
+    """Counters must not reset with each connection. RpcFailure requests add no latency sample."""
     dialler, acceptor = connected
     began_s = SystemClock().monotonic_s()
     await dialler.ask("a2").outcome()
@@ -257,7 +257,7 @@ async def test_requests_fail_fast_when_the_send_buffer_is_full(connected, monkey
     accepted = []
     async with asyncio.timeout(PATIENCE_S):
         while True:
-            asked = dialler.ask("a2", bytes(FLUSH_BYTES))
+            asked = dialler.ask("a2", bytes(FLUSH_THRESHOLD_BYTES))
             await asyncio.sleep(0)
             await asyncio.sleep(0)
             if asked.outcomes:
@@ -266,7 +266,7 @@ async def test_requests_fail_fast_when_the_send_buffer_is_full(connected, monkey
     assert await asked.lost() == ("overloaded", False)
     reading.resume_reading()
     for one in accepted:
-        assert await one.outcome() == [bytes(FLUSH_BYTES)]
+        assert await one.outcome() == [bytes(FLUSH_THRESHOLD_BYTES)]
 
 
 async def test_requests_in_flight_are_bounded_in_number(connected, monkeypatch):
@@ -476,7 +476,7 @@ async def test_unfinished_handshake_times_out(listening, monkeypatch, says_hello
     monkeypatch.setattr(connection_module, "HANDSHAKE_TIMEOUT_S", 0.3)
     stranger = await listening.connect()
     if says_hello:
-        stranger.send([Op.HELLO, *handshake_of("a1", dialer=True).hello()])
+        stranger.send([Op.HELLO, *handshake_of("a1", dialer=True).hello_fields()])
     assert [message[0] for message in await stranger.rest()] == [Op.HELLO, Op.PROOF][
         : 1 + says_hello
     ]
@@ -522,7 +522,7 @@ async def test_both_sides_log_a_rejected_handshake_with_rate_limiting(other, rea
 async def test_newer_protocol_version_is_reported_despite_unknown_fields(listening):
     """Regression: with one extra field, the peer's only error was "not a hello"."""
     stranger = await listening.connect()
-    hello = handshake_of("a1", dialer=True).hello()
+    hello = handshake_of("a1", dialer=True).hello_fields()
     later = PROTOCOL_VERSION + 1
     stranger.send([Op.HELLO, later, *hello[1:], ["one more"]])
     speak = f"a2 speaks {PROTOCOL_VERSION}, a1 speaks {later}"
@@ -685,7 +685,7 @@ async def test_hostname_is_resolved_on_every_dial(unknown, monkeypatch):
 
 async def test_idle_unauthenticated_connections_do_not_block_peers(monkeypatch):
     """The oldest unauthenticated connection is evicted, because real peers authenticate quickly."""
-    monkeypatch.setattr(transport_module, "UNAUTHENTICATED_MAX", 3)
+    monkeypatch.setattr(transport_module, "UNAUTHENTICATED_CONNECTIONS_MAX", 3)
     acceptor = Peer("a2")
     address = await acceptor.listen()
     strangers = [await asyncio.open_connection(*address) for _ in range(10)]

@@ -16,7 +16,7 @@ from kvnode.coordinator.regions import EachRegion, OtherRegions
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
 from kvnode.record import Create, Record, SeenVersion, Tombstone, merge, region_tag
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.store import Fetched, ReadOptions, Stored
 from kvnode.topology.ids import NodeId, uuid7, uuid8_of_key
@@ -75,12 +75,12 @@ class World:
             answer = [None, *COUNTS]
         elif says == SILENT:
             after_s = deadline_s - self.clock.monotonic_s()
-            answer = Lost("timeout", "no answer in time", sent=True)
+            answer = RpcFailure("timeout", "no answer in time", sent=True)
         elif says == REFUSES:
-            answer = Lost("unavailable", "too few", sent=False, extra=[1, 3])
+            answer = RpcFailure("unavailable", "too few", sent=False, extra=[1, 3])
         elif says == LATE:
             code = "read-timeout" if op is Op.READ_HERE else "write-timeout"
-            answer = Lost(code, "too few in time", sent=True, extra=[1, 2])
+            answer = RpcFailure(code, "too few in time", sent=True, extra=[1, 2])
         if op is Op.WRITE_HERE and isinstance(answer, list):
             answer = [encode(ID, merge(says, NEW) if says else NEW), *COUNTS, 0]
         self.clock._loop.call_later(after_s, heard, answer)

@@ -35,24 +35,25 @@ def test_handshake_rejection_is_logged_at_first_and_then_once_a_minute(tries):
         now_s += after_s
         before_s, before = told[-1] if told else (-inf, "")
         due = reason != before or now_s - before_s >= REPEAT_LOG_INTERVAL_S
-        if refusals.note("a2", refusal(reason), now_s):
+        if refusals.record_and_should_log("a2", refusal(reason), now_s):
             told.append((now_s, reason))
         elif now_s - before_s > _LINES_S:
             assert not due
-        assert refusals.current(now_s) == {"a2": refusal(reason)}
+        assert refusals.current_by_peer(now_s) == {"a2": refusal(reason)}
     for (before_s, before), (then_s, then) in pairwise(told):
         assert then != before or then_s - before_s >= REPEAT_LOG_INTERVAL_S
-    assert refusals.current(now_s + REJECTION_TTL_S + 1) == {}
+    assert refusals.current_by_peer(now_s + REJECTION_TTL_S + 1) == {}
 
 
 def test_rejecting_many_different_node_names_uses_bounded_memory_and_log_volume():
     """Such names come from a port scanner, or from a program that uses the wrong port."""
     refusals = RecentRejections()
     lines = sum(
-        refusals.note(f"n{number}", refusal("not a hello"), number / 1000) for number in range(9999)
+        refusals.record_and_should_log(f"n{number}", refusal("not a hello"), number / 1000)
+        for number in range(9999)
     )
     assert lines <= 11
-    assert len(refusals.current(0.0)) < 1000
+    assert len(refusals.current_by_peer(0.0)) < 1000
 
 
 class Node:

@@ -26,8 +26,8 @@ from kvnode.rpc.operations import (
     MERGE_RECORDS_MAX,
     RESPONSE_TYPES,
     Op,
-    fetched_from_wire,
-    stored_from_wire,
+    decode_read_response,
+    decode_write_response,
     validate_response,
 )
 from kvnode.services.access import AccessSync
@@ -195,7 +195,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             except ProtocolError as refusal:
                 answers.ended.append(str(refusal))
         await engine.close()
-        await asyncio.gather(*requests._tasks)
+        await asyncio.gather(*requests._request_bytes_by_task)
         await requests.close()
         return answers
 
@@ -379,16 +379,18 @@ def test_out_of_range_numbers_are_rejected_without_crashing(op):
 
 def test_client_parses_responses_of_other_releases():
     created, read = RECORDED[Op.CREATE][1], RECORDED[Op.READ][1]
-    assert stored_from_wire(ID, created) == Stored(RECORD, acked=2, required=2, copies=3, hints=1)
-    assert fetched_from_wire(ID, read) == Fetched(RECORD, response_count=1, required=1, copies=3)
-    assert fetched_from_wire(ID, [None, 2, 1, 3]) == Fetched(
+    assert decode_write_response(ID, created) == Stored(
+        RECORD, acked=2, required=2, copies=3, hints=1
+    )
+    assert decode_read_response(ID, read) == Fetched(RECORD, response_count=1, required=1, copies=3)
+    assert decode_read_response(ID, [None, 2, 1, 3]) == Fetched(
         None, response_count=2, required=1, copies=3
     )
     for fields in (read[:-1], [*created, 0]):
         with pytest.raises(ValueError, match="unpack"):
-            fetched_from_wire(ID, fields)
+            decode_read_response(ID, fields)
         with pytest.raises(ValueError, match="unpack"):
-            stored_from_wire(ID, fields)
+            decode_write_response(ID, fields)
 
 
 #: Response fields that may be nil.

@@ -227,7 +227,7 @@ def test_load_balancer_url_is_shown_only_when_it_is_ready(state, regions):
 def test_haproxy_config_for_a_secure_cluster_validates_tls_options(tmp_path, options, said):
     file, settings = tmp_path / "operator.stele", replace(planned({"a": 3}), secure=True)
     authority = new_authority(settings.cluster_id, "prod", now_s=time.time())
-    own = authority.credentials("operator", settings.cluster_id, "me", now_s=time.time())
+    own = authority.issue_credentials("operator", settings.cluster_id, "me", now_s=time.time())
     write_credentials_file(file, settings, TrustBundle(authority.certificate, (own,)))
     arguments = ["edge", "config", "--file", str(file), "--for", "haproxy", *options.split()]
     result = CliRunner().invoke(app, arguments)

@@ -16,7 +16,7 @@ from kvnode.admin.health import PURGE_STUCK_AFTER_S, _build_check_result, findin
 from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.security import listener
-from kvnode.security.authority import CREDENTIALS_DAYS
+from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.catalog import CATALOG, FINDING_TYPES_BY_HEADING, Code
 from kvnode.views.expiry import CertificateWarning, certificate_findings
@@ -316,8 +316,8 @@ def test_warning_is_shown_before_the_certificate_in_the_operator_file_expires(tm
     settings, hosts = plan("ab" * 16, [parse_host_spec("a1=10.0.0.1")])
     create_cluster_directory(tmp_path / "prod", settings, hosts, "cd" * 32)
     files, day_s = ClusterFiles(ClusterDirectory(tmp_path / "prod")), 86_400
-    assert files.expiring_certificates(time.time() + (CREDENTIALS_DAYS - 31) * day_s) == []
-    soon = files.expiring_certificates(time.time() + (CREDENTIALS_DAYS - 20) * day_s)
+    assert files.expiring_certificates(time.time() + (CERTIFICATE_VALIDITY_DAYS - 31) * day_s) == []
+    soon = files.expiring_certificates(time.time() + (CERTIFICATE_VALIDITY_DAYS - 20) * day_s)
     (one,) = certificate_findings("FILE", soon)
     assert describe(one).summary == "FILE has a certificate that expires in 20 days"
     assert "renew it with `stele renew`," in describe(one).advice

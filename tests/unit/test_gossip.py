@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.replica.cluster_state import Incarnation
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.liveness import HEARTBEAT_INTERVAL_S, PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockWatch
@@ -182,7 +182,7 @@ class Node:
         there, on_outcome = self.linked.get(node), rest[-1]
         lost = self.world.random.random() < self.world.loss
         if there is None or lost or not self.world.reaches(self.name, node):
-            self.world.clock.call_soon(on_outcome, Lost("timeout", "it got lost", sent=True))
+            self.world.clock.call_soon(on_outcome, RpcFailure("timeout", "it got lost", sent=True))
             return
         sent = msgpack.unpackb(msgpack.packb(fields))
         self.world.clock.call_later(_LATENCY_S, there.serve, op, sent, on_outcome)

@@ -163,7 +163,7 @@ def side(name, nonce, *, dialer, more=(), **changed):
     """Return one side of a handshake, with overrides. ``more`` holds a later release's fields."""
     fields = GOOD | {"nonce": nonce.to_bytes(NONCE_BYTES, "big")} | changed
     one = Handshake(name=name, dialer=dialer, **fields)
-    one._own_fields += more
+    one._own_hello_fields += more
     return one
 
 
@@ -176,7 +176,7 @@ def accepting(name="a2", nonce=2, **changed):
 
 
 def hello_of(one):
-    return [int(Op.HELLO), *one.hello()]
+    return [int(Op.HELLO), *one.hello_fields()]
 
 
 def proof_of(one, other_hello):
@@ -217,7 +217,7 @@ def test_handshake_works_between_older_and_newer_releases(one, other, one_more, 
     assert introduce(dialer, acceptor) == ("a1", "a2")
     assert acceptor.peer_features == set(FEATURES if one else FEATURES[1:])
     assert dialer.peer_features == set(FEATURES if other else FEATURES[1:])
-    assert dialer.peer_process == (b"y" if other else b"")
+    assert dialer.peer_process_id == (b"y" if other else b"")
 
 
 def test_wrong_secret_is_rejected_by_both_sides():

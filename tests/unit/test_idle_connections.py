@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.rpc import links
-from kvnode.rpc.connection import Lost, future_callback
+from kvnode.rpc.connection import RpcFailure, callback_that_resolves
 from kvnode.rpc.links import RECONNECT_TIMEOUT_S, IdlePeers
 from kvnode.rpc.operations import Op
 from kvnode.rpc.transport import Transport
@@ -53,7 +53,7 @@ class Peer:
 
     def ask(self, node, number=0, within_s=5.0):
         outcome = self.loop.create_future()
-        until_s, then = self.loop.time() + within_s, future_callback(outcome)
+        until_s, then = self.loop.time() + within_s, callback_that_resolves(outcome)
         self.do(self.transport.request, node, Op.MERGE, until_s, [number], 0, then)
         return outcome
 
@@ -90,7 +90,7 @@ def play(scenario, seed=1):
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch):
     monkeypatch.setattr(links, "IDLE_CLOSE_AFTER_S", IDLE_CLOSE_AFTER_S)
-    monkeypatch.setattr(links, "IDLE_CHECK_S", LOOK_S)
+    monkeypatch.setattr(links, "IDLE_CHECK_INTERVAL_S", LOOK_S)
 
 
 @pytest.mark.parametrize("asker", [0, 1], ids=["the one that dials", "the one that knocks"])
@@ -112,7 +112,7 @@ def test_idle_connection_is_closed_and_reopened_on_demand(asker):
 def ask_all_the_time(seed, monkeypatch):
     """Send requests from both sides while the connection is closed, closing or reopening."""
     monkeypatch.setattr(links, "IDLE_CLOSE_AFTER_S", 0.05)
-    monkeypatch.setattr(links, "IDLE_CHECK_S", 0.03)
+    monkeypatch.setattr(links, "IDLE_CHECK_INTERVAL_S", 0.03)
     random = Random(seed)
 
     async def scenario(*peers):
@@ -139,7 +139,7 @@ def test_no_request_is_lost_when_idle_connections_close(seed, monkeypatch):
 
 def test_requests_are_lost_if_the_in_flight_check_before_closing_is_disabled(monkeypatch):
     monkeypatch.setattr(IdlePeers, "_may_close", lambda self, node, _: not self.is_persistent(node))
-    with pytest.raises(AssertionError, match="Lost"):
+    with pytest.raises(AssertionError, match="RpcFailure"):
         ask_all_the_time(1, monkeypatch)
 
 
@@ -190,10 +190,10 @@ def test_idle_peer_counts_as_down_when_reconnecting_fails():
         assert (lost.code, lost.sent) == ("unreachable", False)
         assert one.loop.time() - began_s < 0.5
         assert one.transport.connected(B1)
-        assert isinstance(await patient, Lost)
+        assert isinstance(await patient, RpcFailure)
         assert one.loop.time() - began_s == pytest.approx(RECONNECT_TIMEOUT_S)
         assert one.changes[-1] == (B1, False)
-        assert isinstance(await one.ask(B1), Lost)
+        assert isinstance(await one.ask(B1), RpcFailure)
         one.loop.network.heal_all()
         await asyncio.sleep(5.0)
         assert one.changes[-1] == (B1, True)
@@ -210,7 +210,9 @@ def test_requests_waiting_for_a_connection_are_limited(monkeypatch):
         asked = [one.ask(B1, number) for number in range(5)]
         outcomes = [await outcome for outcome in asked]
         assert outcomes[:3] == [[0], [1], [2]]
-        assert [one.code for one in outcomes[3:] if isinstance(one, Lost)] == ["overloaded"] * 2
+        assert [one.code for one in outcomes[3:] if isinstance(one, RpcFailure)] == [
+            "overloaded"
+        ] * 2
 
     play(scenario)
 

@@ -20,7 +20,7 @@ from kvnode.replica.cluster_state import (
     decode_incarnations,
     incarnation_from_wire,
 )
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.checkin import CheckIn
 from kvnode.storage.identity import Identity, begin_incarnation, increase_incarnation
@@ -137,7 +137,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         assert op is Op.CHECKIN
         there = self.peers[peer]
         if not self._arrives():
-            heard(Lost("timeout", "the request is lost", sent=True))
+            heard(RpcFailure("timeout", "the request is lost", sent=True))
             return
         remembered = Incarnations(there.engine).check_in(NODE, fields[0], fields[1])
         there.loop.run_all()  # durable before it responds
@@ -150,7 +150,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         if self._arrives():
             heard([list(map(list, remembered)), [], []])
         else:
-            heard(Lost("timeout", "the answer is lost", sent=True))
+            heard(RpcFailure("timeout", "the answer is lost", sent=True))
 
     def connected(self, peer):
         """Implement ``Transport``: only the peer of the current check-in is connected."""

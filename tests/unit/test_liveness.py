@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.rpc.connection import Connection, Lost
+from kvnode.rpc.connection import Connection, RpcFailure
 from kvnode.rpc.frames import FrameDecoder, encode_frame
 from kvnode.rpc.handshake import FEATURES
 from kvnode.rpc.liveness import (
@@ -17,7 +17,7 @@ from kvnode.rpc.liveness import (
     SUSPECT_TIMEOUT_S,
 )
 from kvnode.rpc.operations import Op
-from kvnode.rpc.timers import COALESCING_INTERVAL_S, Coalescing, DeadlineSweep
+from kvnode.rpc.timers import COALESCING_INTERVAL_S, DeadlineSweep, TimerCoalescer
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.peers import handshake_of
 
@@ -130,7 +130,7 @@ def test_draining_returns_pending_deadlines_in_order_without_firing_them():
 @given(st.floats(0, COALESCING_INTERVAL_S), st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 100))
 def test_timer_coalescing_shifts_timers_only_slightly(phase_s, one_s, now_s, pause_s):
     """A heartbeat is never late. A service may run early or late, but never without a pause."""
-    coalescing = Coalescing(phase_s)
+    coalescing = TimerCoalescer(phase_s)
     assert now_s - COALESCING_INTERVAL_S <= coalescing.round_down(now_s) <= now_s
     moved_s = coalescing.align_delay_s(now_s, pause_s)
     assert abs(moved_s - pause_s) <= COALESCING_INTERVAL_S / 2 + 1e-6
@@ -156,7 +156,7 @@ class End:
         self.closed_at_s = 0.0
         self._held = []
         handshake = handshake_of(name, dialer=name == "a1", features=features)
-        coalescing = Coalescing(0.033) if name == "a2" else None
+        coalescing = TimerCoalescer(0.033) if name == "a2" else None
         self.connection = Connection(loop.as_loop, loop, handshake, self, coalescing=coalescing)
 
     # asyncio.Transport
@@ -191,7 +191,7 @@ class End:
 
     # Listener
 
-    def established(self, connection, peer):
+    def on_established(self, connection, peer):
         pass
 
     def request_received(self, connection, message):
@@ -201,7 +201,7 @@ class End:
     def on_unresponsive(self, connection):
         self.silent_at_s.append(self.loop.now_s)
 
-    def closed(self, connection, reason):
+    def on_closed(self, connection, reason):
         self.closed_for, self.closed_at_s = reason, self.loop.now_s
 
 
@@ -361,7 +361,7 @@ def test_unanswered_request_triggers_a_probe(deadline_s, given_up_s):
     one.connection.request(Op.MERGE, 100.0 + deadline_s, [], 0, outcomes.append)
     loop.run_until(110.0)
     assert one.closed_at_s == pytest.approx(100.0 + given_up_s, abs=0.1)
-    assert isinstance(outcomes[0], Lost)
+    assert isinstance(outcomes[0], RpcFailure)
 
 
 def test_slow_response_does_not_close_a_live_connection():

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import BATCH_BYTES_MAX, BATCH_DELAY_S, DEFERRED_BATCH_DELAY_S, MergeBatcher
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
 from kvnode.topology.ids import NodeId
@@ -141,7 +141,7 @@ _anything = st.recursive(
 def test_every_sender_gets_an_outcome_even_for_a_malformed_or_lost_response(answer):
     """A write that is not told of the failure would wait until its deadline."""
     assert list(map(len, Sending().outcomes(answer, 3))) == [1, 1, 1]
-    lost = Lost("timeout", "no answer in time", sent=True)
+    lost = RpcFailure("timeout", "no answer in time", sent=True)
     assert Sending().outcomes(lost, 2) == [[(TARGETS[0], {0: lost})]] * 2
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.neighbours import DeferredConnectionPolicy, Neighbours
 from kvnode.topology import watching
@@ -247,7 +247,7 @@ def test_subscription_to_the_node_states_of_a_remote_region_is_retried_after_a_f
     node = Node(HERE[0])
     for _ in range(2):
         node.neighbours.refresh()
-        node.answer(Lost("timeout", "", sent=True))
+        node.answer(RpcFailure("timeout", "", sent=True))
     assert [op for _, op, _ in node.sent] == [Op.FOLLOW] * 2
 
 

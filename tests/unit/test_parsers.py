@@ -25,7 +25,13 @@ from kvnode.codec import decode, encode
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.record import Create, Record, Tombstone
-from kvnode.rpc.batches import PLAIN, RECORDS_MAX, ZLIB, parse_record_pairs, unpack
+from kvnode.rpc.batches import (
+    CODEC_UNCOMPRESSED,
+    CODEC_ZLIB,
+    RECORDS_MAX,
+    parse_record_pairs,
+    unpack,
+)
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION, Handshake
 from kvnode.storage.identity import (
@@ -171,12 +177,12 @@ PARSERS = {
     "frame": Parser(frame_of, (ProtocolError,), [frame[8:] for frame in FRAMES]),
     "handshake": Parser(handshaken, (ProtocolError,), [encode_frame([HELLO])[8:]]),
     "batch": Parser(
-        lambda batch: parse_record_pairs(unpack(PLAIN, batch), RECORDS_MAX),
+        lambda batch: parse_record_pairs(unpack(CODEC_UNCOMPRESSED, batch), RECORDS_MAX),
         (ValueError, TypeError),
         [msgpack.packb([ID, b"record", ID, b"other"])],
     ),
     "packed batch": Parser(
-        lambda batch: parse_record_pairs(unpack(ZLIB, batch), RECORDS_MAX),
+        lambda batch: parse_record_pairs(unpack(CODEC_ZLIB, batch), RECORDS_MAX),
         (ValueError, TypeError),
         [zlib.compress(msgpack.packb([ID, b"record" * 50, ID, b"other"]), 1)],
     ),

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from kvnode.errors import Refused
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.layout import phases
 from kvnode.services.layout.phases import INTERVAL_S, LayoutProtocol
@@ -34,7 +34,7 @@ from tests.support.rings import member
 A1, A2, A3, A4 = [NodeId(f"a{number}") for number in range(1, 5)]
 B1, B2 = NodeId("b1"), NodeId("b2")
 SETTLE_S = 2.0
-LOST = Lost("timeout", "no answer in time", sent=True)
+LOST = RpcFailure("timeout", "no answer in time", sent=True)
 
 
 class Net:

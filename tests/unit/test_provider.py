@@ -19,14 +19,14 @@ from structlog.testing import LogCapture
 from docservice.http import providerkeys
 from docservice.http.providerkeys import KEY_SET_BYTES_MAX, download_keys, identity_provider
 from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
-from kvnode.security.provider import IdentityProvider, UnusableKeys
+from kvnode.security.provider import IdentityProvider, UnusableKeySet
 from kvnode.security.tokens import (
     TOKEN_LIFETIME_MAX_S,
     Grant,
-    Reason,
     Rejected,
     Scope,
-    Unverifiable,
+    TokenRejectionReason,
+    TokenUnverifiable,
     Verifier,
 )
 from kvnode.topology.settings import AuthSettings
@@ -98,23 +98,23 @@ def test_tokens_signed_with_each_supported_key_type_are_accepted(algorithm):
 @pytest.mark.parametrize(
     ("claims", "expected"),
     [
-        ({"iss": "https://other.test/"}, Reason.OTHER_AUDIENCE),
-        ({"aud": "other"}, Reason.OTHER_AUDIENCE),
-        ({"iss": None}, Reason.MALFORMED),
-        ({"aud": None}, Reason.MALFORMED),
-        ({"aud": None, "client_id": "stele"}, Reason.MALFORMED),
-        ({"sub": None}, Reason.MALFORMED),
-        ({"sub": "a" * 129}, Reason.MALFORMED),
-        ({"exp": None}, Reason.MALFORMED),
-        ({"exp": "tomorrow"}, Reason.MALFORMED),
-        ({"exp": float("nan")}, Reason.MALFORMED),
-        ({"exp": float("inf")}, Reason.MALFORMED),
-        ({"iat": None}, Reason.MALFORMED),
-        ({"tenant": 7}, Reason.MALFORMED),
-        ({"tenant": "a b"}, Reason.MALFORMED),
-        ({"exp": NOW_S}, Reason.EXPIRED),
-        ({"iat": NOW_S - TOKEN_LIFETIME_MAX_S}, Reason.EXPIRED),
-        ({"nbf": NOW_S + 100}, Reason.NOT_YET_VALID),
+        ({"iss": "https://other.test/"}, TokenRejectionReason.OTHER_AUDIENCE),
+        ({"aud": "other"}, TokenRejectionReason.OTHER_AUDIENCE),
+        ({"iss": None}, TokenRejectionReason.MALFORMED),
+        ({"aud": None}, TokenRejectionReason.MALFORMED),
+        ({"aud": None, "client_id": "stele"}, TokenRejectionReason.MALFORMED),
+        ({"sub": None}, TokenRejectionReason.MALFORMED),
+        ({"sub": "a" * 129}, TokenRejectionReason.MALFORMED),
+        ({"exp": None}, TokenRejectionReason.MALFORMED),
+        ({"exp": "tomorrow"}, TokenRejectionReason.MALFORMED),
+        ({"exp": float("nan")}, TokenRejectionReason.MALFORMED),
+        ({"exp": float("inf")}, TokenRejectionReason.MALFORMED),
+        ({"iat": None}, TokenRejectionReason.MALFORMED),
+        ({"tenant": 7}, TokenRejectionReason.MALFORMED),
+        ({"tenant": "a b"}, TokenRejectionReason.MALFORMED),
+        ({"exp": NOW_S}, TokenRejectionReason.EXPIRED),
+        ({"iat": NOW_S - TOKEN_LIFETIME_MAX_S}, TokenRejectionReason.EXPIRED),
+        ({"nbf": NOW_S + 100}, TokenRejectionReason.NOT_YET_VALID),
     ],
 )
 def test_rejects_a_token_with_wrong_or_missing_claims(claims, expected):
@@ -124,9 +124,14 @@ def test_rejects_a_token_with_wrong_or_missing_claims(claims, expected):
 def test_token_algorithm_must_match_its_key():
     """The known attacks are "none" and an HMAC that uses the public key as its secret."""
     header = {"kid": "RS256"}
-    assert reason(jwt.encode(CLAIMS, None, "none", headers=header)) is Reason.ALGORITHM
-    assert reason(jwt.encode(CLAIMS, "x" * 32, "HS256", headers=header)) is Reason.ALGORITHM
-    assert reason(token("ES256", kid="RS256")) is Reason.SIGNATURE
+    assert (
+        reason(jwt.encode(CLAIMS, None, "none", headers=header)) is TokenRejectionReason.ALGORITHM
+    )
+    assert (
+        reason(jwt.encode(CLAIMS, "x" * 32, "HS256", headers=header))
+        is TokenRejectionReason.ALGORITHM
+    )
+    assert reason(token("ES256", kid="RS256")) is TokenRejectionReason.SIGNATURE
 
 
 def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
@@ -145,7 +150,7 @@ def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
     odd = [{**sound, "use": ["sig"]}, {**sound, "alg": ["ES256"]}, {"kty": "oct"}]
     described = [json.dumps({"keys": keys}).encode() for keys in (7, [], *([one] for one in odd))]
     for useless in (b"", b"{}", b"[]", b"\xff", b"[" * 100_000, *described):
-        with pytest.raises(UnusableKeys):
+        with pytest.raises(UnusableKeySet):
             provider.load_key_set(useless)
     assert checked.verify(token(kid="new"), NOW_S).name == "auth0|ann"
     old = jwt.encode(CLAIMS, before, "ES256", headers={"kid": "old"})
@@ -173,11 +178,11 @@ def test_token_with_an_unknown_key_gets_a_retryable_error_while_the_provider_is_
     new = IdentityProvider(SETTINGS)
     assert "its tokens cannot be verified" in new.warning
     for one, text in ((checked, token("RS256")), (Verifier(SECRET, CLUSTER_ID, new), token())):
-        with pytest.raises(Unverifiable, match="keys are unavailable"):
+        with pytest.raises(TokenUnverifiable, match="keys are unavailable"):
             one.verify(text, NOW_S)
     provider.load_key_set(keys)
     assert not provider.warning
-    assert reason(token(kid="another")) is Reason.SIGNATURE
+    assert reason(token(kid="another")) is TokenRejectionReason.SIGNATURE
 
 
 _WORDS = [*Scope, "stele:read", "cooperate", "already", "undelete", "stele:recreate", "read,x"]
@@ -201,7 +206,7 @@ def test_every_accepted_subject_can_be_revoked(name):
     book.revoke(VERIFIER.verify(token(sub=name), NOW_S).name, NOW_S, 0)
     assert book.is_revoked(name, NOW_S)
     for other in (name + "ä" * (NAME_BYTES_MAX // 2), name + "\ud800"):
-        assert reason(token(sub=other)) is Reason.MALFORMED
+        assert reason(token(sub=other)) is TokenRejectionReason.MALFORMED
 
 
 def test_weak_and_symmetric_keys_are_ignored():
@@ -209,7 +214,7 @@ def test_weak_and_symmetric_keys_are_ignored():
     weak = rsa.generate_private_key(65537, 1024)
     secret = b'{"keys":[{"kty":"oct","k":"c2VjcmV0","kid":"a"}]}'
     for keys in (published(weak=weak), secret):
-        with pytest.raises(UnusableKeys, match="no signing key"):
+        with pytest.raises(UnusableKeySet, match="no signing key"):
             IdentityProvider(SETTINGS).load_key_set(keys)
 
 
@@ -339,10 +344,10 @@ async def serve():
 async def test_key_fetch_rejects_redirects_errors_and_oversized_responses(serve):
     """An address other than the configured one could belong to anyone."""
     assert await download_keys(await serve(web.Response(body=OLD))) == OLD
-    with pytest.raises(UnusableKeys, match="longer than"):
+    with pytest.raises(UnusableKeySet, match="longer than"):
         await download_keys(await serve(web.Response(body=b" " * (KEY_SET_BYTES_MAX + 1))))
     elsewhere = await serve(web.Response(body=NEW))
     for status in (302, 307, 404, 500):
         answer = web.Response(status=status, headers={"Location": elsewhere})
-        with pytest.raises(UnusableKeys, match=f"status {status}"):
+        with pytest.raises(UnusableKeySet, match=f"status {status}"):
             await download_keys(await serve(answer))

@@ -11,7 +11,7 @@ from kvnode.codec import Family, encode
 from kvnode.record import Record, Tombstone
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.replica.lifecycle import PurgeState
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.services.removal import purge
@@ -123,7 +123,7 @@ class Net:
         if op is Op.PROMISE:
             self.meanwhile()
         if node in self.silent:
-            on_outcome(Lost("timeout", "no answer in time", sent=True))
+            on_outcome(RpcFailure("timeout", "no answer in time", sent=True))
             return
 
         def reply(_, answer, size_bytes):

@@ -14,7 +14,7 @@ from kvnode.coordinator.quorum import ReadTally, Verdict, WriteTally
 from kvnode.coordinator.regions import EachRegion
 from kvnode.errors import Overloaded, Unavailable
 from kvnode.record import Create, Record
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.store import CoordinatorCounts
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
@@ -192,7 +192,7 @@ async def election(*, ring=RING, deadline_s=60.0, own_error=None):
     return answer, voters
 
 
-LOST = Lost("unreachable", "", sent=False)
+LOST = RpcFailure("unreachable", "", sent=False)
 
 
 async def test_election_finishes_once_a_majority_agrees():

@@ -9,7 +9,7 @@ import pytest
 from kvnode.codec import encode
 from kvnode.record import Create, Record
 from kvnode.replica import outbox
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.regions import repair as region_repair
 from kvnode.services.regions.repair import RegionRepair
@@ -32,7 +32,7 @@ OWNERS = {
     "c": [(C1,), (C1,), (C2,), (C2,)],
 }
 PARTITIONS = 4
-LOST = Lost("unreachable", "it is gone", sent=False)
+LOST = RpcFailure("unreachable", "it is gone", sent=False)
 CREATE = Create(b"x" * 20, 1, 0, b"c" * 32, b"f" * 16)
 
 

@@ -11,7 +11,7 @@ import pytest
 from kvnode.codec import Family
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import PurgeState
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.repair import exchange, tree_reader
 from kvnode.services.repair.exchange import RepairAborted, RepairSession
@@ -332,7 +332,7 @@ async def test_malformed_response_is_treated_as_a_lost_peer(op, seed):
             serve(asked, fields, alter)
         except (ValueError, TypeError) as error:
             refused.append(error)
-            on_outcome(Lost("unreachable", "protocol error", sent=True))
+            on_outcome(RpcFailure("unreachable", "protocol error", sent=True))
 
     two.there.serve = serve_oddly
     with suppress(RepairAborted):

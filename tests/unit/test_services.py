@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.rpc.timers import Coalescing
+from kvnode.rpc.timers import TimerCoalescer
 from kvnode.services import background
 from kvnode.services.background import BackgroundServices, create_budget
 from kvnode.services.budget import (
@@ -281,7 +281,7 @@ def test_idle_services_wake_up_together_on_shared_timer_ticks():
             service.interval_s = 0.37 * number
         return [*running, Scripted(clock, [Work.BUSY] * 99)]
 
-    coalescing = Coalescing(phase_s=0.03)
+    coalescing = TimerCoalescer(phase_s=0.03)
     budget = SimpleNamespace(
         record_wakeup_delay=lambda _: None, required_pause_s=lambda *_, more: 0.27 * more
     )

@@ -14,15 +14,15 @@ from hypothesis import strategies as st
 from kvnode.codec import HEADER_BYTES, encode
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.batches import (
-    PLAIN,
+    CODEC_UNCOMPRESSED,
+    CODEC_ZLIB,
     RECORDS_MAX,
     UNPACKED_BYTES_MAX,
-    ZLIB,
     BatchPacker,
     parse_record_pairs,
     unpack,
 )
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.regions import shipping
 from kvnode.services.regions.shipping import Shipping
@@ -51,10 +51,10 @@ def test_only_compressible_batches_are_compressed():
     packer, noise = BatchPacker(), Random(1).randbytes(5000)
     texts = [(bytes(16), b"a text like all others " * 100)]
 
-    assert packer.pack(texts)[0] == ZLIB
-    assert packer.pack([(bytes(16), noise)])[0] == PLAIN
-    assert packer.pack(texts)[0] == PLAIN
-    assert [packer.pack(texts)[0] for _ in range(80)][-1] == ZLIB
+    assert packer.pack(texts)[0] == CODEC_ZLIB
+    assert packer.pack([(bytes(16), noise)])[0] == CODEC_UNCOMPRESSED
+    assert packer.pack(texts)[0] == CODEC_UNCOMPRESSED
+    assert [packer.pack(texts)[0] for _ in range(80)][-1] == CODEC_ZLIB
 
 
 @given(codec=st.integers(-1, 3) | st.none(), batch=st.binary(max_size=60) | st.none())
@@ -78,7 +78,7 @@ def test_malformed_batch_raises_only_value_or_type_error(codec, batch):
 def test_rejects_oversized_or_truncated_compressed_batches(batch):
     """A few bytes must not expand to gigabytes, and half a batch must not pass as complete."""
     with pytest.raises(ValueError, match="batch"):
-        unpack(ZLIB, batch)
+        unpack(CODEC_ZLIB, batch)
 
 
 def test_rejects_a_batch_with_too_many_records():
@@ -158,7 +158,7 @@ class Regions:
         answer = self._loop.create_future()
         if self.losing:
             self.losing -= 1
-            self._loop.call_later(0.01, answer.set_result, Lost("timeout", "", sent=True))
+            self._loop.call_later(0.01, answer.set_result, RpcFailure("timeout", "", sent=True))
         else:
             pairs = parse_record_pairs(unpack(*fields), RECORDS_MAX)
             self.sizes.append(len(pairs))

@@ -14,7 +14,7 @@ from kvnode.errors import CorruptRecord, Fenced, StaleCopy
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import Component
 from kvnode.services.delivery import confirms_no_record, deliver, record_from_response
@@ -39,7 +39,7 @@ PURGED = PurgeState(purged_up_to=9, promised_up_to=9, newest_deleted_ms=2000)
 BEFORE = PurgeState(purged_up_to=3, promised_up_to=3, newest_deleted_ms=1500)
 
 
-LOST = Lost("timeout", "no answer in time", sent=True)
+LOST = RpcFailure("timeout", "no answer in time", sent=True)
 SAID = ["absent", "unknown", "lost", "live", "deleted", "damaged"]
 
 
@@ -284,8 +284,8 @@ def test_quarantine_check_raises_on_a_corrupt_record():
         replica.quarantine_if_maybe_purged(_ID)
 
 
-LATE = Lost(StaleCopy.code, "was quarantined", sent=False)
-UNTRUSTED = Lost(Fenced.code, "it is being rebuilt", sent=False)
+LATE = RpcFailure(StaleCopy.code, "was quarantined", sent=False)
+UNTRUSTED = RpcFailure(Fenced.code, "it is being rebuilt", sent=False)
 
 
 class Recipients:

@@ -17,7 +17,7 @@ from kvnode.admin import otlp
 from kvnode.admin.otlp import OtlpExporter, export_spans
 from kvnode.admin.traces import TraceEndpoints
 from kvnode.errors import CannotStart, Malformed
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.settings import TraceSettings
@@ -190,7 +190,7 @@ class OtherNodes:
     def _answer(self, node, fields):
         tracer = self.tracers[node]
         if tracer is None:
-            return Lost("timeout", "", sent=True)
+            return RpcFailure("timeout", "", sent=True)
         return spans_to_wire(find_requested_spans(tracer, fields))
 
 

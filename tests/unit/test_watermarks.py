@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.regions.reachability import Reachability
 from kvnode.services.regions.watermark_tree import (
@@ -101,10 +101,10 @@ class Cluster:
             assert node not in self.undurable, "it is never taken back"
             if op is Op.WATERMARK:
                 self.known[peer].update_node(node, *fields)
-                on_answer([7] if reached(peer) else Lost("unreachable", "", sent=False))
+                on_answer([7] if reached(peer) else RpcFailure("unreachable", "", sent=False))
                 return
             if not reached(peer):
-                on_answer(Lost("unreachable", "", sent=False))
+                on_answer(RpcFailure("unreachable", "", sent=False))
                 return
             self.heard[peer] += 1
             self._serve(peer, op, [node, *fields], on_answer)

@@ -24,7 +24,7 @@ from kvnode.errors import CorruptRecord, Malformed, Refused
 from kvnode.record import merge
 from kvnode.replica.hashtree import Span, digest_of, tail_of
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
-from kvnode.rpc.connection import Outcome
+from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import confirms_no_record, record_from_response
@@ -284,7 +284,9 @@ class BackupReader(Component):
             partition, alive_since_ms
         )
 
-    def _is_absent_on_majority(self, partition: int, responses: Mapping[NodeId, Outcome]) -> bool:
+    def _is_absent_on_majority(
+        self, partition: int, responses: Mapping[NodeId, ResponseOrFailure]
+    ) -> bool:
         """Return whether a majority of replicas in each region report a document as absent.
 
         Every active region must respond, because a region may have a document that it has not

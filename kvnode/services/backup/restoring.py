@@ -38,7 +38,7 @@ from kvnode.errors import (
     UpgradeNotFinalized,
 )
 from kvnode.replica.lifecycle import Admission
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backup.lines import line_to_record
 from kvnode.services.context import Component
 from kvnode.services.delivery import deliver
@@ -64,7 +64,7 @@ class _RestoredRecord(msgspec.Struct):
     #: The name of the counter in ``RestoreResult`` that this record increments.
     result_counter_name: str
     #: The replicas that did not store the record, with the error from each.
-    failed_replicas: dict[NodeId, Lost]
+    failed_replicas: dict[NodeId, RpcFailure]
 
 
 class Restorer(Component):

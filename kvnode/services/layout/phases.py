@@ -41,7 +41,7 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import Refused
-from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
+from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import BACKGROUND_TIMEOUT_S, Component, ServiceContext
 from kvnode.services.service import Work
@@ -354,9 +354,9 @@ class LayoutProtocol(Component):
         )
 
     def _on_layout_response(
-        self, peer: NodeId, unsent_layouts: Sequence[Layout], outcome: Outcome
+        self, peer: NodeId, unsent_layouts: Sequence[Layout], outcome: ResponseOrFailure
     ) -> None:
-        if isinstance(outcome, Lost):
+        if isinstance(outcome, RpcFailure):
             # A later announcement retries this.
             return
         try:

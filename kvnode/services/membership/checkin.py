@@ -73,7 +73,7 @@ from math import inf
 from typing import Final
 
 from kvnode.replica.cluster_state import Incarnation, incarnation_from_wire
-from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
+from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
@@ -264,8 +264,8 @@ class CheckIn(Component):
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
         self._transport.request(peer, Op.CHECKIN, deadline_s, fields, 64, on_response)
 
-    def _on_checkin_response(self, peer: NodeId, sent_s: float, outcome: Outcome) -> None:
-        if isinstance(outcome, Lost):
+    def _on_checkin_response(self, peer: NodeId, sent_s: float, outcome: ResponseOrFailure) -> None:
+        if isinstance(outcome, RpcFailure):
             return
         try:
             raw_incarnations, purges, other_incarnations = outcome

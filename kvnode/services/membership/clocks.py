@@ -30,7 +30,7 @@ import msgspec
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ProbeReply
 from kvnode.errors import Refused
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
@@ -128,8 +128,8 @@ class ClockWatch(Component):
                 peer, Op.SUMMARY, self._request_deadline_s(), [CLOCK_PROBE_PAYLOAD], 16, replied
             )
 
-    def _on_probe_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
-        if isinstance(outcome, Lost):
+    def _on_probe_response(self, peer: NodeId, sent_ms: int, outcome: ResponseOrFailure) -> None:
+        if isinstance(outcome, RpcFailure):
             return
         try:
             reply = msgspec.convert(outcome, ProbeReply)

@@ -22,7 +22,7 @@ from functools import partial
 import msgspec
 
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
-from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
+from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ObserveClock, ServiceContext
 from kvnode.services.membership.neighbours import Neighbours, ignore_response
@@ -220,8 +220,10 @@ class Gossip(Component):
         on_response = partial(self._on_response, node, partial(handle, node, self._clock.wall_ms()))
         self._transport.request(node, op, deadline_s, fields, size_bytes, on_response)
 
-    def _on_response(self, peer: str, handle: Callable[..., None], outcome: Outcome) -> None:
-        if isinstance(outcome, Lost):
+    def _on_response(
+        self, peer: str, handle: Callable[..., None], outcome: ResponseOrFailure
+    ) -> None:
+        if isinstance(outcome, RpcFailure):
             # If the peer has failed, its connection will close, which is handled separately.
             return
         try:

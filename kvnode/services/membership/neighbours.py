@@ -27,7 +27,13 @@ from typing import Final
 
 import msgspec
 
-from kvnode.rpc.connection import Handler, Lost, OnOutcome, Outcome, Responder
+from kvnode.rpc.connection import (
+    Handler,
+    Responder,
+    ResponseCallback,
+    ResponseOrFailure,
+    RpcFailure,
+)
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
@@ -141,7 +147,7 @@ class Neighbours(Component):
         op: Op,
         fields: Fields,
         size_bytes: int,
-        on_outcome: OnOutcome,
+        on_outcome: ResponseCallback,
         *,
         remote: bool = False,
     ) -> None:
@@ -161,9 +167,9 @@ class Neighbours(Component):
             on_response = partial(self._on_subscription_response, node)
             self._transport.request(node, Op.FOLLOW, self._request_deadline_s(), [], 0, on_response)
 
-    def _on_subscription_response(self, node: NodeId, outcome: Outcome) -> None:
+    def _on_subscription_response(self, node: NodeId, outcome: ResponseOrFailure) -> None:
         region = self._rings.region_of[node]
-        if not isinstance(outcome, Lost):
+        if not isinstance(outcome, RpcFailure):
             self._record_live_nodes(node, outcome)
         elif self._liveness_reporter_by_region.get(region) == node:
             del self._liveness_reporter_by_region[region]
@@ -295,7 +301,7 @@ def _liveness_reporter_candidates(rings: Rings, node: NodeId) -> list[Sequence[N
     return [remote_monitoring_order(node, own, other) for other in nodes.values()]
 
 
-def ignore_response(_: Outcome) -> None:
+def ignore_response(_: ResponseOrFailure) -> None:
     """Discard a response, for requests that need no retry if they fail.
 
     A lost membership update is repeated by gossip. A node that misses a report of live nodes

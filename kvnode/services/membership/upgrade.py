@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvnode.errors import Refused
-from kvnode.rpc.connection import Handler, Lost, Responder
+from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgradeStatus, UpgradeView
@@ -92,7 +92,7 @@ class Upgrade(Component):
         queried = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
         replies = await self._requester.send_all(queried, Op.FORMAT, [self._cluster_format.number])
         used: dict[str, int] = {self._node: self._cluster_format.number}
-        used |= {node: reply[0] for node, reply in replies if not isinstance(reply, Lost)}
+        used |= {node: reply[0] for node, reply in replies if not isinstance(reply, RpcFailure)}
 
         def participant(name: str) -> ProcessUpgradeStatus:
             region = region_of.get(NodeId(name), "")

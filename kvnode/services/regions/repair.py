@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvnode.replica.outbox import PendingRegionRepair
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceContext
 from kvnode.services.delivery import deliver
@@ -97,7 +97,7 @@ class RegionRepair(OutboxReader):
         ]
         outcomes = await deliver(self._merge_batcher, rows, self._request_deadline_s())
         for (entry, _), outcome in zip(only_copies, outcomes, strict=True):
-            if isinstance(outcome, Lost):
+            if isinstance(outcome, RpcFailure):
                 del entries[entries.index(entry) :]
                 break
         if not entries:
@@ -168,7 +168,7 @@ class RegionRepair(OutboxReader):
         self,
         owner: NodeId,
         repairs: Sequence[PendingRegionRepair],
-        response: Outcome,
+        response: ResponseOrFailure,
         incomplete: dict[int, None],
     ) -> None:
         """Add the repairs that the replica ``owner`` has not completed to ``incomplete``.
@@ -177,7 +177,7 @@ class RegionRepair(OutboxReader):
         stores the number from the first response, because only later attempts count. If the replica
         restarts, its numbering starts over, so the stored number is replaced.
         """
-        if isinstance(response, Lost) or len(response[2]) != len(repairs):
+        if isinstance(response, RpcFailure) or len(response[2]) != len(repairs):
             incomplete.update((repair.number, None) for repair in repairs)
             return
         incarnation_id, sequence, done = response

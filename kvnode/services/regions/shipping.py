@@ -36,7 +36,7 @@ from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.log import Sampler
 from kvnode.replica.outbox import OutboxEntry
 from kvnode.rpc.batches import RECORDS_MAX, BatchPacker
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, wrap_in_traced_request
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import Component, ServiceContext
@@ -111,7 +111,7 @@ class Shipping(OutboxReader):
         if target is None or self._clock.monotonic_s() < self._backoff.retry_at_s:
             return Work.IDLE
         batches = islice(self._build_batches(), _BATCHES_PER_ROUND)
-        in_flight: deque[tuple[_Batch, asyncio.Future[Outcome] | None]] = deque()
+        in_flight: deque[tuple[_Batch, asyncio.Future[ResponseOrFailure] | None]] = deque()
         count = 0
         while True:
             while (
@@ -124,7 +124,7 @@ class Shipping(OutboxReader):
                 return Work.BUSY if count == _BATCHES_PER_ROUND else Work.IDLE
             batch, pending = in_flight.popleft()
             response = await pending if pending is not None else []
-            if isinstance(response, Lost):
+            if isinstance(response, RpcFailure):
                 self._back_off(target, response)
                 return Work.IDLE
             self._backoff.reset()
@@ -191,7 +191,9 @@ class Shipping(OutboxReader):
             self._outbox.schedule_repair(self._target_region, partition, entry.appended_at_ms)
         return None
 
-    def _send_batch(self, target: NodeId, batch: _Batch) -> "asyncio.Future[Outcome] | None":
+    def _send_batch(
+        self, target: NodeId, batch: _Batch
+    ) -> "asyncio.Future[ResponseOrFailure] | None":
         if not batch.records:
             return None
         codec, packed = self._batch_packer.pack(batch.records)
@@ -227,7 +229,7 @@ class Shipping(OutboxReader):
         )
         self._shipped_since_last_log, self._trace_ids_since_last_log = 0, {}
 
-    def _back_off(self, target: NodeId, lost: Lost) -> None:
+    def _back_off(self, target: NodeId, lost: RpcFailure) -> None:
         self._backoff.record_failure(self._clock.monotonic_s())
         self._failure_count += 1
         self._log.info(
@@ -239,9 +241,11 @@ class Shipping(OutboxReader):
         )
 
 
-def _end_trace_spans(spans: Sequence[OpenSpan], completed: "asyncio.Future[Outcome]") -> None:
+def _end_trace_spans(
+    spans: Sequence[OpenSpan], completed: "asyncio.Future[ResponseOrFailure]"
+) -> None:
     if completed.cancelled():
         return
     response = completed.result()
     for span in spans:
-        span.end(response.code if isinstance(response, Lost) else "")
+        span.end(response.code if isinstance(response, RpcFailure) else "")

@@ -34,7 +34,7 @@ import msgspec
 
 from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
+from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ObserveClock, ServiceContext
 from kvnode.services.service import Work
@@ -183,8 +183,10 @@ class WatermarkTree(Component):
                 peer, Op.WATERMARK, self._request_deadline_s(), fields, 64, on_response
             )
 
-    def _on_watermark_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
-        if not isinstance(outcome, Lost):
+    def _on_watermark_response(
+        self, peer: NodeId, sent_ms: int, outcome: ResponseOrFailure
+    ) -> None:
+        if not isinstance(outcome, RpcFailure):
             (peer_time_ms,) = outcome
             self._observe_clock(peer, sent_ms, peer_time_ms)
 
@@ -257,8 +259,8 @@ class WatermarkTree(Component):
             on_response,
         )
 
-    def _on_report_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
-        if isinstance(outcome, Lost):
+    def _on_report_response(self, peer: NodeId, sent_ms: int, outcome: ResponseOrFailure) -> None:
+        if isinstance(outcome, RpcFailure):
             # The next report has later watermarks anyway.
             return
         wall_ms, self._watermarks_from_parent = msgspec.convert(outcome, _ReportResponse)

@@ -57,7 +57,7 @@ import msgspec
 from kvnode.codec import DELETED
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_bucket, check_partition, check_time
-from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
+from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
@@ -287,7 +287,7 @@ class Purge(Component):
     def _find_veto(
         self,
         partition: int,
-        responses: Sequence[tuple[NodeId, Outcome]],
+        responses: Sequence[tuple[NodeId, ResponseOrFailure]],
         informed_nodes: Container[NodeId],
     ) -> tuple[NodeId, str] | None:
         """Return a node that blocks the purge and the reason, or None if the purge may proceed.
@@ -303,7 +303,7 @@ class Purge(Component):
         unresponsive: dict[NodeId, str] = {}
         absent_in: dict[str, list[list[str]]] = {}
         for node, response in responses:
-            if isinstance(response, Lost):
+            if isinstance(response, RpcFailure):
                 unresponsive[node] = response.code
             elif response[0] is not None:
                 return node, str(response[0])

@@ -29,7 +29,7 @@ from kvnode.codec import decode, header_of
 from kvnode.errors import StoreError
 from kvnode.record import Record, Tombstone
 from kvnode.replica.copies import RESIDUE_SLOT_BY_LOCATION, Copy, pages_of_copies
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import record_from_response
@@ -149,7 +149,7 @@ class CopyReview(Component):
         copy.drop(tombstone)
         self._replica.residue.mark(RESIDUE_SLOT_BY_LOCATION[copy.location], ended_ms)
 
-    def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
+    def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[ResponseOrFailure]]":
         """Fetch a document's current record from this region, to learn whether it was erased.
 
         If this node serves the partition, its own record is used. Otherwise the region's other
@@ -158,7 +158,7 @@ class CopyReview(Component):
         partition = partition_of(copy.document_id, self._rings.partitions)
         header = header_of(copy.encoded)
         if self._replica.serves(partition):
-            own: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+            own: asyncio.Future[ResponseOrFailure] = asyncio.get_running_loop().create_future()
             own.set_result(list(self._replica.fetch(copy.document_id, header)))
             return [own]
         owners = [
@@ -171,8 +171,8 @@ class CopyReview(Component):
         ]
 
 
-def _is_conclusive_response(response: Outcome) -> bool:
-    return not isinstance(response, Lost) and response[0] != FetchResult.UNKNOWN
+def _is_conclusive_response(response: ResponseOrFailure) -> bool:
+    return not isinstance(response, RpcFailure) and response[0] != FetchResult.UNKNOWN
 
 
 def _decode_or_empty(document_id: bytes, encoded: bytes) -> Record:

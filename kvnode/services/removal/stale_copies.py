@@ -24,7 +24,7 @@ from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
 from kvnode.record import merge
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
-from kvnode.rpc.connection import Outcome
+from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import confirms_no_record, record_from_response
 from kvnode.services.service import Work
@@ -67,7 +67,9 @@ class StaleCopyResolver(Component):
             self._log.warning("orphan.quarantined", orphans=orphans)
         return Work.BUSY if self._resume_after_id else Work.IDLE
 
-    def _merge_or_mark_orphan(self, copy: QuarantinedCopy, outcomes: Sequence[Outcome]) -> None:
+    def _merge_or_mark_orphan(
+        self, copy: QuarantinedCopy, outcomes: Sequence[ResponseOrFailure]
+    ) -> None:
         known = [record for record in map(record_from_response, outcomes) if record is not None]
         try:
             if known:

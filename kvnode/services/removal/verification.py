@@ -8,7 +8,7 @@ not removed, because it is evidence of a bug.
 from typing import Final
 
 from kvnode.codec import DELETED, LASTING, lifetime_of
-from kvnode.rpc.connection import Outcome
+from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import confirms_no_record, record_from_response
 from kvnode.services.integrity import is_valid
@@ -62,7 +62,7 @@ class RemovalVerifier(Component):
         return Work.IDLE
 
     def _has_surviving_copy(
-        self, document_id: DocumentId, response: Outcome, removal_time_ms: int
+        self, document_id: DocumentId, response: ResponseOrFailure, removal_time_ms: int
     ) -> bool:
         """Return whether a FETCH response has a live copy of a document that this node removed.
 

@@ -43,7 +43,7 @@ from kvnode.errors import StoreError, UnsupportedFormat
 from kvnode.ports import PAGE_BYTES
 from kvnode.replica.hashtree import digest_of, digests_from_bytes
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Fields, Op
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import deliver
@@ -239,7 +239,7 @@ class RepairSession(Component):
         self, segments: deque[Segment]
     ) -> AsyncGenerator[tuple[dict[DocumentId, bytes], dict[DocumentId, int]], None]:
         """Yield (local records, peer's digests) for the given Merkle tree ranges, page by page."""
-        prefetched: deque[tuple[Segment, bytes, asyncio.Future[Outcome]]] = deque()
+        prefetched: deque[tuple[Segment, bytes, asyncio.Future[ResponseOrFailure]]] = deque()
         while segments or prefetched:
             while segments and len(prefetched) < _PREFETCHED_PAGES:
                 segment = segments.popleft()
@@ -348,7 +348,7 @@ class RepairSession(Component):
             sender_purged=self._purged_up_to_bucket,
         )
         for document_id, outcome in zip(records, outcomes, strict=True):
-            if isinstance(outcome, Lost):
+            if isinstance(outcome, RpcFailure):
                 succeeded &= outcome.code == UnsupportedFormat.code
                 continue
             self.stats.pushed += 1
@@ -365,7 +365,7 @@ class RepairSession(Component):
         succeeded, before_bytes = True, self.stats.size_bytes
         for document_id, future in pending:
             response = await future
-            if isinstance(response, Lost):
+            if isinstance(response, RpcFailure):
                 succeeded = False
             elif response[0] == FetchResult.FOUND:
                 succeeded &= self._merge_from_peer(document_id, response[1])
@@ -405,7 +405,7 @@ class RepairSession(Component):
 
     def _send(
         self, op: Op, fields: Fields, size_bytes: int = _DIGEST_ROW_BYTES
-    ) -> "asyncio.Future[Outcome]":
+    ) -> "asyncio.Future[ResponseOrFailure]":
         self._count_transferred_bytes(size_bytes)
         return self._requester.send(self._peer, op, fields, size_bytes)
 
@@ -423,7 +423,7 @@ def _split_into_batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[Do
         yield batch
 
 
-def _require_response(outcome: Outcome) -> Fields:
-    if isinstance(outcome, Lost):
+def _require_response(outcome: ResponseOrFailure) -> Fields:
+    if isinstance(outcome, RpcFailure):
         raise RepairAborted(f"{outcome.code}: {outcome.detail}")
     return outcome

@@ -35,7 +35,7 @@ from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.ports import is_last_page
 from kvnode.record import merge
 from kvnode.replica.hints import HintRemovalReason, decode_hint
-from kvnode.rpc.connection import Lost
+from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import deliver
@@ -275,10 +275,10 @@ class Handoff(Component):
         state, arrived, lost = (
             self._target_states[target],
             Counter[HintRemovalReason](),
-            list[tuple[_Delivery, Lost]](),
+            list[tuple[_Delivery, RpcFailure]](),
         )
         for delivery, held in zip(batch, outcomes, strict=True):
-            if isinstance(held, Lost):
+            if isinstance(held, RpcFailure):
                 lost.append((delivery, held))
             else:
                 arrived[delivery.removal_reason] += 1

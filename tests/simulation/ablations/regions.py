@@ -228,4 +228,4 @@ def replaced_hosts_not_detected(patch):
     """Peers check neither address nor process, so a replaced host passes for its replacement."""
     patch.setattr(AccessRegistry, "address_if_moved", lambda self, node, place: None)
     unsaid = property(lambda self: b"", lambda self, process: None)
-    patch.setattr(Handshake, "peer_process", unsaid, raising=False)
+    patch.setattr(Handshake, "peer_process_id", unsaid, raising=False)

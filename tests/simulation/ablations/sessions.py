@@ -9,7 +9,7 @@ from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import OtherRegions
 from kvnode.record import SeenVersion, region_tag
-from kvnode.rpc.requests import request_in_turn
+from kvnode.rpc.requests import request_with_failover
 from kvnode.topology.rings import Rings
 from tests.simulation import test_sessions
 from tests.simulation.ablations import ablation, first_failing, instead, played, without_comparing
@@ -122,13 +122,13 @@ def session_not_sent_to_other_region(patch):
 
 @instead(
     regions,
-    "request_in_turn",
+    "request_with_failover",
     "not found, though it can be reached",
     partial(test_sessions.test_session_read_skips_a_hung_remote_node, 0),
 )
 async def one_node_of_the_other_region_asked(transport, clock, nodes, *rest):
     """Only the first owner in the other region is asked, even if it does not answer."""
-    return await request_in_turn(transport, clock, islice(nodes, 1), *rest)
+    return await request_with_failover(transport, clock, islice(nodes, 1), *rest)
 
 
 @instead(

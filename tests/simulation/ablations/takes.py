@@ -145,7 +145,7 @@ def reservations_not_released(self):
 
 @instead(
     client,
-    "request_in_turn",
+    "request_with_failover",
     "'deleted' == 'unknown'",
     _played(test_takes.test_take_request_has_an_unknown_outcome_if_its_response_is_lost),
 )

@@ -199,7 +199,7 @@ async def test_url_of_each_error_type_serves_an_explanation(served):
         assert kind.detail in text.body.decode()
 
 
-def test_problem_catalogue_matches_the_store_error_classes():
+def test_http_error_catalogue_matches_the_store_error_classes():
     """The catalogue omits only startup errors, and errors that are internal to replicas."""
     known = [one for one in vars(errors).values() if isinstance(one, type)]
     by_code = {one.code: one for one in known if issubclass(one, StoreError)}

@@ -77,7 +77,7 @@ WRONG = {
 }
 
 
-def test_invalid_token_cases_cover_every_rejection_reason():
+def test_this_file_has_an_invalid_token_for_every_rejection_reason():
     """Only tokens of other issuers can have the wrong audience."""
     assert WRONG.keys() == set(TokenRejectionReason) - {TokenRejectionReason.OTHER_AUDIENCE}
 

@@ -200,7 +200,7 @@ def test_json_depth_limit_is_independent_of_python_version(opens, closes):
         (b'{"content":"","ttl_seconds":0}', "ttl_seconds is 0"),
     ],
 )
-def test_error_explains_the_problem_without_leaking_content(body, cause):
+def test_body_parsing_error_explains_the_problem_without_leaking_content(body, cause):
     """The message is printable text, and omits anything that may be document content."""
     with pytest.raises(RequestRefused) as refused:
         READER.decode_create(body)

@@ -153,7 +153,7 @@ async def test_rejects_idempotency_key_header_on_bulk_request(served):
     assert served.store.writes == []
 
 
-async def test_bulk_counts_as_one_request_towards_the_request_limit():
+async def test_bulk_request_counts_once_towards_the_concurrent_request_limit():
     """Its operations have their own limit, and don't count towards the request limit."""
     async with serving(http=HttpSettings(requests_max=1)) as served:
         assert len(results_of(await bulk(served, *[create("x")] * 50))) == 50

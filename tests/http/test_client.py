@@ -174,7 +174,9 @@ async def test_timeout_before_connecting_reports_the_write_as_not_applied(served
 
 
 @pytest.mark.parametrize("remembers", [True, False])
-async def test_implicit_session_is_shared_across_threads_and_tasks(served, remembers):
+async def test_client_keeps_one_session_across_threads_unless_sessions_are_disabled(
+    served, remembers
+):
     """A response older than the session is an error, unless sessions are turned off."""
     error = SessionUnreachable if remembers else NotFound
     with Client([url(served)], retrying=ONCE, session=remembers) as client:
@@ -326,7 +328,7 @@ async def test_conditional_delete_requires_a_matching_checksum(client):
         await client.delete(ABSENT, if_match="*")
 
 
-async def test_the_example_of_the_readme_works_as_printed(served):
+async def test_readme_example_prints_the_output_shown_in_the_readme(served):
     """Only the ports differ. The output must match the README."""
     program, prints = example_of_readme(lambda _: url(served))
     printed = io.StringIO()

@@ -106,7 +106,7 @@ async def test_body_of_get_or_delete_is_ignored(served):
         assert [(await wire.receive()).status for _ in range(3)] == [404, 204, 410]
 
 
-async def test_connection_resumes_reading_after_a_large_body(served):
+async def test_server_reads_the_next_request_on_a_connection_after_a_large_body(served):
     """Reading pauses while the body arrives, and resumes whether or not the handler uses it."""
     bulk = b'{"operations":[]}'.ljust(200_000)
     async with await served.connect() as wire:
@@ -115,7 +115,7 @@ async def test_connection_resumes_reading_after_a_large_body(served):
                 await wire.ask(request(method, target, bulk))
 
 
-async def test_server_responds_to_a_get_request_and_disconnects_without_waiting_for_its_body(
+async def test_get_request_with_an_unsent_body_gets_a_response_and_the_connection_closes(
     served,
 ):
     """The response is ready at once, so reading the body would be pointless."""

@@ -51,7 +51,7 @@ async def bulk(served, operations):
     ],
     ids=range(9),
 )
-async def test_binary_content_round_trips_and_is_stored_in_the_oldest_possible_record_version(
+async def test_binary_content_round_trips_and_uses_the_oldest_record_format_that_can_hold_it(
     content, attributes, version, is_text
 ):
     async with serving(documents=LARGE) as served:
@@ -120,7 +120,7 @@ async def test_invalid_fields_are_rejected_in_single_and_bulk_creates(served, fi
         assert [result["status"] for result in results] == [201, 422, 201]
 
 
-async def test_create_batches_are_limited_in_bytes_and_never_mix_record_versions():
+async def test_bulk_create_is_split_into_store_batches_by_size_and_record_format():
     random, batches = Random(2), []
     sizes = [random.choice([1, 2048, 2049, 65_536, 200_000]) for _ in range(30)]
     contents = [random.choice([b"x", b"\xff"]) * size for size in sizes]
@@ -156,5 +156,5 @@ async def test_bulk_read_stops_fetching_once_the_response_is_full():
         assert served.store.arrived - before <= len(read) + bulks.IN_FLIGHT_BYTES_MAX // 1_000_000
 
 
-def test_full_bulk_read_of_default_size_documents_fits_the_response_size_limit():
+def test_bulk_read_of_the_maximum_number_of_2_kib_documents_fits_the_response_size_limit():
     assert bulks.OPERATIONS_MAX * (6 * 2048 + 2048) < bulks.RESPONSE_BYTES_MAX

@@ -100,7 +100,7 @@ async def test_deleted_document_is_unreadable_and_leaves_a_tombstone(served):
     assert record.tombstone.purge_at_ms == NOW_MS + 5 + int(RETENTION_S * 1000)
 
 
-async def test_an_unknown_document_is_not_found_and_nothing_is_written(served):
+async def test_reading_an_unknown_document_returns_404_and_writes_nothing(served):
     problem = (await served.call("GET", UNKNOWN)).problem
     assert (problem.code, problem.acks, problem.required) == ("not-found", 1, 1)
     assert (problem.retryable, problem.outcome) == (False, "not_applied")

@@ -73,7 +73,7 @@ async def test_only_the_first_take_request_returns_the_document(served, by_key):
     assert served.calls.each_quorum_histograms["take"].count_by_outcome == {"ok": 2}
 
 
-async def test_take_request_fails_for_an_absent_or_expired_document_and_leaves_an_unused_key_usable(
+async def test_take_request_fails_for_an_absent_or_expired_document_and_does_not_block_a_new_key(
     served,
 ):
     assert (await served.call("POST", "/documents/take?key=a+b")).problem.code == "not-found"

@@ -116,7 +116,7 @@ def test_arbitrary_header_values_never_crash_the_parsers(one, other):
         ([], False),
     ],
 )
-def test_first_return_preference_in_the_prefer_header_wins(prefer, wanted):
+def test_first_return_value_wins_if_the_prefer_header_has_several(prefer, wanted):
     """RFC 7240, section 2."""
     headers = having(*[("Prefer", value) for value in prefer])
     assert parse.wants_content_in_response(headers) == wanted

@@ -116,7 +116,7 @@ def python_of(generator):
 
 @pytest.mark.long
 @pytest.mark.parametrize("language", CLIENTS)
-async def test_a_generated_client_works(served, tmp_path, language):
+async def test_client_generated_from_the_openapi_document_works(served, tmp_path, language):
     tools, program, *commands = CLIENTS[language]
     found = {tool: shutil.which(tool) for tool in tools}
     if None in found.values():

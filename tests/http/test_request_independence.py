@@ -188,7 +188,7 @@ async def exchange(served, data, number, *, late_body=False):
 
 @pytest.mark.parametrize("is_secure", [False, True])
 @pytest.mark.parametrize("seed", range(2))
-async def test_native_python_and_freshly_started_servers_give_identical_responses(seed, is_secure):
+async def test_responses_do_not_depend_on_earlier_requests_or_on_the_native_core(seed, is_secure):
     clients, statuses = Clients(Random(seed), is_secure), set()
     async with AsyncExitStack() as stack:
         native = await start(stack, is_secure, has_core=True)

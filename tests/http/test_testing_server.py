@@ -80,7 +80,7 @@ def test_documented_examples_run(tmp_path, monkeypatch):
                 asyncio.run(waits)
 
 
-def test_documented_paste_service_passes_its_test(monkeypatch):
+def test_paste_service_example_in_the_docs_passes_its_example_test(monkeypatch):
     [paste] = [block for block in BLOCKS if "def service(" in block]
     [test] = [block for block in BLOCKS if "def test_" in block]
     assert len(paste.splitlines()) <= 40

@@ -189,7 +189,7 @@ async def test_rebuild_alone_restores_all_data_to_an_empty_disk(cluster):
     conditions=small,
     seeds=2,
 )
-async def test_cross_region_shipping_alone_delivers_all_missed_writes(cluster):
+async def test_cross_region_replication_delivers_all_missed_writes_without_anti_entropy(cluster):
     """Hints may deliver the third copy. No cross-region repair is needed."""
 
     def missing():

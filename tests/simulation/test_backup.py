@@ -315,7 +315,7 @@ async def test_interrupted_backup_resumes_with_the_unread_partitions(
 
 
 @simulated()
-async def test_rejects_directory_that_is_locked_or_has_foreign_files(cluster):
+async def test_backup_rejects_a_directory_that_is_locked_or_contains_unrelated_files(cluster):
     """Another cluster's backup, a run in progress and unrelated files are rejected.
 
     Folders that a new disk or a network share creates by itself are ignored.

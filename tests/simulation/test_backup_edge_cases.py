@@ -185,7 +185,7 @@ def test_backup_includes_revocations_and_quotas():
         simulate(another, 1)
 
 
-def test_backup_keeps_a_document_lost_by_the_cluster_even_after_an_incomplete_run(tmp_path):
+def test_backup_keeps_a_document_that_the_cluster_lost_after_an_incomplete_backup_run(tmp_path):
     """A cluster with empty disks must not be mistaken for one that has purged the document."""
 
     async def incomplete_backup(cluster):

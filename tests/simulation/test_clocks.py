@@ -316,7 +316,7 @@ def mark_ahead(cluster, newest_deleted_ms):
 
 @pytest.mark.parametrize("deleted_ago_s", [60.0, -YEAR_S / 2])
 @simulated(brief())
-async def test_purge_progress_dated_in_the_future_is_corrected_without_fencing_any_node(
+async def test_future_tombstone_purge_timestamp_is_reset_without_fencing_any_node(
     cluster, deleted_ago_s
 ):
     await settled(cluster)
@@ -336,7 +336,7 @@ async def test_purge_progress_dated_in_the_future_is_corrected_without_fencing_a
 
 
 @simulated(brief())
-async def test_no_tombstone_is_removed_early_while_purge_progress_is_dated_in_the_future(cluster):
+async def test_no_tombstone_is_purged_early_while_the_purge_timestamp_is_in_the_future(cluster):
     """This happens before the mark is repaired, or while older nodes keep it in the future."""
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)
@@ -369,7 +369,7 @@ async def test_deleted_document_with_a_future_timestamp_is_not_resurrected(clust
 
 
 @simulated(two_regions())
-async def test_future_watermarks_are_rewound_after_clock_correction(cluster):
+async def test_future_replication_watermarks_are_rewound_after_the_clocks_are_corrected(cluster):
     await settled(cluster)
     jump(cluster, YEAR_S)
     await asyncio.sleep(NOTICED_S)
@@ -406,7 +406,7 @@ async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
 
 
 @simulated(brief())
-async def test_peers_on_an_older_release_are_used_to_detect_clock_skew_but_not_to_confirm_a_jump(
+async def test_clocks_of_peers_on_an_older_release_reveal_skew_but_cannot_confirm_a_clock_jump(
     cluster, monkeypatch
 ):
     await settled(cluster)

@@ -45,7 +45,7 @@ def test_invariants_hold_after_a_crash_at_any_step(operation, stride):
 
 
 @pytest.mark.skipif("STELE_CUT" not in os.environ, reason="no point is to be played again")
-def test_crash_point_given_in_the_environment_is_replayed():
+def test_replay_of_the_crash_point_named_in_the_environment_violates_no_invariant():
     """A failing crash point prints the command that runs this test."""
     cut(point_of(os.environ["STELE_CUT"]))
 

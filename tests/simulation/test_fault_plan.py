@@ -19,7 +19,7 @@ _PLAY = [(random_history, 1), pytest.param(random_lifetimes, 3, marks=pytest.mar
 
 
 @pytest.mark.parametrize(("play", "seed"), _PLAY)
-def test_skipping_a_fault_leaves_the_earlier_history_unchanged(play, seed):
+def test_skipping_planned_faults_leaves_the_history_before_them_unchanged(play, seed):
     """Otherwise skipping a fault would produce a different history."""
     whole = Plan()
     before = play(seed, whole)

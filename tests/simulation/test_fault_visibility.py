@@ -250,7 +250,7 @@ def tell(name):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_fault_shows_in_status_doctor_console_and_metrics_within_five_seconds(stories, name):
+def test_status_doctor_console_and_metrics_each_report_a_fault_within_five_seconds(stories, name):
     """No view shows the fault before it happens."""
     story = stories[name]
     before, *after = story.looks

@@ -36,7 +36,7 @@ async def test_peer_requests_do_not_pile_up_on_a_node_with_a_full_disk(cluster):
 
 
 @simulated(seeds=2)
-async def test_a_full_node_serves_reads_and_rejects_writes_with_advice(cluster):
+async def test_node_with_a_full_disk_serves_reads_and_rejects_writes_with_a_suggested_fix(cluster):
     created = await cluster.create("a1", "a document", write=3)
     fill_disk(cluster, "a3")
     await asyncio.sleep(2 * DISK_CHECK_INTERVAL_S)

@@ -85,7 +85,7 @@ async def test_hints_survive_a_restart_of_their_holder(cluster):
 @pytest.mark.long  # the ablations need it
 @patch.object(handoff, "HINTS_PER_BATCH", 2)
 @simulated(settings_of(hints=HintSettings(window_s=WINDOW_S)), seeds=2)
-async def test_expired_hints_are_dropped_and_schedule_a_repair(cluster):
+async def test_expired_hints_are_dropped_and_a_repair_is_scheduled_for_their_target(cluster):
     """The target is still down. Hints are scanned in rounds, because newer ones may sort first."""
     old = await create_while_down(cluster, "a3", count=9)
     await asyncio.sleep(WINDOW_S - 1.0)

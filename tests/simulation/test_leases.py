@@ -87,7 +87,9 @@ async def test_restarted_node_waits_for_all_connected_peers_to_verify_its_disk(c
 
 
 @simulated(ending(), seeds=4)
-async def test_old_disk_copy_is_detected_through_a_gossiped_incarnation(cluster):
+async def test_node_on_an_old_disk_copy_is_fenced_by_a_peer_that_knows_its_restart_from_gossip(
+    cluster,
+):
     """An old copy is detected even if all nodes that saw the incarnation directly are down."""
     copy = dict(cluster.nodes["a3"].disk.values)
     disks = [cluster.nodes[name].disk.values for name in ("a1", "a2")]

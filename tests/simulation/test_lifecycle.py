@@ -201,7 +201,9 @@ async def test_delete_known_only_to_a_returning_node_is_not_lost(cluster):
 
 
 @simulated(ending(4), seeds=2)
-async def test_restored_hint_of_a_purged_document_is_quarantined_and_not_served(cluster):
+async def test_hint_on_an_old_disk_is_quarantined_and_not_served_if_its_document_was_purged(
+    cluster,
+):
     """A restored directory contains a hint for a document that was deleted and purged long ago."""
     created = await cluster.create("a1", "deleted for good", write=3)
     document_id, record = created.document_id, cluster.nodes["a1"].stored(created.document_id)
@@ -283,7 +285,7 @@ async def test_two_wiped_replicas_are_rebuilt_from_the_third(cluster):
 
 
 @simulated(ending(partitions=1), seeds=2)
-async def test_replica_remembers_its_vote_for_a_purge_after_a_power_cut(cluster):
+async def test_replica_that_voted_for_a_tombstone_purge_is_not_fenced_after_a_power_cut(cluster):
     """A replica that forgot its promise would be fenced when it learns of the purge."""
     created = await cluster.create("a1", "purged", write=3)
     await cluster.delete("a1", created.document_id, write=3)

@@ -99,7 +99,7 @@ async def test_quorum_read_repairs_a_document_found_on_only_one_replica(cluster)
 
 
 @simulated(settings_of(5), seeds=2)
-async def test_sloppy_write_is_readable_while_all_replicas_are_down(cluster):
+async def test_write_stored_only_as_hints_is_readable_while_all_replicas_are_down(cluster):
     """Hints alone are durable and readable. The owners get them when they are back."""
     owners = ["a1", "a2", "a3"]
     key = cluster.key_of(*owners)

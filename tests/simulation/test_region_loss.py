@@ -66,7 +66,9 @@ def _unready(cluster, name):
 
 
 @simulated(COMPARED, seeds=2)
-async def test_region_declared_gone_does_not_block_the_others(cluster):
+async def test_remaining_regions_resume_reads_writes_and_purges_once_a_region_is_declared_gone(
+    cluster,
+):
     """The region's disks are lost. Once it is declared gone, the others continue without it."""
     created = await cluster.create("a1", "to be deleted", write=3)
     await level(cluster)

@@ -49,7 +49,7 @@ def logged(cluster):
 
 
 @simulated(TWO, seeds=2)
-async def test_watermark_is_durable_before_it_is_sent(cluster):
+async def test_replication_watermark_is_durable_before_it_is_sent_to_another_region(cluster):
     """Otherwise a power cut could make the node log writes older than a watermark that it sent."""
     told = {}
     for name in A:
@@ -139,7 +139,7 @@ async def test_outbox_overflow_schedules_and_completes_repairs(cluster):
     settings_of(5, regions="ab", between=RegionSettings(ship_interval_s=0.1, outbox_bytes_max=400)),
     seeds=2,
 )
-async def test_write_stored_only_as_a_hint_is_kept_when_the_outbox_overflows(cluster):
+async def test_overflowing_cross_region_outbox_keeps_a_write_that_is_stored_only_as_a_hint(cluster):
     """This holds however full the outbox is, as no repair can find a write that no replica has."""
     owners, holder = ("a3", "a4", "a5"), "a1"
     keys = [key for _, key in zip(range(10), cluster.keys_of(*owners), strict=False)]

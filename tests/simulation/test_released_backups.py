@@ -20,7 +20,7 @@ from tests.simulation.run import simulated
 
 @pytest.mark.parametrize("commit", ["933b0182", "8609ff15"])
 @simulated()
-async def test_backup_of_a_released_version_is_restored(cluster, commit):
+async def test_backup_written_by_an_earlier_release_can_be_restored(cluster, commit):
     backup = open_backup(Path(__file__).with_name("released_backups") / commit)
     assert not any(fault for _, fault in backup.verify_files())
     for phase in restore_phases(backup):

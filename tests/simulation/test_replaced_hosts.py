@@ -46,7 +46,7 @@ async def test_writes_accepted_by_an_isolated_replaced_host_are_not_lost(cluster
 
 
 @simulated(seeds=4, conditions=SECURE)
-async def test_replacement_host_gets_the_writes_whose_hints_went_to_the_replaced_host(cluster):
+async def test_replacement_host_gets_the_writes_that_hinted_handoff_sent_to_the_old_host(cluster):
     """The hints' holder was also cut off, and confused the two hosts.
 
     The replacement rebuilds later.

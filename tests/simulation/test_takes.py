@@ -292,7 +292,7 @@ async def test_take_request_fails_until_an_unreachable_region_is_declared_gone(c
 
 
 @simulated(ending())
-async def test_take_request_succeeds_on_a_document_recreated_with_a_purged_key(cluster):
+async def test_take_request_succeeds_on_a_new_document_that_reuses_the_key_of_a_purged_one(cluster):
     document_id = await secret(cluster, key="key")
     assert await race(cluster, document_id) == ONE_WINNER
     with pytest.raises(KeyDeleted):

@@ -68,7 +68,9 @@ async def test_finalize_waits_for_every_member_and_reaches_all_regions(cluster):
 
 
 @simulated()
-async def test_wiped_node_adopts_the_cluster_format_without_upgrading_it(cluster):
+async def test_wiped_node_adopts_the_clusters_storage_format_and_does_not_finalize_the_upgrade(
+    cluster,
+):
     await restart_at_format_4(cluster)
     for number in (4, 5):
         await cluster.lose("a3")

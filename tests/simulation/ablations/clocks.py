@@ -21,14 +21,16 @@ _HISTORIES = played(random_clocks, 0)
 _LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)
 _INSTANT = partial(test_clocks.test_write_during_a_backward_clock_jump_is_not_lost, 0)
 _FUTURE_MARK = partial(
-    test_clocks.test_purge_progress_dated_in_the_future_is_corrected_without_fencing_any_node,
+    test_clocks.test_future_tombstone_purge_timestamp_is_reset_without_fencing_any_node,
     0,
     60.0,
 )
 _DEADLINE = partial(
-    test_clocks.test_no_tombstone_is_removed_early_while_purge_progress_is_dated_in_the_future, 0
+    test_clocks.test_no_tombstone_is_purged_early_while_the_purge_timestamp_is_in_the_future, 0
 )
-_WATERMARKS = partial(test_clocks.test_future_watermarks_are_rewound_after_clock_correction, 0)
+_WATERMARKS = partial(
+    test_clocks.test_future_replication_watermarks_are_rewound_after_the_clocks_are_corrected, 0
+)
 _NEW_DISK = partial(test_clocks.test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump, 0)
 _WRONG_START = partial(
     test_clocks.test_a_node_that_starts_with_a_wrong_clock_is_never_ready, 0, 5 * HOUR_S, wiped=True

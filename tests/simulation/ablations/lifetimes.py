@@ -26,13 +26,19 @@ _AWAY = partial(
 )
 _PAUSED = partial(test_leases.test_long_absent_node_serves_no_purged_document, away="paused")
 _ALONE = test_lifecycle.test_delete_known_only_to_a_returning_node_is_not_lost
-_PROMISED = test_lifecycle.test_replica_remembers_its_vote_for_a_purge_after_a_power_cut
+_PROMISED = (
+    test_lifecycle.test_replica_that_voted_for_a_tombstone_purge_is_not_fenced_after_a_power_cut
+)
 _OLD_COPY = test_lifecycle.test_node_on_an_old_disk_snapshot_resurrects_nothing
 _STARTED_OFTEN = test_lifecycle.test_stale_disk_is_fenced_even_after_many_isolated_restarts
-_BACKUP = test_lifecycle.test_restored_hint_of_a_purged_document_is_quarantined_and_not_served
+_BACKUP = (
+    test_lifecycle.test_hint_on_an_old_disk_is_quarantined_and_not_served_if_its_document_was_purged
+)
 _CUT_OFF = test_lifecycle.test_isolated_replica_purges_nothing
 _KNOWS_MORE = test_leases.test_restarted_node_waits_for_all_connected_peers_to_verify_its_disk
-_MISSED_AN_INCARNATION = test_leases.test_old_disk_copy_is_detected_through_a_gossiped_incarnation
+_MISSED_AN_INCARNATION = (
+    test_leases.test_node_on_an_old_disk_copy_is_fenced_by_a_peer_that_knows_its_restart_from_gossip
+)
 _PUSHED = test_lifecycle.test_stale_copy_pushed_during_a_purge_does_not_resurrect_the_document
 _DAMAGED = test_antientropy.test_corrupt_document_is_eventually_purged_after_it_is_deleted
 

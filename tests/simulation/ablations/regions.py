@@ -30,7 +30,9 @@ from tests.simulation.histories import random_returns
 _DIES = test_regions.test_crashed_coordinator_ships_acknowledged_writes_after_restart
 _HOLE = test_regions.test_batch_is_resent_if_its_receiver_crashes
 _OVERFLOWS = test_regions.test_outbox_overflow_schedules_and_completes_repairs
-_FALLBACK = test_regions.test_write_stored_only_as_a_hint_is_kept_when_the_outbox_overflows
+_FALLBACK = (
+    test_regions.test_overflowing_cross_region_outbox_keeps_a_write_that_is_stored_only_as_a_hint
+)
 _LOST = test_regions.test_lost_outbox_schedules_a_full_cross_region_repair
 _PURGE = test_regions.test_a_purge_waits_for_a_region_that_is_cut_off
 _POWER = test_regions.test_region_power_loss_during_a_batch_loses_no_write

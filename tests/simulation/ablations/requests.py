@@ -94,7 +94,9 @@ def newer_hint_dropped_with_the_one_that_was_delivered(
     Hints,
     "schedule_repair",
     "nowhere that it is lost",
-    partial(test_handoff.test_expired_hints_are_dropped_and_schedule_a_repair, 0),
+    partial(
+        test_handoff.test_expired_hints_are_dropped_and_a_repair_is_scheduled_for_their_target, 0
+    ),
 )
 def dropped_hints_schedule_no_repair(*_):
     """No repair is scheduled when a hint is dropped."""
@@ -421,7 +423,12 @@ def deadline_reset_by_each_retry(patch):
     )
 
 
-@ablation("not on its disk", partial(test_regions.test_watermark_is_durable_before_it_is_sent, 0))
+@ablation(
+    "not on its disk",
+    partial(
+        test_regions.test_replication_watermark_is_durable_before_it_is_sent_to_another_region, 0
+    ),
+)
 def watermark_sent_before_it_is_durable(patch):
     """A watermark is sent to another region before it is on disk."""
     original = WatermarkTree._send_watermarks_directly

@@ -137,7 +137,7 @@ def test_no_request_is_lost_when_idle_connections_close(seed, monkeypatch):
     ask_all_the_time(seed, monkeypatch)
 
 
-def test_requests_are_lost_if_the_in_flight_check_before_closing_is_disabled(monkeypatch):
+def test_requests_are_lost_if_connections_may_close_with_requests_in_flight(monkeypatch):
     monkeypatch.setattr(IdlePeers, "_may_close", lambda self, node, _: not self.is_persistent(node))
     with pytest.raises(AssertionError, match="RpcFailure"):
         ask_all_the_time(1, monkeypatch)
@@ -202,7 +202,7 @@ def test_idle_peer_counts_as_down_when_reconnecting_fails():
     play(scenario)
 
 
-def test_requests_waiting_for_a_connection_are_limited(monkeypatch):
+def test_requests_fail_as_overloaded_when_too_many_are_waiting_for_a_connection(monkeypatch):
     monkeypatch.setattr(links, "QUEUED_REQUESTS_MAX", 3)
 
     async def scenario(one, _):

@@ -168,14 +168,14 @@ def test_tenant_mask_preserves_the_timestamp_version_and_partition_of_an_id(
     assert apply_tenant_mask(document_id, mask_of_tenant(secret, "")) == document_id
 
 
-def test_tenant_masks_cover_58_bits_and_depend_on_the_secret():
+def test_per_tenant_id_scrambling_affects_58_bits_and_depends_on_the_cluster_secret():
     """The mask covers every free bit of an id, so an attacker must guess all 58 at once."""
     masks = [mask_of_tenant(bytes([number]) * 32, "shop") for number in range(100)]
     assert len(set(masks)) == 100
     assert reduce(or_, masks).bit_count() == 58
 
 
-def test_tenant_mask_is_stable_across_releases():
+def test_mapping_from_tenant_document_id_to_stored_id_is_stable_across_releases():
     """After an upgrade, a tenant's documents must still be found."""
     stored = apply_tenant_mask(bytes(16), mask_of_tenant(bytes(range(32)), "shop"))
     assert format_document_id(stored) == "00000000-0000-02eb-3ba1-dbf9207b0000"

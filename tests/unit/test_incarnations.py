@@ -200,7 +200,7 @@ TestLostDiskDetection = DisksThatAreLost.TestCase
 TestLostDiskDetection.settings = settings(max_examples=60, stateful_step_count=30)
 
 
-def test_checkin_fails_if_the_node_does_not_remember_its_previous_incarnation():
+def test_node_whose_disk_has_no_record_of_its_previous_start_fails_the_checkin():
     incarnations = Incarnations(Disk({}).engine)
     first, later = Incarnation(1, b"the 1st."), Incarnation(9, b"another.")
     assert incarnations.check_in(NODE, first, []) == []
@@ -221,7 +221,7 @@ def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
         decode_incarnations(b"")
 
 
-def test_gossiped_incarnation_does_not_replace_one_that_was_seen_directly():
+def test_node_start_learned_by_gossip_does_not_replace_a_start_that_was_observed_directly():
     """The gossip may describe an old copy of the disk, accepted by a peer that was offline."""
     disk = Disk({})
     incarnations = Incarnations(disk.engine)

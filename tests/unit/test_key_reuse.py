@@ -42,7 +42,9 @@ class Voter:
 
 
 @pytest.mark.parametrize("older_release", [False, True])
-async def test_idempotency_vote_is_removed_with_its_expired_document(older_release):
+async def test_replica_forgets_its_vote_for_an_idempotency_key_when_it_removes_the_expired_document(
+    older_release,
+):
     voter = Voter()
     await voter.vote(FIRST)
     if older_release:
@@ -55,7 +57,7 @@ async def test_idempotency_vote_is_removed_with_its_expired_document(older_relea
     assert await voter.vote(SECOND) == SECOND
 
 
-async def test_idempotency_vote_is_removed_if_its_document_arrives_expired():
+async def test_replica_forgets_its_vote_for_an_idempotency_key_if_the_document_arrives_expired():
     voter = Voter()
     await voter.vote(FIRST)
     voter.clock.now_s = 2.0 * HOUR_S
@@ -64,7 +66,7 @@ async def test_idempotency_vote_is_removed_if_its_document_arrives_expired():
 
 
 @pytest.mark.parametrize("voted_before_the_end", [False, True])
-async def test_late_copy_of_an_expired_document_does_not_clear_the_vote_for_a_new_create(
+async def test_replica_keeps_its_vote_for_a_reused_key_when_the_expired_document_arrives_late(
     voted_before_the_end,
 ):
     """If the vote were cleared, the replica could help to elect a second create for the key."""

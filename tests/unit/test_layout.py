@@ -196,7 +196,7 @@ def test_rejects_an_inconsistent_layout():
         ([0, 1, 2, 3], "partition 5 has 4 owners, expected 1 to 3"),
     ],
 )
-def test_rejects_a_received_layout_whose_replicas_cannot_form_quorums(field, owners, reason):
+def test_rejects_a_received_layout_with_an_invalid_replica_list(field, owners, reason):
     """An owner that is listed twice would count twice towards a quorum."""
     layout = start_layout_change(THREE, add=[member("a4", zone="z1", number=4)])
     plain = msgspec.msgpack.decode(layout.encoded)

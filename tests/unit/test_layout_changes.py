@@ -139,7 +139,7 @@ def test_weight_must_be_positive_and_within_the_limit(weight, fits):
             changes.stage(weights={"a2": weight})
 
 
-def test_committing_starts_the_staged_change_only_if_all_nodes_are_up():
+def test_staged_layout_change_can_be_committed_only_if_all_nodes_are_up():
     changes = Changes()
     with pytest.raises(Refused, match="nothing is staged"):
         changes.commit()
@@ -205,7 +205,7 @@ async def test_rebuild_job_finishes_when_the_node_is_rebuilt():
     assert changes.changes.rebuild_node("a1") is not job, "an operator may doubt it again"
 
 
-def test_rebuild_is_rejected_during_a_layout_change_or_without_partitions():
+def test_rebuild_is_rejected_during_a_layout_change_or_if_the_node_owns_no_partitions():
     """Its peers would not know which partitions to send to which node."""
     changes = Changes()
     stable, changes.layout = changes.layout, replace(changes.layout, phase=Phase.FILL)
@@ -279,7 +279,7 @@ async def test_job_tracks_a_layout_change_to_completion():
     assert job.ended_s == ended_s
 
 
-async def test_stall_time_is_measured_from_the_last_progress():
+async def test_layout_change_reports_how_long_it_has_made_no_progress():
     changes = Changes()
     first = start_layout_change(changes.layout, remove=(A2,))
     changes.layout, changes.waiting = first, [A1]

@@ -194,7 +194,7 @@ def _read(text):
     ("name", "region", "reason"),
     [("a2", None, "a2 already"), ("x1", None, "--region"), ("x1", "z", "--region")],
 )
-def test_rejects_a_new_node_with_ambiguous_placement(name, region, reason):
+def test_rejects_a_new_node_if_its_name_is_taken_or_its_region_is_unclear(name, region, reason):
     with pytest.raises((ConfigError, UsageError), match=reason):
         plan_new_node(SETTINGS, name, region=region, zone=None, weight=1.0)
     assert plan_new_node(SETTINGS, "x1", region="b", zone=None, weight=2.0).region == "b"

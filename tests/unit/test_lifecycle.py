@@ -122,11 +122,11 @@ def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
     assert lifecycle.purged_partitions() == [*enumerate(purges)]
 
 
-def test_no_record_counts_as_possibly_purged_before_the_first_purge():
+def test_no_record_is_suspected_to_be_a_stale_copy_before_the_first_tombstone_purge():
     """This includes a record with a creation time in 1970."""
     assert _lifecycle().maybe_purged_before_ms < 0
 
 
-def test_purge_bucket_is_never_shorter_than_a_millisecond():
+def test_time_bucket_for_tombstone_purges_is_at_least_one_millisecond_long():
     settings = LifecycleSettings(purge_bucket_s=1e-6)
     assert Lifecycle(ClockGuard(CLOCK, settings), settings, partitions=1).bucket_ms == 1

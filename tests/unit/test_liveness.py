@@ -80,7 +80,7 @@ def test_all_deadlines_share_one_timer_that_stops_when_idle():
     assert all(len(entry.expired_s) == 1 for entry in entries)
 
 
-def test_deadlines_are_scanned_only_once_per_timeout_if_no_response_is_late(monkeypatch):
+def test_pending_requests_are_scanned_once_per_timeout_period_if_no_response_is_late(monkeypatch):
     """Nearly all responses are on time, and each scan visits every pending request."""
     looks, sweeps = [], DeadlineSweep._sweep
     monkeypatch.setattr(DeadlineSweep, "_sweep", lambda one: (looks.append(1), sweeps(one)))
@@ -400,7 +400,7 @@ def endless(size):
 
 
 @pytest.mark.parametrize("later", ["a request", "nothing"])
-def test_frame_with_a_corrupt_length_times_out_only_if_more_data_arrives(later):
+def test_frame_with_a_corrupt_length_closes_the_connection_only_once_more_data_follows(later):
     """Until more data follows, no message has been lost."""
     loop, one, other = link()
     one.write(endless(100_000))

@@ -169,7 +169,9 @@ def test_unambiguous_format_is_detected(content, texts):
         ("plot.m", "x = 1;\n%\ny = 2;\n"),
     ],
 )
-def test_percent_comments_are_not_mistaken_for_fortune_file_separators(name, content):
+def test_lines_starting_with_a_percent_sign_do_not_make_a_file_count_as_fortune_format(
+    name, content
+):
     """Otherwise such a file would be split into pieces."""
     assert "--format fortune" in _reason(_read(content, name))
     assert len(_texts(_read(content, name, file_format=InputFormat.FORTUNE))) == 2
@@ -424,7 +426,7 @@ class TestKeyValueDumps:
         assert [item.description.split('"')[1] for item in ignored] == ["key", "content", "expires"]
         assert (first.idempotency_key, second.idempotency_key) == ("k1", "k2")
 
-    def test_column_named_key_can_be_selected_as_the_content(self, name):
+    def test_csv_column_or_json_field_whose_name_is_key_can_be_loaded_as_the_content(self, name):
         [item] = _read(_dump(name, "key ttl", ("C major", 5)), name, column="key")
         assert (item.content, item.idempotency_key) == ("C major", derive_key(b"C major", 5))
 

@@ -102,7 +102,7 @@ def test_ignores_a_corrupt_pid_file(var, content):
     assert _pid(var) is None
 
 
-def test_running_node_is_found_by_its_database_lock_except_in_a_hard_linked_copy(
+def test_database_lock_identifies_a_running_node_but_not_through_a_hard_linked_copy(
     var, started, tmp_path
 ):
     """``VAR/run`` is missing. A ``cp -al`` copy shares the lock file, but is safe to remove."""
@@ -116,7 +116,7 @@ def test_running_node_is_found_by_its_database_lock_except_in_a_hard_linked_copy
 
 @pytest.mark.parametrize("original", ["removed", "moved"])
 @pytest.mark.parametrize("copy", [shutil.copy, os.link])
-def test_database_restore_is_detected_if_the_node_is_still_running(
+def test_replacing_the_database_files_of_a_running_node_is_detected(
     var, started, tmp_path, copy, original
 ):
     """A copy made of hard links (``cp -al``) shares the lock, but not the files created later."""
@@ -230,7 +230,7 @@ def test_exit_reason_mentions_a_full_disk(tmp_path, monkeypatch):
     assert reason == f"exit code 1; the disk of {tmp_path} is full, so free some space there"
 
 
-def test_last_log_message_of_a_traceback_is_its_exception(tmp_path):
+def test_exception_line_is_reported_as_the_last_message_if_a_log_ends_in_a_traceback(tmp_path):
     log = tmp_path / "a1.log"
     log.write_text("Traceback:\n  File\nModuleNotFoundError: No module named 'x'\n\n")
     assert processes.last_log_message(log, 0) == "ModuleNotFoundError: No module named 'x'"

@@ -150,7 +150,7 @@ def test_flipped_bit_in_the_last_batch_is_corruption(sizes, seed):
         assert torn_at(bytes(damaged)) is None
 
 
-def test_record_with_a_wrong_checksum_and_mostly_zeros_is_a_torn_write():
+def test_mostly_zeroed_record_with_a_wrong_checksum_is_classified_as_a_torn_write():
     """The file was extended, but its pages never reached the disk."""
     log = record(b"one") + record(b"two")
     torn = b"\x12\x34\x56\x78" + record(b"three" + bytes(5000))[4:]

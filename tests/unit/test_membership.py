@@ -167,7 +167,7 @@ def test_malformed_gossip_raises_no_exception_other_than_value_error(raw):
         {"node": "a", "incarnation": 1, "heartbeat": 2, "status": 0, "ring_epoch": 1},
     ],
 )
-def test_rejects_a_row_with_out_of_range_values(row):
+def test_rejects_a_gossiped_member_entry_with_out_of_range_values(row):
     assert msgspec.convert([["a", 1, 2, 0, 1]], MemberUpdates) == (Member(A, 1, 2, ALIVE, 1),)
     with pytest.raises(ValueError, match=r"\$\[0\]"):
         msgspec.convert([row], MemberUpdates)

@@ -182,7 +182,7 @@ def test_first_record_is_sent_at_once_and_later_ones_are_batched():
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=5))
-def test_batch_is_deferrable_only_if_all_its_records_are(patience):
+def test_batch_may_be_delayed_only_if_none_of_its_records_is_urgent(patience):
     """A create that needs this replica for its quorum must not wait for those that don't."""
     sending = Sending()
     for deferrable in patience:

@@ -99,7 +99,7 @@ def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
     assert [*remote_region_monitors("b", nodes[:2])] in (nodes[:2], nodes[1::-1])
 
 
-def test_remote_contact_nodes_are_listed_in_failover_order():
+def test_each_node_has_a_failover_order_of_remote_nodes_to_monitor():
     here, there = names(3), names(3, "b")
     assert remote_monitoring_order(here[1], here, there) == [there[1], there[2], there[0]]
     assert (
@@ -243,7 +243,7 @@ def test_idle_connection_may_close_only_if_the_peer_is_remote_and_shares_no_part
     assert not any(map(may_go_idle, THERE)), "there are few"
 
 
-def test_subscription_to_the_node_states_of_a_remote_region_is_retried_after_a_failure():
+def test_failed_subscription_to_liveness_updates_from_a_remote_region_is_retried():
     node = Node(HERE[0])
     for _ in range(2):
         node.neighbours.refresh()

@@ -170,7 +170,7 @@ TestOutbox = OutboxModel.TestCase
 TestOutbox.settings = settings(max_examples=75, stateful_step_count=40, deadline=None)
 
 
-def test_new_region_gets_a_pending_repair_for_every_partition():
+def test_all_partitions_are_scheduled_for_repair_with_a_newly_added_region():
     """Existing documents were never queued in the outbox for the new region."""
     disk, loop, wall = MemoryDisk(), HandCrankedLoop(), Wall()
     engine = memory_engine(loop, disk)
@@ -273,7 +273,7 @@ def test_dropped_writes_and_completed_repairs_are_counted():
     ) == (1, [0])
 
 
-def test_watermark_does_not_regress_after_a_restart_with_the_clock_set_back():
+def test_replication_watermark_does_not_regress_after_a_restart_with_the_clock_set_back():
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())
     for is_new in (True, False):
@@ -286,7 +286,7 @@ def test_watermark_does_not_regress_after_a_restart_with_the_clock_set_back():
     assert outbox.watermark_ms("b") == told_ms == wall.now_ms + 1000
 
 
-def test_scheduling_a_repair_does_not_advance_the_watermark_past_unsent_writes():
+def test_scheduling_a_repair_does_not_make_unsent_writes_count_as_replicated():
     """Regression: a region was told that it had all writes, and reported a document as absent."""
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())

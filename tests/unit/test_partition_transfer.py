@@ -165,7 +165,7 @@ async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypat
 
 
 @virtually
-async def test_leaving_node_drops_a_fenced_record_only_after_storing_it_as_a_hint():
+async def test_leaving_node_stores_records_of_a_fenced_partition_as_hints_before_dropping_them():
     """The record is kept while its hints are unreadable. A corrupt record can be dropped."""
     leaver, partition = Leaver(), FOREIGN[0]
     ids = [leaver.put(partition, number) for number in range(3)]

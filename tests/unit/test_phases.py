@@ -259,7 +259,7 @@ async def test_unreachable_region_blocks_only_the_last_phase():
 
 
 @virtually
-async def test_only_the_first_member_can_start_a_change_and_only_if_all_are_connected():
+async def test_layout_change_can_start_only_on_the_first_member_and_with_all_members_connected():
     """Every member must be connected and know the layout that is to be changed."""
     net = Net()
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts

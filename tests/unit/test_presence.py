@@ -108,7 +108,7 @@ def test_id_newer_than_all_stored_ids_is_reported_absent_without_a_disk_lookup(m
 
 
 @both
-def test_presence_filter_keeps_at_most_two_generations_of_ids(make):
+def test_presence_filter_bounds_its_memory_by_tracking_only_recent_ids_individually(make):
     """This limits memory, however many ids are stored in one millisecond."""
     presence = make(0, generation_ids=8)
     ids = [uuid7(number, bytes(10)) for number in range(1, 200)]
@@ -137,7 +137,7 @@ def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
 
 
 @both
-def test_keyed_ids_need_a_disk_lookup_until_the_startup_scan_is_complete(make):
+def test_ids_derived_from_keys_need_a_disk_lookup_until_the_presence_filter_is_filled(make):
     """An id that was stored before the start may not have been scanned yet."""
     presence = make(0)
     assert not presence.surely_absent(uuid8_of_key(bytes(16), "", "key"))

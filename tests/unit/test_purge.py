@@ -166,7 +166,7 @@ async def test_tombstones_are_purged_once_all_replicas_agree():
 
 
 @virtually
-async def test_purge_stores_the_newest_delete_time_of_all_purged_buckets():
+async def test_purge_records_the_time_of_the_latest_delete_among_the_purged_tombstones():
     """Older copies may be of purged documents. The newest delete may have the lowest id."""
     net = Net()
     for node in net.nodes.values():
@@ -273,7 +273,7 @@ async def test_one_node_can_veto_a_purge(case):
 
 
 @virtually
-async def test_veto_is_cleared_when_the_partition_moves_away():
+async def test_node_forgets_a_vetoed_purge_when_the_partition_moves_to_other_nodes():
     """Its new replicas retry the purge, and nothing else would ever clear the veto here."""
     net = Net()
     await net.fill()
@@ -332,7 +332,7 @@ async def test_replica_with_different_tombstones_vetoes_the_purge(where):
     ],
 )
 @virtually
-async def test_purge_skips_a_remote_node_only_if_the_nodes_of_its_region_report_it_absent(
+async def test_purge_proceeds_without_a_remote_node_only_if_its_own_region_reports_it_absent(
     silent, tellers, refusal
 ):
     """All that respond must agree, because remotely an absent node looks like a network fault."""
@@ -357,7 +357,7 @@ async def test_region_declared_gone_does_not_block_a_purge():
     assert {node for node, _ in net.asked} == {A2, A3, A4}
 
 
-async def test_purge_is_proposed_only_after_its_tombstones_have_expired_allowing_for_clock_skew():
+async def test_purge_is_proposed_only_after_tombstone_retention_plus_the_allowed_clock_skew():
     net = Net()
     node = net.first
     await node.delete(0, 1, 1_005_500)
@@ -401,7 +401,9 @@ async def test_purge_request_for_an_unknown_partition_is_rejected():
 
 @pytest.mark.parametrize("page", [1, 2, 5, 1000])
 @pytest.mark.parametrize("newest", [0, 3, 4])
-async def test_purge_proposal_finds_the_newest_delete_time_across_pages(page, newest, monkeypatch):
+async def test_purge_proposal_has_the_latest_delete_time_even_if_tombstones_span_several_pages(
+    page, newest, monkeypatch
+):
     """Other regions must have received all of the deletes before any is purged."""
     monkeypatch.setattr(purge, "_TOMBSTONES_PER_PAGE", page)
     node = Net().first

@@ -206,7 +206,9 @@ async def test_election_finishes_once_a_majority_agrees():
     assert all(timer.cancelled() for timer in voters.loop._scheduled)
 
 
-async def test_split_vote_is_decided_only_if_the_partition_is_not_rebalancing(monkeypatch):
+async def test_tied_vote_between_creates_gets_a_winner_only_if_the_partition_is_not_moving(
+    monkeypatch,
+):
     """Rule 3: a replica that takes over the partition later was not asked to vote."""
     monkeypatch.setattr("kvnode.coordinator.idempotency._request_first_vote", AsyncMock())
     for moved in (None, 1, 0):

@@ -141,7 +141,7 @@ def test_rejects_invalid_region_state(row):
     assert at.states.state_counters == {"c": REGION_STATE_MAX}
 
 
-def test_node_stores_the_state_of_a_region_that_it_does_not_know():
+def test_node_stores_the_gossiped_state_of_a_region_that_is_not_in_its_configuration():
     """The region was declared gone and removed before this node joined.
 
     Regression: links broke, and purges were blocked.

@@ -177,7 +177,7 @@ async def test_cross_region_repair_completes_once_every_pair_of_replicas_is_repa
 
 
 @virtually
-async def test_response_of_the_wrong_length_leaves_the_repair_pending():
+async def test_malformed_repair_status_response_leaves_the_cross_region_repair_pending():
     """An exception would stop the node."""
     regions = Regions()
     regions.outbox.schedule_repair("c", 1, 5)
@@ -284,7 +284,7 @@ async def test_acknowledged_writes_are_removed_from_the_outbox_in_chunks(monkeyp
 
 
 @virtually
-async def test_write_evicted_from_the_outbox_goes_to_a_live_local_replica_if_there_is_one():
+async def test_write_evicted_from_the_outbox_is_assigned_to_a_live_local_replica_if_possible():
     regions = Regions()
     document_id = DocumentId(bytes(14) + b"\x40\x00")
     assert regions.service._choose_local_replica(document_id) == A2

@@ -139,7 +139,7 @@ async def test_exchange_stops_at_its_bandwidth_limit():
     assert rounds > 2
 
 
-async def test_records_created_before_the_last_purge_are_still_repaired():
+async def test_live_documents_older_than_the_last_tombstone_purge_are_still_repaired():
     """Both nodes are replicas, so a record on either was not purged and is not a stale copy."""
     two = Two(drawn(Random(3), 200))
     for owner in (two.here, two.there):
@@ -149,7 +149,7 @@ async def test_records_created_before_the_last_purge_are_still_repaired():
     assert not any(two.there.replica.quarantine.counts.values())
 
 
-async def test_replica_learns_of_a_missed_purge_from_the_first_response():
+async def test_replica_learns_of_a_missed_tombstone_purge_from_the_first_repair_response():
     """No other message is needed. The replica had promised the purge, so it is not fenced."""
     two = Two({})
     two.there.replica.set_purge_state(0, PurgeState(5, 5, 99))

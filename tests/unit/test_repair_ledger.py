@@ -76,7 +76,7 @@ def test_pending_repair_is_cleared_only_by_a_repair_that_started_after_it(replic
     assert not ledger.has_priority_work
 
 
-def test_lost_hints_for_a_former_replica_trigger_no_repair(replica):
+def test_dropping_hints_for_a_node_that_is_no_longer_a_replica_triggers_no_repair(replica):
     """The former replica would reject the missing records on every attempt."""
     ledger, former = RepairLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
     replica.hints.store_hint(former, DocumentId(bytes(16)), b"too large", lambda _: None)
@@ -117,7 +117,7 @@ def test_malformed_repair_status_query_is_rejected(replica, region, row):
     assert not any(ledger.partitions_awaiting_repair(peer) for peer in (A1, A2, B1, B2))
 
 
-def test_repair_satisfies_only_the_requests_made_before_it_started(replica):
+def test_completed_repair_counts_only_for_repair_requests_made_before_it_started(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     for number in (1, 2, 3):
         comparison = ledger.start_attempt(A2)
@@ -135,7 +135,7 @@ def test_repair_satisfies_only_the_requests_made_before_it_started(replica):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_partitions_are_unfenced_after_the_required_repairs(seed):
+def test_fenced_partition_is_served_again_once_it_is_repaired_against_enough_replicas(seed):
     random, up, moved = Random(seed), {A2, A3}, set()
     loop = HandCrankedLoop()
     engine = memory_engine(loop)

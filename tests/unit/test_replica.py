@@ -403,7 +403,7 @@ def test_corrupt_record_is_counted_and_cannot_be_read_merged_or_voted_on(damaged
     assert life.disk.values == {record_key(ID): damaged}
 
 
-def test_corrupt_hint_makes_fetch_return_unknown(life):
+def test_fetch_reports_an_unknown_result_if_a_hint_for_the_document_is_corrupt(life):
     """The hint may have held a tombstone."""
     life.hold(A3, ID, LIVE)
     life.loop.run_all()
@@ -436,7 +436,7 @@ def test_hint_older_than_the_tombstone_retention_is_not_served(life):
 
 
 @pytest.mark.parametrize("doubt", ["fenced", "without a lease", "no owner", "none"])
-def test_fenced_or_unleased_replica_does_not_serve_reads_or_vote(life, doubt):
+def test_replica_neither_serves_reads_nor_votes_while_it_is_fenced_or_has_no_lease(life, doubt):
     """An unleased replica still accepts writes.
 
     A fenced one accepts only repairs from its peers.
@@ -538,7 +538,7 @@ def test_all_hints_are_recovered_after_a_restart():
     assert life.replica.hints.stored_count == len(found) == 2100
 
 
-def test_vote_returns_the_stored_record_once_it_is_durable(life):
+def test_vote_request_for_an_existing_document_returns_its_record_once_that_is_durable(life):
     """The key's document already exists, so it won an earlier election."""
     life.merge(ID, LIVE)
     calls = life.vote(ID, BODIES[1])

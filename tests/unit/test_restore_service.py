@@ -189,7 +189,7 @@ async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
     ],
 )
 @virtually
-async def test_document_is_not_restored_if_a_later_delete_may_have_been_purged(
+async def test_restore_skips_a_document_that_may_have_been_deleted_and_purged_since_the_backup(
     brought, here, spare_ms, outcome
 ):
     """The delete may have been in flight during the backup, and dated by a clock that is ahead."""

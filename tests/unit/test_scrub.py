@@ -123,7 +123,7 @@ async def test_each_corrupt_record_is_replaced(disks, family):
     assert disks.roots(disks.here) == disks.roots(disks.there)
 
 
-async def test_scrub_repairs_the_first_record_each_time_it_is_corrupted(disks):
+async def test_scrub_repairs_the_record_with_the_lowest_id_each_time_it_is_corrupted(disks):
     """Corruption can occur at any time and in any position."""
     first = DocumentId(bytes(16))
     for owner in (disks.here, disks.there):
@@ -215,7 +215,7 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
     assert await scrub.run_once() is Work.THROTTLED
 
 
-async def test_scrub_ignores_a_fetched_copy_if_a_region_was_declared_gone_meanwhile(disks):
+async def test_scrub_discards_a_peers_copy_if_a_region_is_declared_gone_during_the_fetch(disks):
     """The copy may come from the region that is now gone."""
     lone = disks.ids[Family.LASTING][5]
     disks.damage(lone)

@@ -332,7 +332,7 @@ def test_stop_waits_for_the_running_step_and_starts_no_new_one():
     assert busy.began_s[-1] < 2.5 <= busy.ended_s[-1]
 
 
-def test_throttled_service_keeps_its_time_share():
+def test_throttled_service_keeps_its_share_of_event_loop_time_while_it_waits():
     """Otherwise the other services would take its share, and leave none when it resumes."""
     told = []
     budget = SimpleNamespace(
@@ -346,7 +346,7 @@ def test_throttled_service_keeps_its_time_share():
 
 
 @in_loop
-async def test_service_pause_ends_after_its_duration_or_on_stop(loop):
+async def test_pause_between_service_steps_ends_on_time_or_when_the_runner_is_stopped(loop):
     runner, ran, began_s = Runner(VirtualTime(loop), Even()), [], loop.time()
 
     async def pause(seconds):

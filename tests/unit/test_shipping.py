@@ -199,7 +199,7 @@ async def test_all_writes_arrive_in_order():
 
 
 @virtually
-async def test_record_stored_in_the_outbox_is_shipped_instead_of_the_local_copy():
+async def test_shipping_prefers_the_record_in_the_outbox_entry_to_the_local_replicas_copy():
     """The local copy may be fenced, and may have missed a delete."""
     regions = Regions()
     ((document_id, _),) = await regions.write(1)

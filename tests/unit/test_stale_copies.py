@@ -83,7 +83,7 @@ async def test_quarantined_copy_is_not_restored_if_a_purge_happens_while_replica
     assert replica.quarantine.counts[QuarantineState.AWAITING_CHECK]
 
 
-async def test_scrub_ignores_a_fetched_copy_if_the_document_was_purged_meanwhile():
+async def test_scrub_discards_a_peers_copy_if_the_document_is_purged_during_the_fetch():
     replica, disk = _replica(BEFORE)
     replica.merge_verified(ID, encode(ID, Record(CREATE)), vouched=True)
     await replica.durable()
@@ -101,7 +101,7 @@ async def test_scrub_ignores_a_fetched_copy_if_the_document_was_purged_meanwhile
     assert replica.records.get_durable(ID) is None
 
 
-async def test_stale_copy_of_a_document_about_to_be_purged_is_not_stored():
+async def test_quarantined_copy_is_discarded_if_a_peer_is_about_to_purge_its_tombstone():
     """The peer's tombstone is already purged here, so the copy would become a live document."""
     replica = _with_a_stale_copy(PURGED)
     await replica.durable()
@@ -241,7 +241,7 @@ def test_removal_of_a_tombstone_is_postponed_only_if_a_replica_still_has_the_liv
 
 
 @given(told_first=st.booleans())
-def test_record_is_not_quarantined_if_it_was_deleted_since_the_scan_found_it(told_first):
+def test_fenced_replica_does_not_quarantine_a_record_whose_tombstone_has_just_arrived(told_first):
     """Another replica may have sent its tombstone since. The record is then not stale."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
@@ -261,7 +261,7 @@ def test_record_is_not_quarantined_if_it_was_deleted_since_the_scan_found_it(tol
 
 
 @pytest.mark.parametrize(("bucket", "is_purged"), [(4, True), (5, False)])
-def test_live_copy_postpones_removing_a_tombstone_only_if_the_purge_was_already_committed(
+def test_receiving_a_live_copy_extends_a_tombstones_retention_only_if_its_purge_is_committed(
     bucket, is_purged
 ):
     """A purge that was only promised may still be vetoed."""

@@ -340,7 +340,7 @@ async def test_verification_reports_a_removed_document_that_a_replica_still_serv
     assert len(node.sweep.sampled_removed_ids[Family.DELETED]) == 256
 
 
-async def test_each_removal_is_verified_once_on_peers_and_locally():
+async def test_each_sampled_removal_is_verified_once_against_peers_and_the_local_replica():
     """A copy that this node would serve itself is detected like any other."""
     node, ids = Removed(), IDS[:40]
     record = Record(Create(b"x", CREATED_MS, NEVER_MS, bytes(32)))
@@ -356,7 +356,7 @@ async def test_each_removal_is_verified_once_on_peers_and_locally():
     assert not any(node.sweep.sampled_removed_ids.values())
 
 
-async def test_removal_is_verified_even_if_it_is_evicted_from_the_sample_during_the_check():
+async def test_removal_check_completes_even_if_newer_removals_evict_its_ids_from_the_sample():
     """The check had already picked them, and must cope with their absence from the sample."""
     node = Removed(busy=True)
     node.remove(Family.DELETED, IDS)

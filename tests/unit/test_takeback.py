@@ -188,7 +188,7 @@ def _change_owners(member, replica):
         (partial(_change_owners, A2), has, False),
     ],
 )
-def test_recovery_unfences_a_partition_if_either_database_served_it_under_the_same_layout(
+def test_recovered_partition_is_served_if_either_database_served_it_under_the_same_layout(
     before, since, *, is_trusted
 ):
     """Otherwise all nodes would wait for one another."""
@@ -199,7 +199,7 @@ def test_recovery_unfences_a_partition_if_either_database_served_it_under_the_sa
     taken_back(before, since, check)
 
 
-def test_recovery_includes_votes_hints_and_access_entries():
+def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_databases():
     def told(vote, name, replica):
         engine = replica._engine
         engine.put(vote_key(DOCUMENT), vote)

@@ -46,7 +46,9 @@ async def _filled(seed):
 
 @pytest.mark.parametrize("page", [1, 2, 5, 2000])
 @pytest.mark.parametrize("seed", range(3))
-async def test_repair_page_lists_intact_records_in_key_order(seed, page, monkeypatch):
+async def test_paginated_listing_for_anti_entropy_returns_intact_records_in_key_order(
+    seed, page, monkeypatch
+):
     monkeypatch.setattr(tree_reader, "PAGE_ENTRIES", page)
     owner, sound = await _filled(seed)
     reader, random = TreeReader(owner.replica), Random(seed)
@@ -88,7 +90,7 @@ async def _ask(owner, op, *fields):
     return answer
 
 
-async def test_compare_request_reports_differing_and_fenced_partitions():
+async def test_merkle_root_comparison_reports_the_partitions_that_differ_or_are_fenced():
     owner, _ = await _filled(1)
     replica, reader = owner.replica, TreeReader(owner.replica)
     replica.set_purge_state(2, PurgeState(5, 5, 99))

@@ -199,7 +199,7 @@ async def test_nodes_of_a_small_cluster_send_watermarks_directly():
     assert [peer for peer, _, _ in cluster.clocks] == named(3, "b")[1:]
 
 
-async def test_watermark_report_from_another_region_does_not_advance_the_local_region_watermark():
+async def test_watermark_aggregation_ignores_reports_from_nodes_of_another_region():
     """Its bitmap refers to the members of another layout."""
     cluster = Cluster(a=SMALL_CLUSTER_NODES_MAX, b=3)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 500)
@@ -319,7 +319,7 @@ def test_region_watermark_is_that_of_its_slowest_node(told):
     )
 
 
-def test_watermarks_from_same_region_or_unknown_nodes_are_rejected():
+def test_node_rejects_replication_watermarks_from_its_own_region_and_from_unknown_nodes():
     """They could hold the watermark back, or advance it too far."""
     watermarks = Watermarks(RINGS, NodeId("a1"))
 
@@ -331,7 +331,7 @@ def test_watermarks_from_same_region_or_unknown_nodes_are_rejected():
     assert watermarks.region_watermarks() == ()
 
 
-def test_new_members_start_at_the_region_watermark():
+def test_replication_watermark_of_a_new_member_starts_at_that_of_its_region():
     b1, b2, b3 = *B, NodeId("b3")
     rings = rings_with({"a": [(NodeId("a1"),)], "b": [(b1, b2)]})
     watermarks = Watermarks(rings, NodeId("a1"))

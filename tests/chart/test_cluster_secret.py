@@ -62,7 +62,9 @@ def test_rejects_secret_of_another_release_even_if_host_names_match(files):
         Store(Secrets({"docs-cluster": data}), PROD).load()
 
 
-def test_secret_of_another_helm_release_is_accepted_only_as_the_identity_secret(files):
+def test_secret_of_another_release_is_accepted_as_restore_identity_but_not_as_existing_secret(
+    files,
+):
     secrets = Secrets({"docs": files})
     store = Store(secrets, replace(DRILL, identity_secret="docs"))
     assert store.load() is None

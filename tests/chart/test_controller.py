@@ -133,7 +133,7 @@ EVENTS = st.one_of(
 
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.integers(3, 7), st.lists(EVENTS, max_size=40))
-def test_any_sequence_of_changes_and_crashes_converges_safely(nodes, events):
+def test_controller_converges_safely_after_any_sequence_of_changes_and_crashes(nodes, events):
     model = Model(nodes)
     for name, *arguments in events:
         getattr(model, name)(*arguments)
@@ -177,7 +177,7 @@ def test_volume_claim_of_a_removed_node_is_deleted_only_after_all_nodes_know_it_
     assert step_for(claims=claims, layout=outdated).action is Action.WAIT
 
 
-def test_settings_are_accepted_only_after_every_node_runs_with_them():
+def test_controller_accepts_new_settings_only_after_every_node_runs_with_them():
     values, pods = {"config": "[log]\ndocuments_per_s = 1"}, Model(3).observed().pods
     assert step_for(values=values).action is Action.ACCEPT
     assert step_for(values=values, update_revision="newer").action is Action.WAIT
@@ -199,7 +199,7 @@ def test_regions_can_be_removed_but_not_added():
         step_for(values={"region": "a", "regions": {"a": "a{n}", "b": "b{n}"}})
 
 
-def test_controller_replaces_a_member_that_has_no_node_file():
+def test_controller_replaces_a_node_whose_node_file_is_missing():
     assert step_for(files=frozenset({0, 1})) == Step(Action.REPLACE, (2,))
 
 
@@ -224,7 +224,7 @@ def test_pre_stop_hook_does_not_block_namespace_deletion():
     assert replicas_of(kubernetes, Release("docs", "prod")) == 0
 
 
-def test_new_node_gets_the_stele_zone_of_an_initial_node_that_is_in_the_same_kubernetes_zone():
+def test_new_node_joins_the_stele_zone_of_an_initial_node_from_its_kubernetes_zone():
     zones, founders = [*map(founder_zone, (0, 1, 2, 0))], {0: "x", 1: "x", 2: "y"}
     found = [zone_for(real, zones, founders) for real in "xyz"]
     assert found == [founder_zone(1), founder_zone(2), "z"]

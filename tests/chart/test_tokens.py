@@ -34,7 +34,7 @@ def test_a_missing_or_revoked_token_is_replaced(token):
     assert changes_for(READ, READ, token, revoked_s=NOW_S - 5, now_s=NOW_S) == [Change.ISSUE]
 
 
-def test_token_with_extra_scopes_is_revoked_even_if_config_is_unchanged():
+def test_token_with_more_scopes_than_configured_is_revoked_even_if_the_config_is_unchanged():
     """Regression: during a rollback, chart 0.1.0 issues tokens without updating the record."""
     token = Token(WIDE, NOW_S - 5)
     changes = changes_for(READ, READ, token, revoked_s=0, now_s=NOW_S)

@@ -81,7 +81,7 @@ def test_malformed_and_oversized_responses_are_rejected():
     assert parse(OK + b"Content-Length: 1\r\n\r\nab")[1] is False
 
 
-def test_take_does_not_reuse_a_connection_that_the_server_closed(proxy):
+def test_take_request_does_not_reuse_a_connection_that_the_server_closed(proxy):
     closed = threading.Event()
 
     def respond_and_close(request):

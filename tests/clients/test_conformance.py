@@ -116,7 +116,9 @@ def test_client_creates_reads_and_deletes_a_document(client, key):
 @pytest.mark.parametrize(
     "suffix", ["é", "世界\N{GRINNING FACE}", "\n", "\0\x7f", "é+%41 &#"], ids=ascii
 )
-def test_key_is_sent_in_body_only_if_header_cannot_carry_it(client, proxy, key, suffix):
+def test_idempotency_key_is_sent_in_the_body_only_if_not_valid_in_a_header(
+    client, proxy, key, suffix
+):
     """Older nodes know only the header."""
     created = client.create("text", key=key + suffix)
     assert client.get({"key": key + suffix})["id"] == created["id"]
@@ -379,7 +381,7 @@ def test_only_transient_failures_of_a_bulk_request_are_retried(client, proxy):
     assert second == first[1::2]
 
 
-def test_a_failed_bulk_retry_keeps_earlier_results_and_unknown_outcomes(client, proxy):
+def test_earlier_results_and_unknown_outcomes_are_kept_if_a_bulk_retry_fails(client, proxy):
     proxy.script += [fail_operations(None, "write-timeout", "overloaded"), problem("unauthorized")]
     created, *failed = client.create_many([{"content": text} for text in "abc"])
     assert created["id"]
@@ -477,7 +479,7 @@ def test_no_request_is_sent_to_server_with_untrusted_certificate(driver, new_pro
     assert secure.requests == []
 
 
-def test_a_read_carries_the_session_token_of_its_document(client, proxy, key):
+def test_read_sends_the_session_token_from_the_create_of_the_same_document(client, proxy, key):
     """Regression: stele.mjs lost its session after more than 32 concurrent requests."""
     tokens = {}
 
@@ -588,7 +590,7 @@ def test_reads_that_do_not_fit_a_bulk_response_are_resent_without_using_the_retr
     assert len(proxy.requests) == 1 + 30
 
 
-def test_resends_are_limited_if_a_full_bulk_response_contains_no_result(driver, proxy):
+def test_bulk_read_retries_are_limited_if_every_item_fails_with_response_full(driver, proxy):
     driver.connect(proxy.url, deadline_s=0.2)
     proxy.otherwise = fail_operations("response-full")
     result = driver.get_many([ID])
@@ -696,7 +698,7 @@ def node_that_owns(half, tenant, misses, partitions=8):
 
 
 @pytest.mark.parametrize(("tenant", "partitions"), [("", 2), ("shop", 256)])
-def test_client_routes_to_the_right_replica_after_at_most_one_miss_per_node(
+def test_client_learns_key_placement_after_at_most_one_misrouted_request_per_node(
     driver, new_proxy, tenant, partitions
 ):
     nodes, misses = [new_proxy(), new_proxy()], []
@@ -712,7 +714,9 @@ def test_client_routes_to_the_right_replica_after_at_most_one_miss_per_node(
     assert 1 <= len(misses) <= 2
 
 
-def test_routing_skips_failed_replica_and_ignores_malformed_header(driver, new_proxy):
+def test_client_avoids_an_overloaded_replica_and_ignores_a_malformed_routing_header(
+    driver, new_proxy
+):
     other, owner = new_proxy(), new_proxy()
     other.otherwise = node_that_owns(0, "", [], partitions=2)
     owner.otherwise = problem("overloaded", {"Retry-After": "3600", "Stele-Routing": "partitions="})

@@ -52,7 +52,7 @@ def test_chaos_run_loses_and_resurrects_no_document(tmp_path, monkeypatch, capfd
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[long] * (name != "hints-delivered")) for name in SCENARIOS]
 )
-def test_failure_scenario_passes(name, tmp_path):
+def test_each_scripted_failure_scenario_has_its_expected_result(name, tmp_path):
     """Each scenario's docstring has its steps and expected result. It raises on any deviation."""
     scenario, config = SCENARIOS[name]
     with closing(Stage(tmp_path, config=config)) as stage:

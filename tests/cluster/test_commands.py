@@ -89,7 +89,7 @@ def test_document_can_be_created_read_inspected_and_deleted_from_the_command_lin
     assert table.count("owner  deleted, ") == 3
 
 
-def test_trace_command_falls_back_to_events_and_replicas_if_no_trace_was_sampled(cluster):
+def test_trace_command_shows_events_and_replica_states_if_no_trace_was_sampled(cluster):
     """Regression: few requests are traced, so `stele trace ID` showed nothing for a new document.
 
     The ``curl`` command that it suggests does produce a trace.
@@ -154,7 +154,7 @@ def test_events_are_merged_by_time_and_survive_log_rotation(cluster):
     assert f"{created['node']}   document.created     document={document}" in table
 
 
-def test_live_commands_exit_on_keypress_and_restore_the_terminal(cluster):
+def test_top_status_watch_and_events_commands_exit_on_keypress_and_restore_the_terminal(cluster):
     """They exit with code 0, whatever they were waiting for, and turn echo back on."""
     live = {
         "top": (b"deletes", b"q"),
@@ -188,7 +188,7 @@ def test_live_commands_exit_on_keypress_and_restore_the_terminal(cluster):
             os.close(theirs)
 
 
-def test_live_commands_flush_to_a_pipe_and_exit_when_it_closes(cluster):
+def test_streaming_commands_flush_their_output_to_a_pipe_and_exit_when_the_pipe_closes(cluster):
     """Regression: `stele events | head -1` exited with 1.
 
     Live tables also printed nothing to a pipe.

@@ -197,7 +197,7 @@ def test_console_shows_a_killed_node_as_down_and_fails_over_to_another_node(
     assert complaints == []
 
 
-def test_console_is_accessible_by_keyboard_on_mobile_in_both_themes(page):
+def test_console_works_by_keyboard_fits_a_phone_screen_and_has_enough_contrast_in_both_themes(page):
     """The focus is visible, and stays in place while the page updates.
 
     Nothing is wider than the screen, and text has enough contrast (WCAG AA).

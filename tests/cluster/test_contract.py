@@ -59,7 +59,7 @@ def by_key(url, key):
 
 
 @pytest.mark.parametrize("level", [None, "one", "quorum", "all"])
-def test_key_identifies_one_document_until_deleted(client, key, level):
+def test_idempotency_key_refers_to_one_document_until_the_document_is_deleted(client, key, level):
     how = stele.How(level)
     created = client.create("text \N{SNOWMAN}", ttl_seconds=HOUR_S, key=key, how=how)
     found = client.get(key=key, how=how)
@@ -80,7 +80,7 @@ def test_key_identifies_one_document_until_deleted(client, key, level):
         client.create("text \N{SNOWMAN}", ttl_seconds=HOUR_S, key=key, how=how)
 
 
-def test_deleting_an_unused_key_blocks_its_use_unless_the_delete_is_conditional(client, key):
+def test_only_an_unconditional_delete_of_an_unused_key_blocks_a_later_create(client, key):
     with pytest.raises(stele.PreconditionFailed):
         client.delete(key=key, if_match="*")
     with pytest.raises(stele.NotFound):

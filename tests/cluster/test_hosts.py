@@ -302,7 +302,7 @@ def test_remote_cluster_can_be_backed_up_to_a_directory_or_a_stream(hosts, tmp_p
     assert (restored["known"], restored["restored"]) == (taken["documents"], 0)
 
 
-def test_add_command_stages_a_new_host_and_forget_command_unstages_it(hosts):
+def test_add_command_plans_a_node_join_and_forget_command_cancels_the_join(hosts):
     """``add`` creates the node file. Nothing changes until the node runs and joins the layout."""
     add = ("add", "a4=127.0.1.4", "--no-wait", "-o", "json")
     made = json.loads(hosts.stele(*add))

@@ -67,7 +67,7 @@ def test_stele_up_prints_redis_urls_and_every_node_sees_the_latest_write(make_cl
 
 
 @pytest.mark.long
-def test_racing_commands_have_one_winner_even_while_a_node_is_down(make_cluster):
+def test_one_of_several_concurrent_redis_commands_wins_even_while_a_node_is_down(make_cluster):
     cluster = make_cluster(config=CONFIG)
     cluster.up()
     ports = [redis_port_of(cluster, node) for node in cluster.nodes]
@@ -77,7 +77,7 @@ def test_racing_commands_have_one_winner_even_while_a_node_is_down(make_cluster)
 
 
 @pytest.mark.long
-def test_racing_commands_in_different_regions_have_one_winner(make_cluster):
+def test_only_one_of_several_concurrent_redis_commands_wins_across_regions(make_cluster):
     cluster = make_cluster(config=CONFIG, regions=2)
     cluster.up()
     asyncio.run(race([redis_port_of(cluster, node) for node in cluster.nodes]))

@@ -70,7 +70,7 @@ def _gives_itself_up(cluster, node):
     return said == ["b"]
 
 
-def test_region_declared_gone_rejects_requests_until_rebuilt(two):
+def test_region_that_was_declared_permanently_lost_rejects_requests_until_it_is_rebuilt(two):
     """A live region is wrongly declared gone. Nobody waits for it until it is declared back."""
     kept = [create(two, node, f"kept, {node}") for node in two.nodes]
     two.wait_replicated()

@@ -338,7 +338,7 @@ def test_batching_delay_is_skipped_after_a_slow_commit():
     assert disk.begun[1:] == [{b"c": b"v"}]
 
 
-def test_deferrable_writes_wait_for_an_urgent_write_or_a_timeout():
+def test_commit_of_deferrable_writes_is_delayed_until_an_urgent_write_or_a_timeout():
     """A replica whose copy is not needed for W need not have an fsync of its own."""
     disk = Committed()
     for key in (b"a", b"b", b"c", b"d"):
@@ -388,7 +388,7 @@ def test_deferrable_writes_are_batched_without_delaying_urgent_writes():
     assert disk.begun[2:] == [{b"awaited": b"v"}]
 
 
-def test_failed_commit_stops_all_acknowledgements_and_writes():
+def test_nothing_is_written_or_acknowledged_after_a_commit_fails():
     """A retry of a failed fsync would "succeed"."""
     disk = Committed()
     disk.put(b"a")

@@ -144,7 +144,7 @@ def _frequent_space_checks(monkeypatch):
 
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("limit_bytes", [32 * 1024, 32 * 1024 + 3, 45_000])
-async def test_commit_that_fails_midway_in_a_preallocated_log_is_retried(tmp_path, limit_bytes):
+async def test_commit_is_retried_after_a_partial_write_to_a_preallocated_log(tmp_path, limit_bytes):
     """The write ends between two records of a batch, in a header, or in a payload."""
     create_database(tmp_path, {})
     writer = Writer(tmp_path, tmp_path / "ballast", waits=True)

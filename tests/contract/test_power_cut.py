@@ -64,7 +64,7 @@ def test_power_loss_loses_at_most_the_batch_in_flight(*, begun):
 
 
 @pytest.mark.parametrize("bits", range(8))
-def test_missing_log_page_is_distinguished_from_a_flipped_bit(bits):
+def test_unwritten_last_log_page_counts_as_a_torn_write_but_a_flipped_bit_does_not(bits):
     """The batch ends with the first byte of a page, and the page has not arrived."""
     before = log_of(BATCHES)
     payload = bytes(PAGE_BYTES - len(before) - 7) + bytes([1 << bits])
@@ -179,7 +179,7 @@ def test_zeroed_page_inside_the_log_is_corruption_only_if_fsync_is_on(tmp_path, 
         check_holds(copy, 5)
 
 
-def test_recovery_without_fsync_discards_logs_after_a_torn_log(tmp_path):
+def test_recovery_discards_logs_newer_than_a_torn_log_if_fsync_is_off(tmp_path):
     """Keeping a later write without an earlier one could break the node's invariants."""
     written = Written(tmp_path / "a1")
     log = newest_log(written.directory)
@@ -202,7 +202,7 @@ def test_recovery_without_fsync_discards_logs_after_a_torn_log(tmp_path):
 
 
 @pytest.mark.parametrize("is_empty", [True, False])
-def test_recovery_without_fsync_discards_logs_after_a_truncated_log(tmp_path, *, is_empty):
+def test_recovery_discards_logs_newer_than_a_truncated_log_if_fsync_is_off(tmp_path, *, is_empty):
     """Some or all of the data appended since the log's last sync never reached the disk."""
     written = Written(tmp_path / "a1")
     log = newest_log(written.directory)

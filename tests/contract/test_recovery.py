@@ -175,7 +175,7 @@ def test_node_starts_despite_any_flipped_bit_in_the_identity_table():
             assert decode_identity(found[IDENTITY_KEY]) == OWN
 
 
-def test_new_database_keeps_its_identity_if_the_log_is_lost(tmp_path):
+def test_new_database_keeps_its_identity_record_if_the_write_ahead_log_is_lost(tmp_path):
     """A log may be torn anywhere. Without an identity, the node could never start again."""
     build(tmp_path, [20], 1)
     _largest(tmp_path, "*.log").write_bytes(b"")
@@ -337,7 +337,7 @@ async def test_database_is_replaced_at_the_next_start_after_compaction_finds_cor
     check_replaced(tmp_path, before)
 
 
-def test_corruption_is_reported_even_if_marker_cannot_be_written(tmp_path):
+def test_startup_reports_corruption_even_if_the_corruption_marker_file_cannot_be_written(tmp_path):
     """The disk may be full or gone. That file error must not be mistaken for a port error."""
 
     async def start():
@@ -394,7 +394,7 @@ def test_sigsegv_is_recorded_as_a_crash_cause_but_sigkill_is_not(tmp_path):
         assert last_fatal_signal(tmp_path) == noted
 
 
-def test_io_error_counts_as_corruption_only_if_the_table_is_still_unreadable(tmp_path):
+def test_io_error_counts_as_corruption_only_if_rereading_the_table_file_also_fails(tmp_path):
     """A loose cable may have caused the error, on all nodes of a shelf at once."""
     build(tmp_path, [300, 1], 1)
     table = next(tmp_path.glob("*.ldb"))

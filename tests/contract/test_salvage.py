@@ -39,7 +39,7 @@ def test_salvage_returns_the_same_rows_as_scan_on_an_intact_database(bench):
     assert bench.engine.salvage(b"k5", b"k1", 9) == SalvageResult([], [])
 
 
-def test_salvage_reports_corrupt_range_and_reads_past_it(bench):
+def test_salvage_scan_reports_the_corrupt_key_range_and_returns_all_other_rows(bench):
     """A scrub must see the remaining rows, and a node must serve them."""
     bench.damage(b"k2")
     with pytest.raises(CorruptRecord):

@@ -58,7 +58,7 @@ def check_taken_back(aside, before):
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_writes_made_after_a_database_was_replaced_survive_recovery_of_the_old_database(
+def test_recovering_an_old_database_keeps_the_writes_made_to_its_replacement(
     aside, monkeypatch, *, links
 ):
     """This also works on a file system without hard links."""
@@ -112,7 +112,7 @@ def test_database_recovery_fails_without_enough_free_space(aside, monkeypatch):
     recover_old_databases(aside.parent, SETTINGS, A1)
 
 
-def test_corrupt_foreign_or_locked_database_is_not_recovered(aside):
+def test_old_database_is_not_recovered_if_it_is_corrupt_locked_or_from_another_cluster(aside):
     """The node would serve wrong data, or another node's."""
     directory = aside.parent
     foreign = ClusterSettings(cluster_id="1" * 32, node=(A1,))

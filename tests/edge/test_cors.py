@@ -90,7 +90,7 @@ def test_allowed_origins_get_cors_headers_on_errors_other_than_503(
     assert (status, received.get_all(ALLOW_ORIGIN)) == (expected, allowed(balancer, ORIGINS[1]))
 
 
-def test_preflights_of_allowed_origins_succeed_without_any_node(balancer, node):
+def test_cors_preflight_from_an_allowed_origin_succeeds_while_all_nodes_are_down(balancer, node):
     """Otherwise the browser would never send the request, and the page would see no status."""
     lose_all_nodes(balancer, node)
     for origin in (*ORIGINS, *STRANGERS):

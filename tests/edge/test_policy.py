@@ -259,7 +259,7 @@ def test_http10_requests_and_requests_with_an_upgrade_header_are_served(balancer
     assert sent(nodes) == 4
 
 
-def test_error_responses_do_not_eject_a_node(balancer, nodes):
+def test_load_balancer_does_not_eject_a_node_for_returning_503(balancer, nodes):
     """A node may return 503 for one document while it serves all others.
 
     With half of a region down, some requests go to the next region.

@@ -181,7 +181,7 @@ async def test_renewed_certificate_is_saved_to_the_node_file(files):
     assert await seen(again) == await seen(certificates)
 
 
-async def test_certificate_that_cannot_be_saved_is_not_used(files, monkeypatch):
+async def test_renewed_certificate_is_not_used_if_it_cannot_be_saved(files, monkeypatch):
     """The operator learns of the problem now, and not after a restart months later."""
     certificates = files.read().certificates
     first = await seen(certificates)

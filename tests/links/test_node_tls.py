@@ -93,7 +93,7 @@ async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
     assert remedy(said_by_first) != REMEDIES[Rejection.OTHER]
 
 
-async def test_existing_connection_stays_open_if_its_node_is_dialled_again_under_a_wrong_name(link):
+async def test_connection_stays_open_if_the_same_peer_is_dialled_again_under_a_wrong_node_id(link):
     """Regression: the node treated the call as a newer link, and closed the working one."""
     dialler, acceptor = await link(contexts("a1"), contexts("a2"))
     await dialler.until(lambda: dialler.transport.connected(NodeId("a2")))

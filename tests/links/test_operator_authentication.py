@@ -129,7 +129,9 @@ async def test_metrics_can_be_configured_as_public(listening):
     assert (await listening.ask())[0] == 401
 
 
-async def test_console_token_for_an_invalid_tenant_is_rejected_with_the_naming_rule(listening):
+async def test_console_token_request_for_an_invalid_tenant_name_lists_the_valid_characters(
+    listening,
+):
     with pytest.raises(ValueError, match="not a valid tenant name; use 1 to 64 letters"):
         listening.operations.operators.token_for_documents(GRANT, "my shop")
 
@@ -194,7 +196,7 @@ async def test_verification_of_invalid_tokens_is_rate_limited(listening, monkeyp
     assert (await listening.ask(**new))[0] == 200
 
 
-async def test_operators_are_rejected_until_revocations_are_synced(listening):
+async def test_operator_requests_get_503_until_token_revocations_are_synced(listening):
     """A document service may start before its cluster. Load balancers see that it is not ready."""
     listening.book.is_synced = False
     for asked in ({"Authorization": f"Bearer {token()}"}, {"as_": "operator"}):

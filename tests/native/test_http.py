@@ -102,7 +102,7 @@ INVALID_METHOD = {"malformed-request", "not-implemented"}
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_both_parsers_agree_on_valid_and_mutated_pipelines(seed):
+def test_native_parser_agrees_with_httptools_on_valid_and_mutated_pipelined_requests(seed):
     random = Random(seed)
     for _ in range(1500):
         requests = [valid_request(random) for _ in range(random.randint(1, 3))]

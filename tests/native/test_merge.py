@@ -57,7 +57,7 @@ def test_core_does_not_merge_a_delete_into_a_corrupt_record():
     assert not is_merged(deleted(), flipped(created()))
 
 
-def test_core_leaves_a_delete_to_python_if_the_document_is_absent_already_deleted_or_has_a_ttl():
+def test_delete_of_an_absent_deleted_or_expiring_document_falls_back_to_python():
     for stored in (None, deleted(), created(expires_at_ms=9000)):
         assert not is_merged(deleted(), stored)
 
@@ -77,7 +77,7 @@ def test_core_does_not_merge_a_malformed_record_even_if_checksums_are_not_verifi
         assert not is_merged(wrong, stored, is_sound=True)
 
 
-def test_core_does_not_merge_an_expired_or_possibly_purged_create():
+def test_core_does_not_merge_a_create_that_has_expired_or_whose_tombstone_may_have_been_purged():
     assert is_merged(created(), created_after_ms=CREATED_MS - 1)
     assert not is_merged(created(), created_after_ms=CREATED_MS)
     assert is_merged(created(expires_at_ms=9000), first_retained_ttl_bucket=9000)
@@ -87,7 +87,7 @@ def test_core_does_not_merge_an_expired_or_possibly_purged_create():
     assert not is_merged(created(expires_at_ms=BUCKET_NUMBER_LIMIT))
 
 
-def test_core_merges_a_delete_only_if_its_purge_time_is_in_the_allowed_range():
+def test_core_merges_a_delete_only_if_the_tombstone_purge_time_is_in_the_allowed_range():
     assert is_merged(deleted(5000), created(), first_bucket=5000)
     assert not is_merged(deleted(4999), created(), first_bucket=5000)
     assert is_merged(deleted(BUCKET_NUMBER_LIMIT - 1), created())

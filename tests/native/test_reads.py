@@ -107,7 +107,7 @@ def test_core_read_returns_the_same_document_and_session_as_python(
 
 
 @pytest.mark.parametrize(("now_ms", "is_live"), [(9, True), (10, False)])
-def test_a_document_expires_at_its_exact_millisecond(database, now_ms, is_live):
+def test_core_treats_a_document_as_expired_exactly_from_its_expiry_time(database, now_ms, is_live):
     document_id = b"e" * 16
     record = Record(Create(b"", 1, 10, sha256(b"").digest()))
     write(database, {record_key(document_id): encode(document_id, record)})

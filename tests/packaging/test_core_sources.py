@@ -54,7 +54,7 @@ ORDER = ["system", "apt", "conda", "conda-g++"]
 
 
 @pytest.mark.parametrize("first", range(len(ORDER)), ids=ORDER)
-def test_first_working_toolchain_source_is_used_and_downloaded_only_once(machine, first):
+def test_build_uses_the_first_toolchain_that_works_and_downloads_it_only_once(machine, first):
     machine.working = set(ORDER[first:])
     assert [machine.chosen(), machine.chosen(), machine.chosen(offline=True)] == [ORDER[first]] * 3
     assert machine.downloads == ORDER[1 : first + 1]

@@ -132,7 +132,7 @@ def test_pods_also_set_the_deprecated_service_account_field_so_that_rollbacks_wo
         assert spec.get("serviceAccount") == spec["serviceAccountName"]
 
 
-def test_new_defaults_apply_if_an_upgrade_reuses_the_values_of_the_first_chart_version(tmp_path):
+def test_helm_upgrade_with_reuse_values_uses_the_defaults_for_newly_added_values(tmp_path):
     """`helm upgrade --reuse-values` renders with the installed chart's values.yaml."""
     chart = shutil.copytree(CHART, tmp_path / "stele")
     values = yaml.safe_load((CHART / "values.yaml").read_text())

@@ -131,7 +131,7 @@ def test_installed_packages_serve_documents(server, client, cluster):
 
 
 @needs_core
-def test_a_source_distribution_installs_the_core_with_its_notices(server):
+def test_installing_from_source_includes_the_native_core_and_its_licence_notices(server):
     program = "from kvnode.native import core; print(core.__file__)"
     notices = Path(server.python("-c", program)).with_name(NOTICES)
     assert notices.is_relative_to(server.bin.parent)

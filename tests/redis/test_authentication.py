@@ -84,7 +84,9 @@ async def test_revocation_and_expiry_apply_to_open_connections(served, wire, boo
         (Quota(bytes_per_s=50), ["GET", "large"]),
     ],
 )
-async def test_tenant_quotas_limit_the_rate_of_keys_and_bytes(wire, book, quota, spending):
+async def test_command_gets_tryagain_once_the_request_or_byte_quota_is_used_up(
+    wire, book, quota, spending
+):
     await wire.pipeline([["AUTH", token()], ["SET", "large", "v" * 5000]])
     book.set_quota("", quota, NOW_S)
     assert not (await wire.call(*spending)).startswith(b"-")

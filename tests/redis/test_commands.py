@@ -189,7 +189,7 @@ async def test_commands_use_the_configured_consistency_levels(regions, settings,
 
 
 @pytest.mark.parametrize(("options", "reply"), [(["NX"], NIL), (["EX", 5], OK)])
-async def test_set_that_lost_a_race_waits_until_the_winning_value_is_stored(
+async def test_set_command_that_lost_a_race_waits_until_the_winning_value_is_stored(
     served, wire, monkeypatch, options, reply
 ):
     put, store = objects.put, served.http.store
@@ -212,7 +212,9 @@ async def test_only_one_concurrent_setnx_succeeds_even_with_equal_values(served)
     assert sorted(replies) == [b":0\r\n"] * 3 + [b":1\r\n"]
 
 
-async def test_commands_are_counted_under_a_fixed_set_of_labels(served, wire):
+async def test_metrics_count_commands_by_name_and_result_and_label_unknown_commands_as_other(
+    served, wire
+):
     lines = ["SET k 1", "SET k 2", "GET k", "DEL k", "PING", "MADE-UP"]
     await wire.pipeline([line.split() for line in lines])
     served.http.store.failure = Unavailable("")

@@ -111,7 +111,7 @@ async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(s
     wire.abort()
 
 
-async def test_value_in_a_separate_packet_is_not_parsed_as_a_command(served, wire):
+async def test_argument_that_looks_like_a_command_is_not_run_if_it_arrives_separately(served, wire):
     value = command("GET", "k")
     wire.send(command("ECHO", value).removesuffix(value + b"\r\n"))
     await until(lambda: served.http.capacity.reserved_bytes)
@@ -151,7 +151,7 @@ async def test_incomplete_command_times_out_but_an_idle_connection_does_not(serv
         (b"POST / HTTP/1.1\r\n", b"-ERR Protocol error: this port speaks the Redis protocol, not"),
     ],
 )
-async def test_closing_connection_finishes_earlier_commands_and_drops_later_ones(
+async def test_commands_before_a_quit_or_protocol_error_finish_and_later_commands_are_dropped(
     served, wire, ending, last
 ):
     gate = await held_at_the_store(served, wire, ["SET", "early", "v"])

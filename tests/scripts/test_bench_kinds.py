@@ -44,11 +44,11 @@ def test_benchmark_requests_have_the_right_content_length_and_a_token(name):
         ("create-request-id", "X-Request-Id"),
     ],
 )
-def test_benchmark_sends_a_new_value_in_each_request_if_a_header_is_meant_to_vary(name, header):
+def test_varying_header_benchmarks_send_a_different_value_in_each_request(name, header):
     assert len({headers[header] for _, headers, _ in sent(name)}) == 100
 
 
-def test_reads_by_key_cover_exactly_the_loaded_documents():
+def test_read_by_key_benchmark_requests_exactly_the_preloaded_keys():
     targets = {target for target, _, _ in sent("read-key")}
     assert targets == {f"/documents?key={KEY_PREFIX}{number}" for number in range(3)}
 
@@ -71,7 +71,7 @@ def test_late_body_benchmark_sends_the_body_separately_from_the_headers():
     assert request.late == b'{"content":"text"}'
 
 
-def test_selecting_a_request_kind_also_selects_its_baseline():
+def test_selecting_a_benchmark_also_selects_the_baseline_that_it_is_compared_with():
     chosen = with_baselines(KINDS, ["create-ttl", "read-tokens"])
     assert [kind.name for kind in chosen] == ["read-token", "read-tokens", "create", "create-ttl"]
 
@@ -111,7 +111,7 @@ def test_result_table_has_ratios_to_the_baseline_and_to_other_versions():
     assert balancers_table(results, PLAN, []).rows == [{"": "Envoy", "us per read": 90}]
 
 
-def test_benchmark_summary_has_rounded_down_rates_and_is_empty_if_a_result_is_missing():
+def test_benchmark_summary_rounds_rates_down_and_is_empty_if_a_result_is_missing():
     rates = (5_999, 19_999, 1_650, 4_321)
     results = [
         result(kind.name, 100, balancer_us=1, per_second=rate)

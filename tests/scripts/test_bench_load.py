@@ -80,7 +80,7 @@ def test_response_is_counted_once_however_it_is_split(judge, answer, good, cuts)
             responses.require_success()
 
 
-async def test_load_is_spread_over_all_connections_and_can_be_sent_repeatedly():
+async def test_load_generator_uses_all_connections_and_can_send_several_bursts():
     """Each connection takes a request when it is free, until none is left."""
     servers = [Server(OK) for _ in range(3)]
     sending = load(*servers)
@@ -103,7 +103,7 @@ async def test_broken_connection_aborts_the_load(rate_per_s):
         await load(gone).send(repeat(REQUEST, 5), rate_per_s)
 
 
-async def test_server_stall_counts_in_the_latency_of_every_delayed_request():
+async def test_measured_latency_includes_the_time_that_requests_queue_behind_a_server_stall():
     """A closed-loop load would show one slow request, and hide the others."""
     rate_per_s, stall_s = 2000, 0.05
     server = Server(OK, first_after_s=stall_s)

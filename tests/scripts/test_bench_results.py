@@ -71,7 +71,7 @@ def test_manual_has_a_marker_for_every_result_table():
     assert lines_of("processes")[0]["nodes"] == 3
 
 
-def test_readme_has_markers_for_both_headline_sentences():
+def test_throughput_and_latency_sentences_in_the_readme_are_updated_idempotently():
     """The README's lines stay short, and a second run changes nothing."""
     readme = README.read_text()
     for sentence in (

@@ -20,7 +20,7 @@ speeds = st.lists(st.floats(0.1, 10), min_size=2, max_size=30)
 
 
 @given(speeds, st.floats(0.1, 10))
-def test_ratio_is_unaffected_by_machine_speed_drift(speeds, true_ratio):
+def test_throughput_ratio_is_unaffected_if_machine_speed_changes_between_rounds(speeds, true_ratio):
     """Both sides of a round run at the same machine speed, so the ratio has no error."""
     found = ratio([300 * speed * true_ratio for speed in speeds], [300 * speed for speed in speeds])
     assert found.value == pytest.approx(true_ratio)

@@ -97,7 +97,7 @@ def test_rejects_invalid_benchmark_options(words, complaint):
     assert complaint in answer.output
 
 
-def test_cpu_time_of_an_exited_process_is_an_error():
+def test_measuring_cpu_time_fails_if_a_server_process_has_exited():
     """Otherwise its share would be missing from the sum, and its cluster would look cheap."""
     before_s = Servers([os.getpid()]).cpu_s()
     assert sum(range(1_000_000))
@@ -120,7 +120,9 @@ def test_missing_comparison_server_is_reported_with_install_command(monkeypatch,
     "peer",
     [floor, *(pytest.param(one, marks=pytest.mark.long) for one in (postgres, valkey, etcd))],
 )
-async def test_comparison_server_runs_each_operation_and_is_stopped(peer):
+async def test_each_server_that_stele_is_compared_with_serves_its_workloads_and_is_then_stopped(
+    peer,
+):
     if peer.missing():
         pytest.skip(peer.missing())
     # Unlike tmp_path, this directory can be opened to PostgreSQL's user.

@@ -8,7 +8,9 @@ from scripts.command import run
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_interrupt_is_reported_after_cleanup(number, monkeypatch, capsys):
+def test_interrupted_script_cleans_up_prints_a_message_and_exits_with_130(
+    number, monkeypatch, capsys
+):
     """Regression: typer ended the script without a word, so nobody knew what still ran."""
     cleaned = []
 

@@ -216,7 +216,7 @@ def test_run_lists_surviving_mutants(started, tmp_path):
     assert (tmp_path / "shop/sums.py").read_text() == textwrap.dedent(_PROJECT["shop/sums.py"])
 
 
-def test_time_limit_also_applies_while_coverage_is_being_recorded(started, tmp_path):
+def test_mutation_run_stops_at_its_time_limit_even_while_recording_coverage(started, tmp_path):
     """The first recording takes minutes. Without it, no mutant may be reported as a survivor."""
     output, _ = started(MINUTES="0").communicate(timeout=_DEADLINE_S)
     assert "Run the command again to continue" in output

@@ -10,7 +10,7 @@ from scripts.reference.troubleshooting import RULES
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_generated_page_is_current(page):
+def test_generated_reference_page_is_up_to_date(page):
     is_current = page.read_text(encoding="utf-8") == render(page)
     assert is_current, f"{page} is out of date; run `make reference`"
 

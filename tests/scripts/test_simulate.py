@@ -191,7 +191,7 @@ _ENTRIES = entries()
 
 @pytest.mark.long
 @pytest.mark.parametrize("entry", _ENTRIES.values(), ids=_ENTRIES)
-def test_regression_corpus_passes(entry):
+def test_every_saved_regression_case_passes_when_replayed(entry):
     """Each case violated an invariant until it was fixed. Its file says which one."""
     failure = play(entry.case).failure
     assert failure is None, failure.report

@@ -7,8 +7,8 @@ The client depends on msgspec, and ``AsyncClient`` also on aiohttp. It imports n
     core.py        the logic of both clients        retrying.py    failover, backoff, retry budget
     routing.py     which server owns a document     session.py     read-your-writes tokens
     bearer.py      bearer tokens and their renewal  sockets.py     keepalive and TLS settings
-    aio.py         the asynchronous client          transport.py   its HTTP, with aiohttp
-    sync.py        the blocking client              blocking.py    its HTTP, over sockets
+    aio.py         the asynchronous client          transport.py   async HTTP transport (aiohttp)
+    sync.py        the blocking client              blocking.py    blocking HTTP transport
     responses.py   parses HTTP responses            threads.py     locking and background calls
     tokens.py      bearer tokens on asyncio         worker.py      the deprecated ``Worker``
 """

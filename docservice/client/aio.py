@@ -46,9 +46,9 @@ class AsyncClient(ClientCore):
         self._create_transport: Callable[[], HttpTransport] = partial(
             HttpTransport, self._connections_max, self._tls_context
         )
-        #: The event loop on which this client is open. The ``_transport_closer`` generator owns the
-        #: transport.
+        #: The event loop on which this client is open.
         self._loop: asyncio.AbstractEventLoop | None = None
+        #: The generator that closes the transport when it is finalized (``_hold_transport_open``).
         self._transport_closer: AsyncGenerator[HttpTransport, None] | None = None
         self._transport: HttpTransport
         self._is_closed = False

@@ -2,10 +2,10 @@
 
 Rules
 -----
-1. No value is converted to a string. A JSON encoder would silently store a date as a string, and
-   the mistake would be permanent because documents are immutable.
-2. A value of the wrong type raises TypeError, and a setting out of range raises ValueError. The
-   message names the argument, its value, the expected type and, if possible, a conversion.
+1. The client never converts a value of another type to a string. A JSON encoder would silently
+   store a date as a string, and the mistake would be permanent because documents are immutable.
+2. A value of the wrong type raises TypeError, which names the argument, its type, the expected type
+   and, if possible, a conversion. A setting out of range raises ValueError.
 3. A TTL or key that is out of range raises the error that a server would return
    (``docservice.client.wire``), not ValueError. These values often come from end users, so programs
    should handle them like any other rejected request.
@@ -26,6 +26,7 @@ T = TypeVar("T")
 # The server imports these limits too.
 #: The maximum length of a key, in bytes of UTF-8.
 KEY_LENGTH_MAX: Final = 255
+#: The requirement for a valid key, as error messages state it.
 KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} bytes in UTF-8"
 #: A hundred years. With a longer TTL, the year of expiry could have more than four digits.
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
@@ -36,6 +37,7 @@ _EXAMPLE_URL: Final = "http://127.0.0.1:8101"
 _TOKEN_PATTERN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 #: The region of all servers if the caller names none.
 _DEFAULT_REGION: Final = "default"
+#: Pairs of types and the code that converts them to a string, for the message of a TypeError.
 _TEXT_CONVERSION_HINTS: Final = (
     ((bytes, bytearray), "{}.decode()"),
     ((memoryview,), "bytes({}).decode()"),
@@ -50,7 +52,9 @@ def text(value: object, name: str) -> str:
     """Validate that the argument ``name`` is a string that UTF-8 can encode, and return it."""
     if type(value) is not str:
         if not isinstance(value, str):
-            raise wrong(value, name, "str", _suggest_text_conversion(value, name))
+            raise wrong(
+                value, name, expected="str", conversion=_suggest_text_conversion(value, name)
+            )
         # A subclass, such as an escaped string, may convert itself to other characters.
         value = str.__str__(value)
     if not value.isascii():
@@ -59,11 +63,15 @@ def text(value: object, name: str) -> str:
 
 
 def content(value: object) -> str | bytes:
-    """Validate a document's content. Mutable bytes are copied, so that retries are identical."""
+    """Validate a document's content, and return it as str or bytes.
+
+    A bytearray or memoryview is copied, so that the caller can't change it between retries.
+    """
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):
-        raise wrong(value, "content", "str or bytes", _suggest_text_conversion(value, "content"))
+        conversion = _suggest_text_conversion(value, "content")
+        raise wrong(value, "content", expected="str or bytes", conversion=conversion)
     return text(value, "content")
 
 
@@ -73,7 +81,7 @@ def attributes(given: object, media_type: object) -> dict[str, Any]:
     The client only checks that the attributes are a JSON object. The server validates each field.
     """
     if given is not None and not isinstance(given, Mapping):
-        raise wrong(given, "attributes", "a mapping")
+        raise wrong(given, "attributes", expected="a mapping")
     combined: dict[str, Any] = _copy_json_value(given or {}, "attributes")
     if media_type is not None:
         checked = text(media_type, "media_type")
@@ -93,16 +101,16 @@ def _copy_json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON
         return [_copy_json_value(item, f"an item of {name}") for item in value]
     if value is None or type(value) in (bool, int) or (type(value) is float and isfinite(value)):
         return value
-    raise wrong(value, name, "a JSON value")
+    raise wrong(value, name, expected="a JSON value")
 
 
 def one_given(other: object, name: str, given: str) -> None:
-    """Raise TypeError unless ``other`` is None, because it conflicts with another argument.
+    """Raise TypeError if the caller passed both of two mutually exclusive arguments.
 
     Args:
-        other: The value of the argument that must be omitted.
-        name: The name of that argument.
-        given: The name of the conflicting argument, which the caller has already passed.
+        other: The value of the first argument, or None if the caller omitted it.
+        name: The name of the first argument.
+        given: The name of the second argument, which the caller is known to have passed.
     """
     if other is not None:
         raise TypeError(f"both {name} and {given} are given; pass only one of them")
@@ -124,8 +132,10 @@ def token(value: object, name: str) -> str:
     if found.startswith(("/", "./", "../", "~/")):
         raise ValueError(f"{name} looks like a file path; to read a file, pass a pathlib.Path")
     if not _TOKEN_PATTERN.fullmatch(found):
-        fault = "contains an invalid character" if found else "is empty"
-        raise ValueError(f"{name} {fault}; pass it exactly as `stele token new` printed it")
+        fix = "pass it exactly as `stele token new` printed it"
+        if not found:
+            raise ValueError(f"{name} is empty; {fix}")
+        raise ValueError(f"{name} contains an invalid character; {fix}")
     return found
 
 
@@ -138,17 +148,18 @@ def whole(value: object, name: str, low: int | None = None) -> int:
     """Validate that the argument ``name`` is a whole number of at least ``low``, and return it."""
     if isinstance(value, bool) or not isinstance(value, Real) or value % 1 != 0:
         is_duration = isinstance(value, timedelta)
-        raise wrong(value, name, "int", f"int({name}.total_seconds())" if is_duration else "")
-    found = int(cast("int", value))
-    if low is not None and found < low:
-        raise ValueError(f"{name} is {found}, but must be at least {low}")
-    return found
+        conversion = f"int({name}.total_seconds())" if is_duration else ""
+        raise wrong(value, name, expected="int", conversion=conversion)
+    integer = int(cast("int", value))
+    if low is not None and integer < low:
+        raise ValueError(f"{name} is {integer}, but must be at least {low}")
+    return integer
 
 
 def number(value: object, name: str, *, zero: bool = False) -> float:
     """Validate that an argument is a positive number. If ``zero`` is true, 0 is allowed too."""
     if isinstance(value, bool) or not isinstance(value, Real):
-        raise wrong(value, name, "a number")
+        raise wrong(value, name, expected="a number")
     if isnan(value) or value < 0 or (value == 0 and not zero):
         raise ValueError(f"{name} is {value}, but must be {'0 or more' if zero else 'above 0'}")
     return float(value)
@@ -157,14 +168,14 @@ def number(value: object, name: str, *, zero: bool = False) -> float:
 def instance(value: object, name: str, kind: type[T]) -> T:
     """Return a value if it is an instance of ``kind``. Raises TypeError."""
     if not isinstance(value, kind):
-        raise wrong(value, name, kind.__name__)
+        raise wrong(value, name, expected=kind.__name__)
     return value
 
 
 def callback(value: Callable[..., T] | None, name: str) -> Callable[..., T] | None:
     """Return a value if it is callable or None. Raises TypeError."""
     if value is not None and not callable(value):
-        raise wrong(value, name, "a function")
+        raise wrong(value, name, expected="a function")
     return value
 
 
@@ -178,8 +189,9 @@ def options(given: Iterable[str], allowed: Collection[str]) -> None:
 def many(values: object, name: str, single: str) -> None:
     """Raise TypeError if a bulk method is given a single value instead of an iterable of values.
 
-    A dict of one document's fields counts as a single value, because iterating over it would yield
-    the field names. Other mappings, such as ``dict.fromkeys(texts)``, are accepted.
+    A dict that describes one document, such as ``{"content": ...}``, is rejected too. Iterating
+    over it would yield its field names, which would be mistaken for the values. Other mappings,
+    such as ``dict.fromkeys(texts)``, are accepted.
 
     Args:
         name: The name of the argument.
@@ -189,7 +201,9 @@ def many(values: object, name: str, single: str) -> None:
         isinstance(values, Mapping) and _DOCUMENT_FIELD_BY_ARGUMENT[name] in values
     )
     if is_single or not isinstance(values, Iterable):
-        raise wrong(values, name, f"a list or another iterable (use {single}() for one value)")
+        raise wrong(
+            values, name, expected=f"a list or another iterable (use {single}() for one value)"
+        )
 
 
 def endpoints(given: object) -> dict[str, list[str]]:
@@ -207,7 +221,7 @@ def _validate_urls(given: object) -> list[str]:
     if isinstance(given, str):
         return [_validate_url(given)]
     if isinstance(given, bytes | bytearray) or not isinstance(given, Iterable):
-        raise wrong(given, "endpoints", f"URLs, as in [{_EXAMPLE_URL!r}]")
+        raise wrong(given, "endpoints", expected=f"URLs, as in [{_EXAMPLE_URL!r}]")
     return [_validate_url(url) for url in given]
 
 
@@ -221,8 +235,8 @@ def _validate_url(given: object) -> str:
         is_valid = False
     if not is_valid or not url.isprintable() or set(url) & set(" ?#"):
         # A URL with an @ may contain a password.
-        shown = "" if "@" in url else f" {url!r}"
-        raise ValueError(f"the endpoint{shown} is not a valid URL such as {_EXAMPLE_URL}")
+        url_if_safe = "" if "@" in url else f" {url!r}"
+        raise ValueError(f"the endpoint{url_if_safe} is not a valid URL such as {_EXAMPLE_URL}")
     return url.rstrip("/").removesuffix("/documents")
 
 
@@ -233,11 +247,14 @@ def without_password(url: str) -> str:
     return f"{scheme}{found}{host.rpartition('@')[2]}{slash}{path}"
 
 
-def wrong(value: object, name: str, wanted: str, conversion: str = "") -> TypeError:
-    """Build the TypeError for an argument of the wrong type."""
+def wrong(value: object, name: str, expected: str, conversion: str = "") -> TypeError:
+    """Build the TypeError for an argument of the wrong type: "NAME must be EXPECTED, not TYPE".
+
+    ``conversion`` is code that would convert the value. The message suggests it as the fix.
+    """
     found = "None" if value is None else type(value).__name__
     advice = f"; write {conversion}" if conversion else ""
-    return TypeError(f"{name} must be {wanted}, not {found}{advice}")
+    return TypeError(f"{name} must be {expected}, not {found}{advice}")
 
 
 def _suggest_text_conversion(value: object, name: str) -> str:

@@ -7,8 +7,9 @@ Rules
    token is used.
 2. If the ``token`` option is a function, it is called for the first request, and again after a
    server rejects the token. Concurrent requests share one call.
-3. A rejected request is sent again only with a different token. The token function is called at
-   most once in RENEW_S seconds, so a locked-out client does not flood the token issuer.
+3. A rejected request is sent again only if renewal gave a different token. The token function is
+   called at most once in RENEW_S seconds, so that a client whose tokens are all rejected does not
+   flood the token issuer.
 4. No error or log message contains a token. The header's ``repr`` hides the token too, because
    libraries and debuggers print headers.
 """

@@ -6,10 +6,12 @@ and because its header parser costs more CPU than the rest of a read.
 Rules
 -----
 1. A request is sent at most once, and every step is limited by the attempt's deadline.
-2. An idle connection is checked before it is reused. If the server had closed it, the request would
-   fail with an unknown outcome although the server never received it.
+2. Before an idle connection is reused, the transport checks that the server has not closed it. A
+   request on a closed connection would fail with an unknown outcome, although the server never
+   received it.
 3. A connection is reused only if its last response was complete, with no extra bytes after it.
-4. All waiting is done by sockets and ``threading``, which gevent makes cooperative.
+4. The transport waits only on sockets and ``threading`` objects. gevent patches both, so a waiting
+   request does not block other greenlets.
 """
 
 import select
@@ -35,9 +37,10 @@ if TYPE_CHECKING:
 #: A connection that was idle for longer is closed instead of reused.
 CONNECTION_IDLE_S_MAX: Final = 15.0
 _RECEIVE_BUFFER_BYTES: Final = 64 * 1024
-#: A socket's timeout may be this much too long, which saves a system call in most requests.
+#: How far a socket's timeout may exceed the time until the deadline. With this tolerance, most
+#: operations can keep the current timeout, which saves a system call.
 _TIMEOUT_SLACK_S: Final = 0.005
-#: poll() takes its timeout as 32 bits of milliseconds.
+#: The longest socket timeout. It must fit into the 32-bit millisecond argument of poll().
 _TIMEOUT_S_MAX: Final = 1_000_000.0
 
 
@@ -52,6 +55,7 @@ class _Connection:
         self.socket = connected
         self.deadline_s = deadline_s
         self.idle_since_s = 0.0
+        #: The timeout that is currently set on the socket, or -1 before the first operation.
         self._timeout_s = -1.0
         # Windows and eventlet have no poll, and select fails with descriptors above 1023.
         self._poll = select.poll() if hasattr(select, "poll") else None
@@ -104,11 +108,12 @@ class _Server:
         authority = parts.netloc.rpartition("@")[2]
         if not authority.isascii():
             authority = self.host.encode("idna").decode() + (f":{parts.port}" if parts.port else "")
+        #: The HTTP headers that every request to this server has, already formatted.
         self.header_lines = f"Host: {authority}\r\nUser-Agent: stele-python\r\n"
         if parts.username or parts.password:
             credentials = unquote(f"{parts.username}:{parts.password or ''}").encode("latin-1")
             self.header_lines += f"Authorization: Basic {b64encode(credentials).decode()}\r\n"
-        #: The most recently used connection is last.
+        #: The pooled connections. The most recently used connection is last.
         self.idle_connections: list[_Connection] = []
         #: How many requests have a connection or are opening one.
         self.active_count = 0

@@ -62,6 +62,7 @@ _ATTEMPT_TIMEOUT_S_MAX: Final = 86_400.0
 _log = logging.getLogger("stele.client")
 
 R = TypeVar("R")
+#: A callback that receives the number of documents in each finished bulk request.
 Progress = Callable[[int], None]
 #: The URLs of one region, or of a single server.
 Urls = str | Sequence[str]
@@ -118,7 +119,8 @@ class ClientCore(ABC):
         self._random = Random(secrets.randbits(64))  # noqa: S311 it spreads load
         self._region = options.get("region")
         self._endpoints = Endpoints(by_region, self._region, self._random)
-        #: The latest Stele-Routing header of any server. It specifies how keys are hashed.
+        #: The latest Stele-Routing header of any server. Its salt and prefix let the client derive
+        #: a document's id from its idempotency key.
         self._routing: Routing | None = None
         self._deadline_s = arguments.number(options.get("deadline_s", 10.0), "deadline_s")
         self._default_how = _how_or_default(options.get("how"), How())
@@ -244,8 +246,9 @@ class ClientCore(ABC):
     ) -> None:
         """Delete a document. This succeeds even if it is unknown or deleted already.
 
-        If you delete a key that was never used, creates with that key fail for 30 days, because a
-        delayed create may still be on its way. Pass ``if_match="*"`` to avoid that.
+        Deleting a key that was never used still writes a tombstone, in case a delayed create is in
+        flight. Creates with that key then fail for 30 days. Pass ``if_match="*"`` to delete only an
+        existing document.
 
         Args:
             document_id: The id of the document.
@@ -523,9 +526,10 @@ class ClientCore(ABC):
     ) -> Answer:
         """Send a request to one server, and resend it once if the server rejects a token.
 
-        If the bearer token was rejected, the request is resent with a renewed one. If a token of
-        the client's default session was rejected, the request is resent without it. A rejected
-        token of a session that the program started is an error. Raises SteleError.
+        If the bearer token was rejected, the request is resent with a renewed bearer token. If a
+        session token of the client's default session was rejected, the request is resent without
+        session tokens. Inside a ``session()`` block, a rejected session token raises InvalidSession
+        instead. Raises SteleError.
         """
         try:
             return await self._send_once(transport, endpoint, request, headers, deadline_s)
@@ -636,7 +640,7 @@ class ClientCore(ABC):
         self._update_session(latest, response)
 
     def _reject_if_stale(self, result: R, document_id: str) -> R | SteleError:
-        """Return a read's result, or an error if the result is older than the session has seen."""
+        """Return a read's result, or an error if the session has already seen a newer state."""
         session = self._session.get()
         if session is None or not isinstance(result, (Document, NotFound)):
             return result

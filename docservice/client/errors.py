@@ -73,6 +73,7 @@ __all__ = [
     "WriteTimeout",
 ]  # fmt: skip
 
+#: Whether a failed request took effect.
 Outcome = Literal["not_applied", "unknown", "applied"]
 #: The ``type`` of a problem is this path followed by its code.
 PROBLEM_TYPE_PREFIX: Final = "/problems/"
@@ -87,7 +88,9 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     detail: str = ""
     retryable: bool = False
     outcome: Outcome = "unknown"
+    #: How many replicas responded to the request, if the server reports it.
     acks: int | None = None
+    #: How many replicas had to respond for the request's consistency level.
     required: int | None = None
     trace_id: str = ""
 
@@ -233,6 +236,7 @@ _PROBLEM_TABLE: Final = """
     documents frees no space at first. Reads still work, and so do deletes until the disk is full.
 """
 _PROBLEM_ROW_PATTERN: Final = re.compile(r"(\d+) ([a-z-]+)(?: \((.+)\))?: (.+)\n((?:    .+\n)+)")
+#: The status, title and standard description of each error, by error code.
 CATALOGUE: Final[Mapping[str, Problem]] = {
     code: Problem(
         code=code,
@@ -249,12 +253,15 @@ CATALOGUE: Final[Mapping[str, Problem]] = {
 class SteleError(Exception):
     """The base class of all errors that a request can raise."""
 
+    #: Whether the failed request took effect.
     outcome: Outcome = "unknown"
+    #: Whether the same request may succeed later.
     retryable: bool = False
     #: The value of the response's Retry-After header.
     retry_after_s: float = 0.0
-    #: Whether a server examined the document. If not, the error says nothing about earlier attempts
-    #: of the same request, which may have taken effect.
+    #: Whether the error comes from a server that looked up the document. False for connection and
+    #: authorization errors, for example. Such an error does not reveal whether an earlier attempt
+    #: of the same request took effect.
     is_judged: ClassVar[bool] = True
 
     @property
@@ -366,6 +373,7 @@ class InvalidSession(ProblemError, code="invalid-session"): ...
 class NotFound(ProblemError, code="not-found"): ...
 
 
+#: HTTP 404 for an unknown URL path. A missing document raises ``NotFound`` instead.
 class NoSuchPage(ProblemError, code="no-such-page"): ...
 
 
@@ -375,6 +383,7 @@ class MethodNotAllowed(ProblemError, code="method-not-allowed"): ...
 class NotAcceptable(ProblemError, code="not-acceptable"): ...
 
 
+#: HTTP 408: the server timed out while it was reading the request.
 class RequestTimeout(ProblemError, code="request-timeout"): ...
 
 
@@ -387,6 +396,7 @@ class ContentTooLarge(ProblemError, code="content-too-large"): ...
 class BodyTooLarge(ProblemError, code="body-too-large"): ...
 
 
+#: HTTP 414: the URL's path and query string are too long.
 class TargetTooLong(ProblemError, code="target-too-long"): ...
 
 
@@ -399,6 +409,7 @@ class ExpectationFailed(ProblemError, code="expectation-failed"): ...
 class InvalidDocument(ProblemError, code="invalid-document"): ...
 
 
+#: The idempotency key belongs to a document with different content, TTL or attributes.
 class KeyReused(ProblemError, code="key-reused"): ...
 
 
@@ -411,18 +422,21 @@ class Overloaded(ProblemError, code="overloaded"): ...
 class QuotaExceeded(ProblemError, code="quota-exceeded"): ...
 
 
+#: The server received too many invalid bearer tokens, and briefly stops verifying new tokens.
 class TooManyTokens(ProblemError, code="too-many-tokens"): ...
 
 
 class HeadersTooLarge(ProblemError, code="headers-too-large"): ...
 
 
+#: HTTP 500: a bug in the server.
 class Internal(ProblemError, code="internal"): ...
 
 
 class MethodNotImplemented(ProblemError, code="not-implemented"): ...
 
 
+#: HTTP 502: the load balancer's connection to the node broke before the response arrived.
 class NodeLost(ProblemError, code="node-lost"): ...
 
 
@@ -432,6 +446,7 @@ class Unavailable(ProblemError, code="unavailable"): ...
 class TooManyConnections(ProblemError, code="too-many-connections"): ...
 
 
+#: The server's request and response buffers have reached ``http.memory_bytes_max``.
 class ShortOfMemory(ProblemError, code="short-of-memory"): ...
 
 
@@ -444,6 +459,7 @@ class WriteTimeout(ProblemError, code="write-timeout"): ...
 class ReadTimeout(ProblemError, code="read-timeout"): ...
 
 
+#: HTTP 504: the load balancer timed out while waiting for a node.
 class AnswerTimeout(ProblemError, code="no-answer"): ...
 
 
@@ -456,12 +472,15 @@ class DiskLow(ProblemError, code="disk-low"): ...
 class UpgradeNotFinalized(ProblemError, code="upgrade-not-finalized"): ...
 
 
+#: PUT /objects/KEY found different content under the key, or a recently deleted document.
 class ObjectConflict(ProblemError, code="object-conflict"): ...
 
 
+#: The bulk response reached its size limit before this operation, which must be sent again.
 class ResponseFull(ProblemError, code="response-full"): ...
 
 
+#: A later release wrote the document, in a storage format that this node cannot read.
 class UnsupportedFormat(ProblemError, code="unsupported-format"): ...
 
 
@@ -498,6 +517,7 @@ class SessionUnreachable(ProblemError, code="session-unreachable"):
     remedy = "; to accept an older state, use a new client or session"
 
 
+#: The exception class of each error code.
 PROBLEM_CLASSES: Final[Mapping[str, type[ProblemError]]] = {
     kind.code: kind for kind in ProblemError.__subclasses__()
 }

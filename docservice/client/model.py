@@ -36,8 +36,9 @@ class How(msgspec.Struct, frozen=True):
         if self.consistency is not None:
             level, levels = arguments.text(self.consistency, "consistency"), get_args(Consistency)
             if level not in levels:
-                problem = f"{level!r}, but must be one of: {', '.join(levels)}"
-                raise ValueError(f"consistency is {problem}")
+                raise ValueError(
+                    f"consistency is {level!r}, but must be one of: {', '.join(levels)}"
+                )
             _set_frozen_field(self, "consistency", level)
         if self.sloppy is not None:
             arguments.instance(self.sloppy, "sloppy", bool)
@@ -100,7 +101,9 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     created_at: datetime
+    #: When the document expires, or None if it never does.
     delete_at: datetime | None
+    #: The SHA-256 of the content, as hexadecimal digits.
     checksum: str
     #: Whether an earlier request with the same key had created the document.
     replayed: bool = False

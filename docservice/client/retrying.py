@@ -11,9 +11,9 @@ Rules
    more requests instead of several times as many.
 4. An unresponsive server is marked as suspect, and is used only if there is no other. The mark is
    cleared when the server responds, or after a delay that doubles with each failure.
-5. While a server's Retry-After is in effect, the other servers are used. If all of those are
-   suspect, the client waits for the Retry-After instead. Trying servers that are probably down
-   would waste the retry budget.
+5. While a server's Retry-After is in effect, the client uses the other servers. If all the other
+   servers are suspect, it waits until the Retry-After expires instead, because trying servers that
+   are probably down would waste the retry budget.
 6. Among the healthy servers of the nearest region, the document's replicas are preferred
    (``docservice.client.routing``). The client picks two candidates at random, and uses the one with
    the lower latency. This spreads the load, and sends few requests to a slow server.
@@ -33,12 +33,15 @@ from docservice.client import arguments
 from docservice.client.routing import Routing
 from docservice.client.threads import STATE_LOCK
 
+#: How long a server is avoided after its first failure to respond. Each further failure doubles it.
 SUSPECT_S_MIN: Final = 0.5
+#: The longest time for which an unresponsive server is avoided.
 SUSPECT_S_MAX: Final = 30.0
-#: Every delay has reached its maximum by then, and much larger powers of two would overflow.
+#: The limit on the exponent of a backoff. Every delay has reached its maximum after this many
+#: doublings, and a much larger exponent would overflow a float.
 _BACKOFF_DOUBLINGS_MAX: Final = 64
-#: The weight of the latest response time in the average.
-_LATENCY_WEIGHT: Final = 0.2
+#: The weight of the latest response time in the moving average of a server's latency.
+_LATENCY_EWMA_WEIGHT: Final = 0.2
 #: How long a server's partitions are cached. The cache must expire, because a node that gains
 #: partitions does not announce them.
 ROUTING_CACHE_TTL_S: Final = 60.0
@@ -50,10 +53,13 @@ class Retrying(msgspec.Struct, frozen=True, kw_only=True):
     #: The timeout of one attempt. The server gets slightly less, so that its own timeout response
     #: arrives in time.
     try_timeout_s: float = 2.0
+    #: The longest delay before the first retry. It doubles with each retry, up to
+    #: ``backoff_s_max``.
     backoff_s_min: float = 0.05
     backoff_s_max: float = 2.0
-    #: How many retries each request adds to the budget, and how many the budget can have.
+    #: The fraction of a retry that each request adds to the retry budget.
     budget_share: float = 0.1
+    #: The most retries that the retry budget can hold. A new client starts with this many.
     budget_max: float = 20.0
 
     def __post_init__(self) -> None:
@@ -104,14 +110,19 @@ class Endpoint(msgspec.Struct, eq=False):
 
     url: str
     region: str
-    #: The rank of its region: 0 for the preferred one, then in the order given by the caller.
+    #: The rank of the server's region: 0 for the preferred region, then in the caller's order.
     distance: int
+    #: The number of consecutive attempts to which the server did not respond.
     failures: int = 0
+    #: Until this time the server is avoided, because it did not respond.
     suspect_until_s: float = 0.0
     #: When the server's latest Retry-After expires.
     rests_until_s: float = 0.0
+    #: The moving average of the server's response times, or 0 before its first response.
     latency_s: float = 0.0
+    #: The partitions that the server owns, cached from its latest Stele-Routing header.
     routing: Routing | None = None
+    #: When the cached list of the server's partitions (``routing``) expires.
     routing_expires_at_s: float = 0.0
 
     def cache_routing(self, routing: Routing, now_s: float) -> None:
@@ -152,7 +163,7 @@ class Endpoints:
             e for e in self._all_endpoints if e.distance == self._all_endpoints[0].distance
         ]
         #: The time after which no server is suspect and no Retry-After is in effect.
-        self._last_suspension_ends_at_s = 0.0
+        self._all_available_at_s = 0.0
 
     def __len__(self) -> int:
         return len(self._all_endpoints)
@@ -168,7 +179,7 @@ class Endpoints:
             id_low_bits: The last 16 bits of the document's id, if they are known.
         """
         best = self._nearest_endpoints
-        if tried or now_s < self._last_suspension_ends_at_s:
+        if tried or now_s < self._all_available_at_s:
             best = self._best_ranked_endpoints(now_s, tried)
             first_ready = min(best, key=lambda endpoint: endpoint.rests_until_s)
             if first_ready.rests_until_s > now_s:
@@ -198,13 +209,14 @@ class Endpoints:
         ]
 
     def in_region(self, region: str) -> list[Endpoint]:
+        """Return all servers of a region."""
         return [endpoint for endpoint in self._all_endpoints if endpoint.region == region]
 
     def answered(self, endpoint: Endpoint, latency_s: float) -> None:
         """Record that a server responded, and update its average latency."""
         endpoint.failures = 0
         endpoint.suspect_until_s = 0.0
-        weight = _LATENCY_WEIGHT if endpoint.latency_s else 1.0
+        weight = _LATENCY_EWMA_WEIGHT if endpoint.latency_s else 1.0
         endpoint.latency_s += weight * (latency_s - endpoint.latency_s)
 
     def failed(self, endpoint: Endpoint, now_s: float) -> bool:
@@ -215,12 +227,10 @@ class Endpoints:
         suspect_s = SUSPECT_S_MIN * 2.0 ** min(endpoint.failures, _BACKOFF_DOUBLINGS_MAX)
         endpoint.failures += 1
         endpoint.suspect_until_s = now_s + min(suspect_s, SUSPECT_S_MAX)
-        self._last_suspension_ends_at_s = max(
-            self._last_suspension_ends_at_s, endpoint.suspect_until_s
-        )
+        self._all_available_at_s = max(self._all_available_at_s, endpoint.suspect_until_s)
         return endpoint.failures == 1
 
     def rests(self, endpoint: Endpoint, until_s: float) -> None:
         """Avoid a server until ``until_s``, because it sent Retry-After."""
         endpoint.rests_until_s = max(endpoint.rests_until_s, until_s)
-        self._last_suspension_ends_at_s = max(self._last_suspension_ends_at_s, until_s)
+        self._all_available_at_s = max(self._all_available_at_s, until_s)

@@ -28,9 +28,11 @@ _HEADER_PATTERN: Final = re.compile(
 class Routing(msgspec.Struct, frozen=True):
     """A parsed Stele-Routing header."""
 
-    #: "1" or "0" for each partition.
+    #: One character for each partition: "1" if the node owns it, otherwise "0".
     partition_bits: str
+    #: The BLAKE2b key of the hash that derives a document's id from its idempotency key.
     salt: bytes
+    #: The bytes that are prepended to an idempotency key before it is hashed.
     prefix: bytes
 
     def owns(self, id_low_bits: int) -> bool:

@@ -6,16 +6,17 @@ The client sends the token back with later requests, so that no server returns a
 Rules
 -----
 1. Tokens are stored per document, and a request sends only the tokens of its own documents. This
-   keeps tokens small, and concurrent requests for different documents do not interfere. The token
-   in a response replaces the tokens that its request sent, because it includes them.
+   keeps tokens small, and concurrent requests for different documents do not interfere. A
+   response's token includes all the information of the tokens that the request sent, so it replaces
+   them.
 2. Tokens are kept for the DOCUMENTS_MAX most recently used documents, and are never decoded.
 3. A client's default session shares no state with sessions that the program starts explicitly. The
-   program may give such a session's token to an end user, so the token must not reveal the
+   program may give an explicit session's token to an end user, so that token must not reveal the
    documents of other users.
-4. The token of a bulk response covers only the last BULK_KNOWN documents in it. For each other
-   document, the session caches whether it exists, and rejects a read that contradicts the cache.
-   Cache entries expire after RECENT_S seconds, which is enough for a write to reach all connected
-   regions.
+4. The token of a bulk response covers only the last BULK_KNOWN documents in the response. To
+   protect the other documents, the session caches whether each exists or is deleted, and rejects a
+   read that contradicts the cache. Cache entries expire after RECENT_S seconds, which is enough for
+   a write to reach all connected regions.
 5. If a document is requested by idempotency key, its tokens are stored under a placeholder id
    (``name_of``) until a response gives the real id.
 """
@@ -29,16 +30,19 @@ from docservice.client.threads import STATE_LOCK
 
 T = TypeVar("T")
 
+#: The maximum number of documents for which a session keeps tokens.
 DOCUMENTS_MAX: Final = 1024
-#: The limits of one Stele-Session header. The length is slightly below the servers' limit.
+#: The maximum number of tokens in one Stele-Session header.
 TOKENS_MAX: Final = 32
+#: The maximum length of a Stele-Session header. It is slightly below the servers' limit.
 HEADER_CHARS_MAX: Final = 6000
 #: The maximum number of tokens kept for one document, from concurrent requests.
 AT_ONCE_MAX: Final = 16
 #: How many documents the token of a bulk request covers: the last ones in the response.
 BULK_KNOWN: Final = 32
-#: The count and time limits for the documents that a bulk token does not cover (rule 4).
+#: The maximum number of entries in a session's existence cache, and in its map from keys to ids.
 RECENT_MAX: Final = 5_000
+#: How long a session caches whether a document of a bulk response exists.
 RECENT_S: Final = 60.0
 
 
@@ -86,7 +90,7 @@ class Session:
         self._tokens: dict[str, tuple[str, ...]] = {}
         #: The ids of documents that were created or requested by key.
         self._ids_by_key: dict[str, str] = {}
-        #: By document, when the entry expires and whether the document exists (rule 4).
+        #: Maps a document id from a bulk response to (expiry time, whether the document exists).
         self._existence_cache: dict[str, tuple[float, bool]] = {}
 
     @property
@@ -200,9 +204,10 @@ class Session:
             _evict_oldest(self._ids_by_key, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
-        """Discard the stored tokens of every document that has one of the given session tokens.
+        """Discard session tokens that a server has rejected.
 
-        ``tokens`` is a comma-separated list.
+        ``tokens`` is a comma-separated list. A document that has any of these tokens loses all its
+        stored tokens.
         """
         rejected = tokens.split(",")
         with STATE_LOCK:

@@ -45,7 +45,7 @@ def trust_from(ca: object) -> "SSLContext | None":
     if isinstance(ca, ssl.SSLContext):
         return ca
     if not isinstance(ca, str | Path):
-        raise wrong(ca, "ca", "the path of a file or an ssl.SSLContext")
+        raise wrong(ca, "ca", expected="the path of a file or an ssl.SSLContext")
     try:
         return ssl.create_default_context(cafile=Path(ca))
     except ssl.SSLError as error:

@@ -130,7 +130,8 @@ class _BlockingTokenSource(TokenSource):
     """
 
     _token_call: BackgroundCall[Bearer] | None = None
-    #: An async function always gets the same event loop, because it may keep connections on it.
+    #: The event loop for an async token function, with the id of the process that created the loop.
+    #: Every call uses the same loop, because the function may keep connections open on it.
     _loop: "tuple[int, AbstractEventLoop] | None" = None
 
     def __del__(self) -> None:

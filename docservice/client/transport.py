@@ -25,7 +25,7 @@ class HttpTransport:
 
     def __init__(self, connections_max: int, trust: ssl.SSLContext | None = None) -> None:
         tracing = aiohttp.TraceConfig()
-        tracing.on_request_headers_sent.append(_mark_sent)
+        tracing.on_request_headers_sent.append(_on_request_headers_sent)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(
                 limit=0, limit_per_host=connections_max, ssl=trust or True, **_keepalive_arguments()
@@ -77,7 +77,7 @@ def _keepalive_arguments() -> dict[str, Any]:
     return {"socket_factory": probed_socket} if is_supported else {}
 
 
-async def _mark_sent(
+async def _on_request_headers_sent(
     _: aiohttp.ClientSession, context: SimpleNamespace, __: aiohttp.TraceRequestHeadersSentParams
 ) -> None:
     context.trace_request_ctx.append(True)

@@ -3,10 +3,10 @@
 An operation is one create, get, delete or take (read and erase). It is a dict in the format of the
 bulk API.
 
-In a bulk call, an item that a server would reject, such as one with an invalid key, is replaced by
-an error object. That error becomes the item's result. If the items are in a list or other sequence,
-all of them are validated before anything is sent. Items of other iterables are validated as they
-are consumed.
+In a bulk call, an item that a server would reject, such as an invalid key, is not sent. Its result
+is the error that the server would have returned. An item of the wrong type raises TypeError
+instead. If the items are in a list or other sequence, all of them are validated before anything is
+sent. Items of other iterables are validated as they are consumed.
 """
 
 import re
@@ -59,22 +59,24 @@ Operation = dict[str, Any]
 
 #: A cluster's default limit on content size. Older releases cannot raise it.
 CONTENT_BYTES_MAX: Final = 2048
-#: The limits of one bulk request. The size is below nginx's default limit of 1 MiB; a larger
-#: operation is sent alone.
+#: The maximum number of operations in one bulk request.
 BULK_OPERATIONS: Final = 200
+#: The maximum size of a bulk request, which is below nginx's default limit of 1 MiB. An operation
+#: that is larger by itself is sent alone.
 BULK_REQUEST_BYTES_MAX: Final = 1_000_000
-#: JSON escapes can make text six times as long. Beyond this size, base64 is always shorter.
+#: Text whose JSON encoding is longer than this is sent as base64, because JSON escapes can make
+#: text six times as long. The value is the base64 size of the largest possible content.
 _JSON_TEXT_BYTES_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
 _RANDOM_KEY_BYTES: Final = 16
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
 _JSON_HEADERS: Final = {"Content-Type": "application/json"}
-_REJECTED_BY_PROXY: Final = "a proxy in front of the server rejected the request"
+_PROXY_REJECTION_MESSAGE: Final = "a proxy in front of the server rejected the request"
 #: The errors for statuses from a proxy, which come without a problem body.
 _PROXY_ERRORS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
-    401: (Unauthorized, _REJECTED_BY_PROXY),
-    403: (ScopeMissing, _REJECTED_BY_PROXY),
+    401: (Unauthorized, _PROXY_REJECTION_MESSAGE),
+    403: (ScopeMissing, _PROXY_REJECTION_MESSAGE),
     413: (
         BodyTooLarge,
         "a proxy rejected the body; raise its limit, which is client_max_body_size in nginx",
@@ -130,6 +132,7 @@ class _DocumentBody(msgspec.Struct):
     content: str
     encoding: Literal["base64"] | None = None
     attributes: dict[str, Any] | None = None
+    #: The decoded ``content`` if it is base64, otherwise empty.
     data: bytes = b""
 
     def __post_init__(self) -> None:
@@ -204,8 +207,11 @@ def _content_fields(content: str | bytes) -> dict[str, str]:
         return {"content": content}
     data = content.encode() if isinstance(content, str) else content
     if len(data) > arguments.CONTENT_BYTES_MAX:
-        limit = f"no cluster accepts more than {arguments.CONTENT_BYTES_MAX:,}"
-        raise refusal(ContentTooLarge, f"content is {len(data):,} bytes; {limit}")
+        raise refusal(
+            ContentTooLarge,
+            f"content is {len(data):,} bytes; "
+            f"no cluster accepts more than {arguments.CONTENT_BYTES_MAX:,}",
+        )
     if isinstance(content, str):
         if len(msgspec.json.encode(content)) <= _JSON_TEXT_BYTES_MAX:
             return {"content": content}
@@ -240,16 +246,19 @@ def about(name: str, document_id: object, key: object = None) -> Operation:
     given = str(document_id) if isinstance(document_id, UUID) else document_id
     found = arguments.text(given, "document_id")
     if not _UUID_PATTERN.fullmatch(found):
-        shown = found if len(found) <= 80 else f"{found[:80]}..."
-        raise refusal(InvalidId, f"{shown!r} is not a UUID")
+        shortened_id = found if len(found) <= 80 else f"{found[:80]}..."
+        raise refusal(InvalidId, f"{shortened_id!r} is not a UUID")
     return {"op": name, "id": found.lower()}
 
 
-def _check_key(key: str, rejected: type[ProblemError]) -> None:
+def _check_key(key: str, error_class: type[ProblemError]) -> None:
     if not arguments.is_key(key):
         # The message never quotes the key, which may be all that protects a document.
-        detail = f"it has {len(key.encode()):,} bytes, but must have {arguments.KEY_RULE}"
-        raise refusal(rejected, detail, "The key is not valid")
+        raise refusal(
+            error_class,
+            f"it has {len(key.encode()):,} bytes, but must have {arguments.KEY_RULE}",
+            title="The key is not valid",
+        )
 
 
 def creates(documents: Iterable[str | bytes | NewDocument]) -> Iterator[Operation | SteleError]:
@@ -473,9 +482,10 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
 
 
 def shows(result: Result) -> bool:
-    """Whether an operation's result shows that the document exists, or that it was deleted.
+    """Whether an operation's result reveals the document's state: either existing or deleted.
 
-    A response's session token covers only the documents for which this is true.
+    This is true for every success and for the error Deleted. A response's session token covers only
+    the documents with such a result.
     """
     return not isinstance(result, SteleError) or isinstance(result, Deleted)
 

@@ -7,9 +7,9 @@ Rules
 -----
 1. The thread is a daemon, and keeps running while the interpreter exits, because programs may write
    their last documents then, for example from a log handler.
-2. When the thread stops, it cancels all calls in flight and then exits its context manager. It
-   avoids ``asyncio.run``, because that starts another thread during cleanup. Python 3.12 forbids
-   new threads at exit.
+2. When the thread stops, it cancels all calls in flight and then exits its context manager. The
+   thread does not use ``asyncio.run``, whose cleanup starts another thread. That would fail on
+   Python 3.12, which forbids new threads while the interpreter exits.
 3. A forked child shares the event loop's epoll instance with its parent, so closing the loop would
    unregister the parent's connections. ``stop`` therefore does nothing in a child.
 """

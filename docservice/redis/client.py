@@ -43,8 +43,10 @@ class Client(msgspec.Struct, eq=False):
     #: Reserves memory until the running command has replied. Returns False if there is none.
     reserve_memory: Callable[[int], bool]
     is_authenticated: bool
+    #: The bearer token that the client sent as its password.
     token: str = ""
     name: bytes = b""
+    #: The RESP version, 2 or 3, which HELLO selects.
     protocol: int = 2
     #: Whether the client has sent MULTI, which is always rejected. Clients send a transaction's
     #: commands without waiting for that reply. Those commands must then be rejected too, or they

@@ -8,12 +8,13 @@ Rules
    command of the connection.
 2. A command is not parsed until it can start. The server stops reading the socket while it has more
    than BUFFERED_INPUT_BYTES_MAX of unparsed input. Many clients send a whole pipeline before they
-   read any reply. So the limit rises to STALLED_CLIENT_INPUT_BYTES_MAX while the client is not
-   reading.
+   read any reply, and would deadlock if the server stopped reading too. So the limit rises to
+   STALLED_CLIENT_INPUT_BYTES_MAX while the client is not reading its replies.
 3. Input, commands in flight and unsent replies count towards ``http.memory_bytes_max``.
 4. The client has ``http.body_timeout_s`` to finish sending a command, and to read a reply. An
    authenticated connection has no idle timeout, as Redis clients expect, but it may be evicted to
-   admit a new connection. The listener calls ``check`` periodically to enforce the timeouts.
+   admit a new connection. The listener calls ``check_deadlines`` periodically to enforce the
+   timeouts.
 5. Before the server closes a connection, it replies to the commands that it has received. It then
    reads and discards input for a moment. Otherwise the kernel would send a TCP reset, and the
    client could lose replies.
@@ -43,12 +44,14 @@ from kvnode.capacity.sockets import ClientSocket
 from kvnode.work import SuspendedCoroutine, start
 
 BUFFERED_INPUT_BYTES_MAX: Final = 64 * 1024
+#: The limit on unparsed input while a client is not reading its replies.
 STALLED_CLIENT_INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
-#: The room for keys in one command, in addition to the largest value. It is enough for 1,000 keys.
+#: How many bytes a command may have beyond the largest value. This is enough for 1,000 keys.
 KEY_BYTES_PER_COMMAND_MAX: Final = 256 * 1024
 #: How long a connection stays after its node has started to drain. Load balancers need that time
 #: to notice, or the client would reconnect to the same node.
 DRAIN_CLOSE_DELAY_S: Final = 1.0
+#: How long input is discarded after the last reply, so that a TCP reset does not destroy replies.
 LINGERING_CLOSE_S: Final = 1.0
 #: After this many commands in a row, other connections get their turn.
 _COMMANDS_PER_LOOP_ITERATION: Final = 128
@@ -98,12 +101,13 @@ class Connection(ClientSocket):
         self._is_closing = self._has_eof = False
         #: The error that follows all other replies, before the connection is closed.
         self._closing_error_reply = b""
-        #: The start times for the deadlines of rule 4, by the coarse clock. None means not waiting.
+        #: The times from which the timeouts are measured, by the listener's clock (``now_s``). A
+        #: time is None while its timeout is not running.
         self._opened_at_s = self._last_active_s = listener.now_s
         self._partial_command_since_s: float | None = None
         self._write_blocked_since_s: float | None = None
         self._draining_since_s: float | None = None
-        self._closed_at_s: float | None = None
+        self._lingering_since_s: float | None = None
 
     # Methods that the event loop calls.
 
@@ -155,7 +159,7 @@ class Connection(ClientSocket):
         A TLS connection cannot stay half-open, so it is closed.
         """
         self._is_closing = self._has_eof = True
-        if self._closed_at_s is not None or self._uses_tls:
+        if self._lingering_since_s is not None or self._uses_tls:
             return False
         self._process_commands()
         return True
@@ -183,10 +187,12 @@ class Connection(ClientSocket):
         """Enforce the read, write and authentication deadlines; close if the node is draining."""
         listener = self._listener
         now_s, http = listener.now_s, listener.http
-        if self._closed_at_s is not None:
+        if self._lingering_since_s is not None:
             transport = self.transport
             is_sent = not (self._uses_tls or (transport and transport.get_write_buffer_size()))
-            if now_s - self._closed_at_s > (LINGERING_CLOSE_S if is_sent else http.body_timeout_s):
+            if now_s - self._lingering_since_s > (
+                LINGERING_CLOSE_S if is_sent else http.body_timeout_s
+            ):
                 self._abort()
         elif _has_timed_out(self._write_blocked_since_s, http.body_timeout_s, now_s):
             self._abort()
@@ -205,6 +211,7 @@ class Connection(ClientSocket):
 
     @property
     def idle_since_s(self) -> float | None:
+        """The time of the last activity, or None if the connection is busy or closing."""
         is_busy = (
             self._reply_slots
             or self._blocked_command
@@ -234,7 +241,7 @@ class Connection(ClientSocket):
     def _process_commands(self) -> None:
         """Parse and start as many buffered commands as limits allow, then apply backpressure."""
         transport = self.transport
-        if self._is_processing or transport is None or self._closed_at_s is not None:
+        if self._is_processing or transport is None or self._lingering_since_s is not None:
             return
         self._is_processing, self._last_active_s = True, self._listener.now_s
         needs_input, budget = (
@@ -448,7 +455,7 @@ class Connection(ClientSocket):
 
     def _close_gracefully(self, transport: asyncio.Transport) -> None:
         self._drop_input()
-        self._closed_at_s = self._listener.now_s
+        self._lingering_since_s = self._listener.now_s
         self._write(b"", self._closing_error_reply)
         if self._has_eof:
             transport.close()

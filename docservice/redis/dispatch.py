@@ -30,9 +30,11 @@ from kvnode.ports import Clock
 from kvnode.security.tokens import Scope
 from kvnode.topology.settings import ClusterSettings
 
+#: The maximum arity of a variadic command, which only the parser's limit restricts.
 _UNLIMITED_ARGUMENTS: Final = ARGUMENTS_MAX
 _ALLOWED_BEFORE_AUTH: Final = frozenset({"auth", "hello", "quit"})
 _ALLOWED_IN_TRANSACTION: Final = frozenset({"exec", "discard", "quit"})
+#: For each token scope, the request counter that a command with that scope counts towards.
 _TRAFFIC_KIND_BY_SCOPE: Final = {
     Scope.CREATE: "creates",
     Scope.READ: "reads",

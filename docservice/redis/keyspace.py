@@ -5,9 +5,10 @@ Rules
 1. Redis clients have no sessions and cannot choose a consistency level, yet they expect to read
    their own writes on any connection. So writes always use a strict (not sloppy) majority quorum.
    By default, reads use one too.
-2. Programs rely on only one of several concurrent SET NX, GETDEL or DEL commands succeeding, for
-   example to take a lock. These commands therefore need a majority in every region. GETDEL and DEL
-   use Stele's atomic read-and-erase operation (a *take*), which writes nothing for an absent key.
+2. When several SET NX, GETDEL or DEL commands race for a key, programs expect only one to succeed,
+   for example to acquire a lock. These commands therefore need a majority in every region. GETDEL
+   and DEL use Stele's atomic read-and-erase operation (a *take*), which writes nothing for an
+   absent key.
 3. A command with several keys is not atomic. It handles ``concurrency`` keys at a time.
 """
 
@@ -47,9 +48,10 @@ ReplyOrCoroutine = bytes | Coroutine[Any, Any, bytes]
 _FetchDocument = Callable[[DocumentService, DocumentId, float], Awaitable[Create | None]]
 
 MGET_BYTES_MAX: Final = 16 * 1024 * 1024
-#: Limits on the keys that one connection has in flight, and on the possible size of their values.
+#: The maximum number of keys that one connection processes concurrently.
 _CONCURRENCY_MAX: Final = 64
-_CONCURRENT_BYTES_MAX: Final = 8 * 1024 * 1024
+#: Concurrency is reduced so that the values in flight fit into this size, even at their largest.
+_VALUE_BYTES_IN_FLIGHT_MAX: Final = 8 * 1024 * 1024
 #: The first pause of a SET that waits for a concurrent one. Each further pause is twice as long.
 _CONFLICT_POLL_INITIAL_S: Final = 0.002
 
@@ -61,8 +63,9 @@ class KeyCommands:
         redis, majority = settings.redis, resolve_quorum("quorum", settings.replication.copies)
         self._now_s, self._wall_ms = clock.monotonic_s, clock.wall_ms
         self._timeout_s = settings.http.request_timeout_ms / 1000
+        #: How many keys one connection may process concurrently.
         self.concurrency = min(
-            _CONCURRENCY_MAX, _CONCURRENT_BYTES_MAX // settings.documents.content_bytes_max
+            _CONCURRENCY_MAX, _VALUE_BYTES_IN_FLIGHT_MAX // settings.documents.content_bytes_max
         )
         self._majority_read_options = self._read_options = ReadOptions(majority, sloppy=False)
         if redis.read_consistency == "one":
@@ -151,9 +154,10 @@ class KeyCommands:
                 added = sum(len(create.content) for create in creates if create is not None)
                 size += added
                 if size > MGET_BYTES_MAX:
-                    limit = f"{MGET_BYTES_MAX >> 20} MiB"
+                    limit_mib = MGET_BYTES_MAX >> 20
                     raise CommandError(
-                        "response-full", f"ERR the values exceed {limit}; send fewer keys per MGET"
+                        "response-full",
+                        f"ERR the values exceed {limit_mib} MiB; send fewer keys per MGET",
                     )
                 # The values are copied once more, into the reply.
                 if not client.reserve_memory(2 * added):
@@ -315,6 +319,7 @@ def _document_id_of_key(documents: DocumentService, key: bytes) -> DocumentId:
 
 
 def _origin_log_fields() -> dict[str, str]:
+    """Return the log fields that mark a request as coming from the Redis port."""
     return {"protocol": "redis"}
 
 

@@ -8,8 +8,9 @@ Rules
 1. A command is an array of bulk strings, or an inline command: a line of words without quotes.
 2. Commands are parsed one at a time, on demand, so that AUTH can raise the size limit for the next
    command.
-3. A command beyond a limit is discarded as it arrives, and the following commands are still parsed.
-4. The result does not depend on how the input is split, and the time is linear in its length.
+3. A command that exceeds a size limit is discarded as it arrives, without being buffered. The
+   commands after it are still parsed.
+4. The result does not depend on how the input is split into chunks, and parsing takes linear time.
 5. An HTTP request is rejected. Otherwise a web page could send commands in the body of a POST.
 """
 
@@ -27,7 +28,8 @@ _SEARCH_HTTP_VERSION: Final = re.compile(rb" HTTP/[0-9.]+\s*\Z").search
 _ASTERISK: Final = ord("*")
 #: The memory overhead of one argument.
 _ARGUMENT_OVERHEAD_BYTES: Final = 64
-#: By length, the headers of the arguments that ``parse_single_argument_command`` accepts.
+#: The bulk string header for each length, such as ``b"$3"`` at index 3. These are precomputed for
+#: ``parse_single_argument_command``.
 _BULK_HEADER_BY_LENGTH: Final = tuple(b"$%d" % length for length in range(512))
 
 
@@ -40,6 +42,7 @@ class CommandTooLarge(Exception):
 
     def __init__(self, argument_count: int, size: int) -> None:
         super().__init__(argument_count, size)
+        #: The command's number of arguments, including its name, and their total length in bytes.
         self.argument_count, self.size = argument_count, size
 
 
@@ -68,13 +71,14 @@ class Parser:
         self.bytes_max = bytes_max
         #: The input that is being parsed, and the position in it.
         self._input_being_parsed, self._position = b"", 0
-        #: Later input. To keep parsing linear, it is appended only once ``_bytes_needed`` bytes
-        #: have arrived.
+        #: Input that arrived after ``_input_being_parsed``. Parsing resumes only when it has
+        #: ``_bytes_needed`` bytes, so that a large argument is not copied again for every chunk.
         self._buffered_input, self._bytes_needed = bytearray(), 1
-        #: The current command: its parsed arguments, and the total and missing argument counts.
+        #: The arguments of the current command that have been parsed so far.
         self._arguments: list[bytes] = []
+        #: How many arguments the current command has, and how many are still to be parsed.
         self._argument_count = self._missing_argument_count = 0
-        #: The total length of these arguments, including discarded ones.
+        #: The total length of the current command's arguments so far, including discarded ones.
         self._argument_bytes = 0
         #: How many bytes of the current argument are still to be discarded.
         self._bytes_to_discard = 0

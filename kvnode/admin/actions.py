@@ -23,12 +23,13 @@ from kvnode.views.nodes import (
 def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
     """Return all routes of a node's admin API.
 
-    ``from_cluster_file`` holds the settings exactly as written in the cluster file. The node's
-    own settings may differ, because it lowers some limits to fit the machine.
+    ``from_cluster_file`` holds the settings exactly as written in the cluster file. The settings in
+    effect may differ, because a node lowers some limits to fit its machine.
     """
     background, changes = node.background, node.layout_changes
 
     def report_route(path: str, build: Callable[..., RouteResult], *, brief: bool = False) -> Route:
+        """Build a GET route that responds with ``build(node)``."""
         return Route("GET", path, partial(build, node), supports_brief_response=brief)
 
     return [
@@ -95,7 +96,7 @@ def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | 
     other = node.access.with_current_address(known[name])
     url = f"http{'s' if node.certificates else ''}://{host_and_port(other.host, other.ops_port)}"
     raise Refused(
-        f"this is {node.own_settings.id}, not {name}; "
+        f"the request for node {name} was sent to node {node.own_settings.id}; "
         f"send the request to {url}/admin/nodes/{name}/drain"
     )
 

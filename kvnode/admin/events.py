@@ -6,11 +6,11 @@ server-sent events.
 Rules
 -----
 1. Events are numbered from 1 without gaps. Only the last EVENTS_KEPT stay in memory. Numbering
-   starts again after a restart, so an event id also contains an id for this run of the process (its
-   *incarnation*).
-2. Logging never waits for a reader. The server keeps only each reader's position, because a queue
-   per reader could grow. It disconnects a reader whose next event was evicted, or that reads
-   nothing for READER_STALL_TIMEOUT_S. It counts these disconnections.
+   starts again after a restart. An event id therefore has two parts: the event's number, and the
+   *incarnation*, which identifies this run of the process.
+2. Logging never waits for a reader. The server keeps only each reader's position, because a slow
+   reader's queue could grow without limit. It disconnects a reader whose next event was evicted, or
+   that reads nothing for READER_STALL_TIMEOUT_S. It counts these disconnections.
 3. A new reader first gets all events in memory. A reader that sends Last-Event-ID resumes after
    that event, and is told how many events it missed. When a reader has caught up, the server sends
    the comment line ``: live``. It then sends new events every POLL_INTERVAL_S.
@@ -33,6 +33,7 @@ HEARTBEAT_INTERVAL_S: Final = 5.0
 READER_STALL_TIMEOUT_S: Final = 10.0
 EVENT_STREAMS_MAX: Final = 32
 _EVENTS_PER_WRITE: Final = 100
+#: A function that writes server-sent events to one client's response.
 EventWriter = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
 
 
@@ -76,8 +77,8 @@ class EventRing:
         """Find where to resume the stream for a client that last received the event ``last_id``.
 
         Returns two numbers: the position to pass to ``events_after``, and how many events were
-        evicted before the client received them. If ``last_id`` is absent or predates a restart, the
-        stream starts at the oldest event in memory.
+        evicted before the client received them. If ``last_id`` is None or is from before this
+        process started, the stream starts at the oldest event in memory.
         """
         incarnation, _, digits = (last_id or "").partition("-")
         if not last_id or not (digits.isascii() and digits.isdigit()):

@@ -23,7 +23,7 @@ from kvnode.views.findings import Finding, Severity, describe, make_finding
 from kvnode.views.nodes import DrainState
 from kvnode.views.templates import FindingValues
 
-#: The names of the checks that other modules look up.
+#: Other modules find these two health checks by name.
 EVENT_LOOP_LAG_CHECK_NAME: Final = "lag"
 MEMBERSHIP_CHECK_NAME: Final = "membership"
 #: Event loop lag above this is reported, because it delays every request. The lag is an average
@@ -34,13 +34,17 @@ EVENT_LOOP_LAG_WARNING_S: Final = 1.0
 _SLOW_DISK_WRITE_S: Final = 0.3
 #: A purge is reported as stuck after waiting this long for a node.
 PURGE_STUCK_AFTER_S: Final = 300.0
-#: Anti-entropy is reported as late after this many missed rounds, and at least this many seconds.
+#: Anti-entropy repair with a peer is overdue if none has completed for this many repair intervals.
 _REPAIR_OVERDUE_AFTER_ROUNDS: Final = 3
+#: A repair is never reported as overdue before this time, even if the repair interval is short.
 _REPAIR_OVERDUE_MIN_S: Final = 60.0
-#: If gossip about a peer is this much newer than the lost connection, other nodes still reach it.
+#: If gossip shows that a peer was active at least this long after this node lost its connection to
+#: the peer, then other nodes can still reach that peer.
 _GOSSIP_AFTER_DISCONNECT_MIN_S: Final = 1.0
-#: A shorter downtime of the whole cluster delays removals too little to report.
+#: Downtime of the whole cluster delays the removal of expired and deleted documents. The delay is
+#: reported only if the downtime was longer than this.
 _DOWNTIME_REPORT_MIN_S: Final = 3_600.0
+#: The text of the warning about a cluster that runs with ``insecure = true``.
 INSECURE_WARNING: Final = describe(make_finding("openness", "")).symptom
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
@@ -147,6 +151,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     jump = FindingValues(jump_s=abs(jump_s), left_s=guard.seconds_until_confirmed)
 
     def finding_if(code: Code, applies: object, **values: Unpack[FindingValues]) -> list[Finding]:
+        """Return a list with one finding about this node if ``applies`` is true, or else []."""
         return [make_finding(code, own, **values)] if applies else []
 
     return {
@@ -354,7 +359,8 @@ def _blocked_purge_findings(node: Node) -> Iterator[Finding]:
 def _antientropy_findings(node: Node) -> Iterator[Finding]:
     """Yield findings about anti-entropy repairs that are overdue or pending.
 
-    A repair is pending if this node has dropped writes that it stored for hinted handoff.
+    A repair is pending if this node has dropped writes that it stored for hinted handoff. The
+    target node has missed these writes, and now needs the repair to receive them.
     """
     settings, now_ms = node.settings, node.clock.wall_ms()
     intervals_s = {node.region: settings.antientropy.interval_s}

@@ -68,7 +68,7 @@ _PATH_PREFIXES_WITH_HOST_CHECK: Final = ("/admin/", "/ui")
 #: Host headers that name this machine.
 _LOOPBACK_HOST_PATTERN: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d{1,5})?")
 _PORT_SUFFIX_PATTERN: Final = re.compile(r":\d{1,5}\Z")
-#: The request key for the authenticated operator, in a secure cluster.
+#: In a secure cluster, ``request[OPERATOR_REQUEST_KEY]`` holds the operator's name and permissions.
 OPERATOR_REQUEST_KEY: Final = web.RequestKey("operator", Grant)
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
 #: The extra response headers for each error status.
@@ -77,10 +77,11 @@ _ERROR_HEADERS: Final = {
     429: {hdrs.RETRY_AFTER: "1"},
     503: {hdrs.RETRY_AFTER: "1"},
 }
-#: How often a long-running response checks its operator's credentials again; see rule 5.
+#: How often an event stream checks that the operator's token has not expired or been revoked.
 REAUTHENTICATE_INTERVAL_S = 5.0
-#: Both connection limits include event streams; see rule 4.
+#: Above this many connections, including event streams, the oldest idle ones are closed (rule 4).
 CONNECTIONS_MAX: Final = 48
+#: At this many connections, including event streams, new connections are rejected.
 CONNECTIONS_HARD_MAX: Final = 64
 #: The size limit of a header line, which must fit a token.
 _HEADER_LINE_BYTES_MAX: Final = TOKEN_LENGTH_MAX + 1024
@@ -95,8 +96,9 @@ _OVERLOAD_RESPONSE: Final = (
     % (len(_TOO_MANY_CONNECTIONS_MESSAGE), _TOO_MANY_CONNECTIONS_MESSAGE)
 )
 
-#: A route's result. A job is sent as its state with status 202, None as the node's readiness after
-#: the action, and bytes unchanged. A GET without path parameters also gets a ``version`` field.
+#: The return value of a route's handler. For a ``Job``, the server responds with status 202 and the
+#: job's state. For None, it responds with the node's readiness. Bytes are sent unchanged, and other
+#: values as JSON. The JSON for a GET without path parameters also gets a ``version`` field.
 RouteResult = Job | msgspec.Struct | dict[str, Any] | bytes | None
 
 
@@ -134,7 +136,8 @@ class AdminListenerConfig(msgspec.Struct):
     #: The authenticator and the TLS context of a secure cluster. Set both or neither.
     operators: OperatorAuthenticator | None = None
     tls: ssl.SSLContext | None = None
-    #: The nodes' host names, if the cluster sets ``insecure = true``; see rule 1.
+    #: The nodes' host names, which a Host header may contain if ``insecure = true`` is set (rule
+    #: 1).
     allowed_hosts: frozenset[str] | None = None
 
 
@@ -217,6 +220,7 @@ class AdminListener:
         await self._runner.cleanup()
 
     def _new_connection(self) -> asyncio.Protocol:
+        """Create the protocol for a new connection, and enforce the connection limits (rule 4)."""
         create_protocol = self._runner.server
         assert create_protocol is not None, "a connection arrived before the server was set up"
         connections = create_protocol.connections

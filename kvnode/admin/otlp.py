@@ -54,11 +54,13 @@ class OtlpExporter:
         self.queue: deque[Span] = deque()
         self._stopping = asyncio.Event()
         self._export_task = asyncio.create_task(self._export_until_stopped(), name="otlp")
-        #: Whether a loss was logged, and no batch has arrived since.
+        #: Whether a failed export was logged, and no export has succeeded since.
         self._is_export_failure_logged = False
         self._export_failure_logged_at_s = -inf
         self.sent_count = 0
+        #: The number of spans that were dropped because the queue was full.
         self.overflow_count = 0
+        #: The number of spans that were dropped because their export failed.
         self.lost_count = 0
 
     def put(self, span: Span) -> None:

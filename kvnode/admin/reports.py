@@ -3,8 +3,8 @@
 The responses are the structs of ``kvnode.views``, which commands and the console decode.
 
 Tools that query all nodes of a large cluster request ``brief`` responses, which omit healthy
-members and the layout entries of other nodes. With a thousand nodes, the full responses would add
-up to a hundred megabytes of nearly identical data.
+members, and the layout entries of all nodes except the responding one. With a thousand nodes, the
+full responses would add up to a hundred megabytes of nearly identical data.
 """
 
 from collections import Counter
@@ -142,6 +142,7 @@ def report_lifecycle(node: Node) -> nodes.LifecycleView:
     now_ms = node.clock.wall_ms()
 
     def count_partitions_with_family(family: Family) -> int:
+        """Count the partitions that contain records of one kind, such as tombstones."""
         partitions = range(forest.partitions)
         return sum(
             forest.oldest_bucket_number(family, partition) is not None for partition in partitions

@@ -6,8 +6,8 @@ By default it lists the traces in this process's memory, without querying other 
     ?limit=N                1..500, default 50
 
 ``?document=ID`` lists a document's traces, and ``/admin/traces/TRACEID`` shows one trace or returns
-404. Both query all nodes and include spans. Nodes that do not respond within PEER_TIMEOUT_S are
-listed, because their spans are missing.
+404. Both query all nodes and include spans. If a node does not respond within PEER_TIMEOUT_S, its
+spans are missing, and the response lists that node as unresponsive.
 """
 
 import re
@@ -50,13 +50,13 @@ class TraceEndpoints(msgspec.Struct):
         """List the traces that a query selects. Raises Malformed if the query is invalid."""
         for name in query:
             if name not in ("order", "limit", "document"):
-                raise Malformed("unknown query parameter; use order, limit or document")
+                raise Malformed("unknown query parameter; use 'order', 'limit' or 'document'")
         order, limit = query.get("order", "newest"), query.get("limit", str(_LISTED_TRACES_DEFAULT))
         if order not in ("newest", "slowest"):
-            raise Malformed("the query parameter order must be newest or slowest")
+            raise Malformed("the query parameter 'order' must be 'newest' or 'slowest'")
         if not (limit.isascii() and limit.isdigit() and 1 <= int(limit) <= _LISTED_TRACES_MAX):
             raise Malformed(
-                f"the query parameter limit must be a number from 1 to {_LISTED_TRACES_MAX}"
+                f"the query parameter 'limit' must be a number from 1 to {_LISTED_TRACES_MAX}"
             )
         unresponsive: list[NodeId] = []
         if "document" in query:

@@ -37,6 +37,7 @@ V1_CONTENT_BYTES_MAX: Final = 2048
 #: The key of the entry that records the time of the latest backup.
 BACKUP_TIME_KEY: Final = b"b"
 
+#: A key-value pair that holds a token revocation, a tenant quota or the latest backup's time.
 Entry = tuple[bytes, bytes]
 
 
@@ -52,7 +53,8 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
     created_at_ms: int = 0
     #: 0 if the document never expires.
     expires_at_ms: int = 0
-    #: The fingerprint of a keyed create's request body, in hexadecimal.
+    #: A hash of the checksum, the TTL and the attributes, in hexadecimal. Only a document with an
+    #: idempotency key or with attributes has it.
     fingerprint: str = ""
     #: The stored checksum in hexadecimal; omitted if it equals the SHA-256 of ``content``.
     checksum: str = ""
@@ -61,11 +63,11 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
     delete_at_ms: int = 0
     #: Whether the document was deleted and its tombstone purged. No other field is set then.
     purged: bool = False
-    #: Set if ``content`` is not the text itself. Content that is not UTF-8 needs it.
+    #: "base64" if ``content`` is Base64-encoded, which is required for content that is not UTF-8.
     encoding: Literal["base64"] | None = None
     #: ``Create.attributes``, which backups never interpret. JSON holds bytes in Base64.
     attributes: bytes = b""
-    #: Whether the deletion erases the content.
+    #: Whether the document was erased, that is, deleted with its content removed from disk.
     erased: bool = False
 
     @property
@@ -116,7 +118,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
     records_per_partition: int = msgspec.field(name="records")
     #: The region of each member, except in regions that were declared gone.
     members: dict[str, str]
-    #: Identifies the cluster's secret, from which the stored ids of tenants' documents derive.
+    #: An id of the cluster secret. The stored ids of tenants' documents depend on that secret.
     secret_id: str
     #: The node's clock.
     now_ms: int
@@ -148,9 +150,11 @@ class TreeRange(msgspec.Struct, frozen=True, array_like=True, order=True):
     """
 
     partition: int
+    #: The kind of records in the range: LASTING, EXPIRING or DELETED.
     family: int
     #: The number of the first leaf, or of the bucket.
     number: int
+    #: The number of adjacent leaves.
     count: int = 1
 
 
@@ -166,25 +170,27 @@ class Tree(msgspec.Struct, frozen=True, array_like=True):
     """The Merkle tree digests of one partition on one node."""
 
     partition: int
-    #: Whether the node is a replica that is not fenced. Other nodes send no digests.
+    #: Whether the node is a replica of the partition and serves it. If not, it sends no digests.
     is_serving: bool
-    #: Whether the node has records of this partition but is fenced.
+    #: Whether the node has records of the partition, but does not serve them until it has rebuilt
+    #: the partition from another replica.
     is_fenced: bool
     #: Whether the node holds hints for this partition.
     has_hints: bool
     #: The digest of each leaf, 8 bytes each.
     leaf_digests: bytes = b""
-    #: The family, number and digest of each bucket whose time has not passed.
+    #: The record family, number and digest of each time bucket that is not yet due for removal.
     buckets: list[tuple[int, int, int]] = []
-    #: The first time bucket of documents with a TTL whose time has not passed.
+    #: The number of the first time bucket whose documents have not all expired.
     first_unexpired_ttl_bucket: int = 0
-    #: The first time bucket of tombstones whose purge time has not passed.
+    #: The number of the first time bucket whose tombstones are not all due for purging.
     first_unpurged_tombstone_bucket: int = 0
 
 
 class Trees(msgspec.Struct, frozen=True):
     """The response to ``TreesRequest``."""
 
+    #: The Merkle tree digests of each requested partition.
     trees: list[Tree]
 
 
@@ -204,8 +210,9 @@ class HintedWritesRequest(msgspec.Struct, tag="hinted", frozen=True):
     """Requests the writes that a node stores for hinted handoff. The response is ``Rows``."""
 
     partition: int
-    #: Continue after the hint with this target node and this id.
+    #: The target node of the last hint on the previous page.
     target: str = ""
+    #: The document id of the last hint on the previous page.
     after: bytes = b""
 
 
@@ -213,10 +220,10 @@ class RecordsRequest(msgspec.Struct, tag="records", frozen=True):
     """A request for some records, merged from all their replicas. The response is ``Rows``."""
 
     ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_PER_REQUEST_MAX)]
-    #: The backup has these documents as live at this time (0 = unknown).
+    #: A Unix time at which, according to the backup, these documents existed (0 = unknown).
     known_live_at_ms: int = msgspec.field(default=0, name="alive_ms")
-    #: The newest record version that the sender understands. From 2 on it also understands
-    #: ``Rows.skipped_id_count``.
+    #: The newest record format version that the sender can read. A sender that specifies 2 or more
+    #: must also handle ``Rows.skipped_id_count``.
     record_version: int = 1
 
 
@@ -228,7 +235,9 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
     id: bytes
     digest: int
+    #: The kind of record: LASTING, EXPIRING or DELETED.
     family: int
+    #: The number of the Merkle tree leaf or time bucket that contains the record.
     number: int
     #: The record as a ``Line`` in JSON, if lines were requested.
     line: bytes = b""
@@ -238,16 +247,19 @@ class Rows(msgspec.Struct, frozen=True):
     """One page of records, and the position at which to continue."""
 
     rows: list[Row]
-    #: Ids that a majority of replicas in each region reported as unknown, and that no replica has.
+    #: Ids for which no record was found, as confirmed by a majority of the replicas in each region.
     absent_ids: list[bytes] = msgspec.field(default_factory=list, name="absent")
-    #: Ids that no replica has either, but that cannot have been deleted: no tombstone was purged
-    #: since ``RecordsRequest.known_live_at_ms``.
+    #: Ids of documents that were lost. No replica has a record of them. A delete cannot explain
+    #: that, because no tombstone was purged since ``RecordsRequest.known_live_at_ms``.
     lost_ids: list[bytes] = msgspec.field(default_factory=list, name="lost")
-    #: The next request's position: the remaining ranges, and the target and id to continue after.
+    #: The Merkle tree ranges to request next.
     remaining_ranges: list[TreeRange] = msgspec.field(default_factory=list, name="places")
+    #: The value for ``target`` in the next ``HintedWritesRequest``.
     target: str = ""
+    #: The document id after which the next page starts.
     after: bytes = b""
-    #: How many of the last ids of ``RecordsRequest`` were over the byte limit. Request them again.
+    #: How many ids at the end of ``RecordsRequest.ids`` were skipped because the response reached
+    #: its size limit. The caller must request them again.
     skipped_id_count: int = msgspec.field(default=0, name="skipped")
 
 
@@ -266,7 +278,8 @@ class RestoreBatch(msgspec.Struct, frozen=True):
     """Body of ``POST /admin/restore``: documents to restore, sent to one of their replicas."""
 
     lines: list[Line]
-    #: The backup has every delete that was acknowledged before this time (0 = it may lack some).
+    #: The backup contains every delete that was acknowledged before this Unix time (0 = no such
+    #: guarantee).
     complete_to_ms: int = 0
 
 
@@ -277,7 +290,7 @@ class RestoreResult(msgspec.Struct):
     restored: int = 0
     #: Documents that this cluster already had.
     already_present: int = msgspec.field(default=0, name="known")
-    #: Tombstones.
+    #: Lines of the backup that record a deleted document (tombstones).
     deletions: int = 0
     #: Documents that are live in the backup but were deleted in this cluster.
     still_deleted: int = 0

@@ -3,9 +3,9 @@
 Rules
 -----
 1. A *watermark* is the time up to which another region's writes have arrived
-   (``kvnode.replica.watermarks``). Each node reports a watermark that is valid for its whole
-   region. The reports can differ: for example, a node that has just started has an earlier
-   watermark. This module uses the most advanced one.
+   (``kvnode.replica.watermarks``). Each node's watermark is valid for its whole region, but it may
+   be out of date, for example if the node has just started. This module therefore uses the latest
+   watermark that any node of the region reports.
 2. A write for another region waits in a queue (the *outbox*) on the node that coordinated it. The
    count of queued writes includes only the nodes that responded.
 3. Region A is *cut off* from region B if none of A's responding nodes can reach a node in B. That
@@ -23,8 +23,8 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.nodes import DrainState, NodeStatus, RegionLinkView
 
-#: Replication lag above this is reported. A large region takes a few seconds to agree on its
-#: watermark (``kvnode.services.regions.watermark_tree``).
+#: Replication lag above this is reported. A few seconds are normal in a large region, whose nodes
+#: need that long to combine their progress (``kvnode.services.regions.watermark_tree``).
 REPLICATION_LAG_WARNING_S: Final = 15.0
 
 
@@ -122,11 +122,11 @@ class RegionPair(msgspec.Struct, frozen=True):
     #: of ``target`` knows the watermark.
     watermark_ms: int | None
     lag_s: float | None
-    #: The node of ``source`` whose watermark is the oldest.
+    #: The node of ``source`` whose writes reach ``target`` with the longest lag.
     slowest_node: str | None = msgspec.field(name="slowest")
-    #: The number of queued writes.
+    #: The number of writes that the nodes of ``source`` have queued for ``target``.
     queued_writes: int = msgspec.field(name="waiting")
-    #: The used share of the fullest outbox.
+    #: How full the fullest node's queue of writes for ``target`` is (1 = at its limit).
     outbox_fullness: float = msgspec.field(name="fullness")
     #: Partitions with a pending anti-entropy repair, because queued writes were dropped.
     pending_repairs: int = msgspec.field(name="comparisons_owed")

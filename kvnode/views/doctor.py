@@ -55,7 +55,7 @@ SettingsTables = Mapping[str, Mapping[str, Any]]
 _BACKUP_AGE_WARNING_S: Final = 26 * 3600.0
 #: Two disconnected nodes are reported after this time. A normal reconnect is faster.
 DISCONNECTED_WARNING_S: Final = 3.0
-#: An outbox for another region is reported once this share of it is used.
+#: A node's queue of writes for another region is reported when it reaches this share of its limit.
 _OUTBOX_FULLNESS_WARNING: Final = 0.5
 #: A layout change is reported as stuck after this long without progress.
 LAYOUT_STUCK_AFTER_S: Final = 300.0
@@ -179,8 +179,9 @@ def _suspected_peer_findings(
 ) -> Iterator[Finding]:
     """Yield a finding for each node that its peers consider failed or unreachable.
 
-    ``others`` holds the findings collected so far. If they already show that the cluster is
-    degraded, the nodes in ``views`` are skipped. Nodes that were not queried are always reported.
+    ``others`` holds the findings collected so far. If one of them already shows that the cluster is
+    degraded, it probably explains the suspicion. In that case, this function reports only the
+    suspected nodes that were not queried, that is, the nodes missing from ``views``.
     """
     queried, is_explained = {view.node.id for view in views}, _has_degraded_member(views, others)
     suspecting: dict[str, list[str]] = {}
@@ -198,8 +199,9 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
     """Yield each node's findings. Nodes that are down come first, as they cause other problems.
 
     Args:
-        stuck: The ids of the nodes that were already reported as rebuilding their partitions. Such
-            a node gets a "not ready" finding only if it has several reasons for not being ready.
+        stuck: The ids of the nodes that were already reported as rebuilding their partitions. A
+            "not ready" finding would repeat that report, so it is omitted unless the node has a
+            second reason for not being ready.
     """
     reported_regions = {*gone_regions(views), *unreachable_regions(views)}
     order = [*reversed(NodeState)]
@@ -391,9 +393,10 @@ def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 def _disconnected_group_pairs(
     disconnected: _DisconnectedPeers,
 ) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield pairs of node groups, where no node of one group can reach a node of the other.
+    """Group the nodes by the peers that they cannot reach, and yield the disconnected groups.
 
-    If the nodes within one group cannot reach each other, the pair contains that group twice.
+    In each yielded pair, no node of the first group can reach a node of the second group. A group
+    whose own nodes cannot reach each other is paired with itself.
     """
     by_peers: dict[frozenset[str], list[str]] = {}
     for node, others in disconnected.items():
@@ -419,9 +422,9 @@ def _disconnected_group_pairs(
 def unreachable_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
     """Return the regions in which no node responds, each with its node ids.
 
-    Such a region gets one finding, instead of one per node. A refused connection counts as a
-    response, because it shows that the host is reachable. If every region is unreachable, the
-    result is empty.
+    Such a region gets one finding, instead of one per node. A region is not included if one of its
+    hosts refuses the connection, because that host is reachable. If every region is unreachable,
+    the result is empty.
     """
     states: dict[str, dict[str, NodeState]] = {}
     for view in views:
@@ -534,6 +537,11 @@ def layout_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 def _layout_change_finding(
     newest: LayoutView, current: Sequence[LayoutView], responding: Sequence[str]
 ) -> Finding:
+    """Report a region's layout change as waiting for unresponsive nodes, stuck, or in progress.
+
+    ``current`` has the reports of the nodes that know the latest layout, and ``newest`` is one of
+    these reports. ``responding`` has the ids of all nodes that responded.
+    """
     about = f"region {newest.region}"
     missing = [name for name in newest.own_layout.ids if name not in responding]
     if newest.wait_reason_by_node and missing:

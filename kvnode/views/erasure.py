@@ -30,6 +30,7 @@ class NodeReceipt(msgspec.Struct):
     #: The kinds of rows that still had the content when the node received the request.
     removed_from: list[str] = []
     rewritten_bytes: int = 0
+    #: Directories of databases that the node no longer uses. An erasure does not rewrite them.
     old_database_directories: list[str] = msgspec.field(default_factory=list, name="set_aside")
     #: Why the state is "failed" or "unreachable".
     reason: str = ""

@@ -33,7 +33,8 @@ _NODES_IN_COMMAND_MAX: Final = 9
 class Finding(msgspec.Struct, frozen=True):
     """One problem or notice about a cluster, as a stable code with a severity and details."""
 
-    #: Not a ``Code``, because a node of a newer release may report one that is unknown here.
+    #: A code from the catalog. The type is ``str``, because a newer node may report an unknown
+    #: code.
     code: str
     severity: Severity
     #: What the finding is about: node ids, or names such as ``region b`` and ``edge``.
@@ -111,14 +112,14 @@ def group_findings(findings: Iterable[Finding]) -> list[Finding]:
 
 def _merge_findings(group: Sequence[Finding]) -> Finding:
     values = {
-        name: _distinct_values([finding.values.get(name) for finding in group])
+        name: _distinct_values_or_single_value([finding.values.get(name) for finding in group])
         for name in group[0].values
     }
     nodes = list(dict.fromkeys(name for finding in group for name in finding.nodes))
     return Finding(group[0].code, group[0].severity, nodes, values)
 
 
-def _distinct_values(values: Iterable[object]) -> object:
+def _distinct_values_or_single_value(values: Iterable[object]) -> object:
     distinct = list(dict.fromkeys(item for value in values for item in as_list(value)))
     return distinct[0] if len(distinct) == 1 else distinct
 

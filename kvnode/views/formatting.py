@@ -7,7 +7,8 @@ from typing import Final
 #: A list with more names than this is shortened to its first ``_SHORTENED_LIST_LENGTH``.
 LISTED_NAMES_MAX: Final = 5
 _SHORTENED_LIST_LENGTH: Final = 3
-#: Larger clusters are summarised, and only some of their nodes are queried about all members.
+#: A cluster with more nodes than this counts as large. For a large cluster, tools summarise their
+#: output, and request the full list of members from only some nodes.
 LARGE_CLUSTER_THRESHOLD: Final = 30
 
 

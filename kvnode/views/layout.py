@@ -47,6 +47,7 @@ class RegionLayout(msgspec.Struct, frozen=True):
     """A region's members and the phase of its layout change."""
 
     region: str
+    #: The version number of the layout.
     epoch: int
     phase: str
     phase_description: str = msgspec.field(name="in_words")
@@ -110,9 +111,11 @@ class LayoutView(msgspec.Struct):
     regions: dict[str, RegionLayout]
     #: The number of replicas that this region's layout change moves in total.
     moves_total: int
-    #: How long the current phase has lasted. ``done`` and ``total`` are this node's progress in it.
+    #: How long the current phase of the layout change has lasted.
     phase_elapsed_s: float = msgspec.field(name="phase_s")
+    #: The number of partitions that this node has finished in the current phase.
     done: int
+    #: The number of partitions that this node must process in the current phase.
     total: int
     #: By node id, why a member has not finished the phase.
     wait_reason_by_node: dict[str, str] = msgspec.field(name="waits_for")
@@ -135,8 +138,10 @@ class PlanView(msgspec.Struct, frozen=True):
     region: str
     #: The epoch of the layout that would be changed. The commit must specify it.
     epoch: int
-    #: The replicas that would move, and the number of steps needed. Each step has four phases.
+    #: The number of partition replicas that would move to another node.
     replica_move_count: int = msgspec.field(name="moves")
+    #: The number of steps that the change needs. A step moves at most one replica of each
+    #: partition.
     step_count: int = msgspec.field(name="steps")
     partitions: int
     nodes: list[MemberPartitionCounts]
@@ -167,8 +172,8 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
 
     Args:
         before: The current layout.
-        first: The first intermediate layout of the change. It contains the final assignment of
-            partitions as its ``target``.
+        first: The layout with which the change would start. Its ``target`` attribute is the
+            assignment of partitions to nodes after the whole change.
     """
     gained: Counter[NodeId] = Counter()
     lost: Counter[NodeId] = Counter()

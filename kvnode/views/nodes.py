@@ -40,6 +40,7 @@ class Readiness(msgspec.Struct):
     """Response to ``GET /readyz``."""
 
     ready: bool
+    #: Why the node is not ready; empty if it is ready.
     reasons: list[str] = []
     #: Whether the node is an active member of its region, rather than joining or leaving.
     is_active_member: bool = msgspec.field(default=True, name="takes_part")
@@ -48,6 +49,7 @@ class Readiness(msgspec.Struct):
 class RingSummary(msgspec.Struct):
     """The number of partitions in a node's region and on the node, and the layout's version."""
 
+    #: The version number of the region's layout.
     epoch: int
     partitions: int
     #: The number of partitions of which the node stores a replica.
@@ -60,18 +62,21 @@ class MemberView(msgspec.Struct):
     id: str
     state: str
     connected: bool = True
-    #: How far the member's clock is ahead, and the error of that estimate; None if not measured
-    #: yet.
+    #: How far the member's clock is ahead of the responding node's clock; None until measured.
     clock_ahead_s: float | None = None
+    #: The uncertainty of ``clock_ahead_s``.
     clock_error_s: float | None = None
     region: str = ""
     zone: str = ""
     address: str = ""
     #: Seconds since the responding node lost its connection to the member (0 = connected).
     disconnected_s: float | UnsetType = msgspec.field(default=UNSET, name="apart_s")
-    #: The next four fields are set only for members of the responding node's region.
+    #: A number that identifies the current run of the member's process. This field and the next
+    #: three come from gossip, so they are set only for members of the responding node's region.
     incarnation: int | UnsetType = UNSET
+    #: The member's gossip heartbeat counter.
     heartbeat: int | UnsetType = UNSET
+    #: The version number of the layout that the member uses.
     ring_epoch: int | UnsetType = UNSET
     #: Seconds since the member's last heartbeat (0 = connected to the responding node).
     since_heartbeat_s: float | UnsetType = msgspec.field(default=UNSET, name="silent_s")
@@ -122,9 +127,11 @@ class CapacityView(msgspec.Struct):
 class RegionLinkView(msgspec.Struct):
     """The state of replication between one node and another region."""
 
+    #: The ids of the other region's nodes to which this node is connected.
     connected: list[str]
+    #: The replication lag from the other region, which is the age of ``watermark_ms``.
     lag_s: float | None
-    #: The other region's node with the oldest watermark, which limits that region's watermark.
+    #: The node of the other region whose writes arrive with the longest lag.
     slowest_node: str = msgspec.field(name="slowest")
     queued_writes: int = msgspec.field(name="waiting")
     pending_repairs: int = msgspec.field(name="comparisons_owed")
@@ -138,7 +145,7 @@ class RegionLinkView(msgspec.Struct):
     queued_bytes: int = msgspec.field(default=0, name="waiting_bytes")
     #: All of this node's writes that are older than this have reached the region.
     outbound_lag_s: float = msgspec.field(default=0.0, name="behind_s")
-    #: Writes that the region has acknowledged since the node started, and their size.
+    #: The number of writes that the other region has acknowledged since this node started.
     shipped_writes: int = msgspec.field(default=0, name="shipped")
     shipped_bytes: int = 0
 
@@ -150,8 +157,10 @@ class NodeStatus(msgspec.Struct):
     region: str
     zone: str
     version: str
+    #: A number that identifies the current run of the node's process.
     incarnation: int
     ready: bool
+    #: Why the node is not ready; empty if it is ready.
     reasons: list[str]
     ring: RingSummary
     members: list[MemberView]
@@ -183,15 +192,16 @@ class NodeStatus(msgspec.Struct):
     gone_regions: list[str] = msgspec.field(default_factory=list, name="gone")
     #: Nodes that may not know yet which regions were declared gone.
     outdated_nodes: list[str] = msgspec.field(default_factory=list, name="unaware")
-    #: When the node detected that its data files are a copy that no peer can confirm as current; 0
-    #: otherwise.
+    #: The Unix time at which the node detected that its data files were copied, and so may be out
+    #: of date. 0 if they were not copied, or if they have since been confirmed as current.
     disk_copy_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
     capacity: CapacityView | None = None
     #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
     #: Certificates that expire soon or have expired.
     certificates: list[CertificateWarning] = []
-    #: The share of its budget that background work may use (1 = not throttled for clients).
+    #: The speed of background work, as a fraction of its limit. The node lowers this value below 1
+    #: to leave more time for client requests.
     background_speed_factor: float = msgspec.field(default=1.0, name="background_pace")
     #: Whether the native core is in use.
     uses_native_core: bool = msgspec.field(default=False, name="compiled")
@@ -214,10 +224,12 @@ class HintsView(msgspec.Struct):
     targets: dict[str, PendingHints]
     #: By node id, the partitions with a pending anti-entropy repair because hints were dropped.
     pending_repairs: dict[str, int] = msgspec.field(name="comparisons_owed")
-    #: The remaining fields count hints since the node started. ``dropped`` is by reason.
+    #: The number of hints created. This counter and the next three start at 0 when the node starts.
     created: int = 0
     delivered: int = 0
+    #: Hints that became unnecessary, for example because a later hint replaced them.
     superseded: int = 0
+    #: Hints that were discarded without being delivered, by reason.
     dropped: dict[str, int] = {}
 
 
@@ -232,7 +244,8 @@ class RegionsView(msgspec.Struct):
     region: str = ""
     #: The state of replication with each other region.
     regions: dict[str, RegionLinkView] = {}
-    #: The revision of each region that was ever declared gone. It is odd while the region is gone.
+    #: A counter for each region that was ever declared gone. It increases when the region is
+    #: declared gone or back, so it is odd while the region is gone.
     revision_by_region: dict[str, int] = msgspec.field(default_factory=dict, name="words")
 
 
@@ -248,6 +261,7 @@ class BlockedPurgeView(msgspec.Struct):
 class RepairProgress(msgspec.Struct):
     """The progress of anti-entropy repair with one peer."""
 
+    #: Seconds since the start of the last repair round that completed; None if none has completed.
     since_last_complete_s: float | None = msgspec.field(name="last_complete_s")
     partitions_left: int
     partitions: int
@@ -271,6 +285,7 @@ class ClockView(msgspec.Struct):
 class LifecycleView(msgspec.Struct):
     """Response to ``GET /admin/lifecycle``: expiry, purging, anti-entropy and scrubbing."""
 
+    #: Removed documents that a replica was found to still serve. Any value above 0 indicates a bug.
     surviving_copy_count: int = msgspec.field(name="contradicted")
     blocked_purges: list[BlockedPurgeView] = msgspec.field(name="vetoes")
     blocked_partition_count: int = msgspec.field(name="vetoed_partitions")
@@ -285,10 +300,15 @@ class LifecycleView(msgspec.Struct):
     #: All records on this disk, tombstones included.
     records: int = 0
     tombstones: int = 0
+    #: The number of partitions that contain tombstones.
     partitions_with_deleted: int = 0
+    #: The number of partitions that contain documents with a TTL.
     partitions_with_expiring: int = 0
+    #: The number of tombstones purged since the node started.
     purged: int = 0
+    #: The number of expired documents removed since the node started.
     expired: int = 0
+    #: The number of removed documents that were sampled and confirmed to be gone from all replicas.
     verified_removals: int = msgspec.field(default=0, name="verified")
     #: Records that anti-entropy repair has sent (``pushed``) and fetched (``pulled``).
     repaired: dict[str, int] | None = None
@@ -322,9 +342,12 @@ class RegionRing(msgspec.Struct):
     """The assignment of a region's partitions to its nodes."""
 
     region: str
+    #: The version number of the region's layout.
     epoch: int
+    #: A hash of the region's layout, in hexadecimal.
     digest: str
     partitions: int
+    #: The replication factor.
     copies: int
     nodes: list[RingMember]
     #: The number of partitions with at least one replica down.
@@ -365,11 +388,16 @@ class ReplicaView(msgspec.Struct):
     region: str
     has_responded: bool = msgspec.field(name="answered")
     failure_reason: str = msgspec.field(default="", name="reason")
+    #: Whether the node is one of the document's replicas.
     is_owner: bool = msgspec.field(default=False, name="owner")
+    #: Why the node does not serve the partition: "fenced" (awaiting a rebuild) or "joining".
     not_serving_reason: str | None = msgspec.field(default=None, name="doubt")
     record: RecordView | None = None
     is_corrupt: bool = msgspec.field(default=False, name="damaged")
+    #: The nodes for which this node stores a write of the document, for hinted handoff.
     hint_targets: list[str] = msgspec.field(default_factory=list, name="hints_for")
+    #: Set if the node has quarantined a stale copy of the document: "asked" while it checks the
+    #: copy with the replicas, or "orphan" if no replica knows the document.
     quarantine_state: str | None = msgspec.field(default=None, name="quarantined")
 
 
@@ -401,14 +429,17 @@ class JobView(msgspec.Struct):
     done: int
     total: int
     eta_s: float | None = None
-    #: For a repair: the peers that are not finished yet, and the documents sent and fetched.
+    #: For a repair: the peers with which the repair has not finished.
     peers: list[str] = []
+    #: For a repair: the number of documents sent to peers.
     pushed: int = 0
+    #: For a repair: the number of documents fetched from peers.
     pulled: int = 0
-    #: For a drain: the writes left to deliver, the seconds since the last client request, and the
-    #: addresses of clients that keep sending requests, most recent last.
+    #: For a drain: the number of writes that the node has yet to deliver.
     undelivered_writes: int = msgspec.field(default=0, name="writes")
+    #: For a drain: the seconds since the last client request.
     since_last_request_s: float = msgspec.field(default=0.0, name="quiet_s")
+    #: For a drain: the addresses of clients that keep sending requests, most recent last.
     active_client_addresses: list[str] = msgspec.field(default_factory=list, name="clients")
 
 
@@ -490,8 +521,9 @@ class IssuedTokens(msgspec.Struct):
     name: str
     tenant: str
     scopes: list[str] = msgspec.field(name="allow")
-    #: When the newest token was issued, and when the last one expires.
+    #: When the newest of these tokens was issued.
     issued_at: str
+    #: The time by which all of these tokens have expired.
     expires_at: str
 
 

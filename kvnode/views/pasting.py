@@ -69,7 +69,10 @@ _POD_DNS_NAME_PATTERN: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespac
 
 
 def host_part_of_node_id(node: str) -> str:
-    """Return the host part of a node id: "a1" for "a1-3". Returns "" if there is no host part."""
+    """Return the host's name from a node id of the form HOST-NUMBER, such as "a1" for "a1-3".
+
+    Returns "" if the id has another form.
+    """
     host, _, number = node.rpartition("-")
     return host if number.isdecimal() else ""
 

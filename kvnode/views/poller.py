@@ -41,17 +41,21 @@ class PolledNode(msgspec.Struct):
     snapshot: Snapshot | None = None
     #: Why the latest poll failed.
     failure: Finding | None = None
-    #: The requests that the node served between its last two responses, and the time between them.
+    #: The requests that the node served between its last two responses.
     interval_traffic: Traffic | None = None
+    #: The time between the node's last two responses.
     interval_s: float = 0.0
-    #: Whether the node is in an evenly spread sample of at most LARGE_CLUSTER_THRESHOLD nodes.
+    #: Whether the console requests the node's traffic history, and may fail over to the node. In a
+    #: large cluster, this is true only for an evenly spread sample of at most
+    #: LARGE_CLUSTER_THRESHOLD nodes.
     is_in_cluster_sample: bool = True
     #: Whether ``Poller.views`` last found a problem with the node.
     is_unhealthy: bool = False
     last_event_id: str = ""
     last_history_step: int = 0
-    #: The monotonic times of the latest rotation that chose the node, and of its latest response.
+    #: When ``Poller.choose_nodes_to_poll`` last chose the node, on the monotonic clock.
     last_chosen_at_s: float = 0.0
+    #: When the node last responded, on the monotonic clock.
     last_response_at_s: float = 0.0
 
     @property

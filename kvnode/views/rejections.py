@@ -17,18 +17,28 @@ class Rejection(StrEnum):
     Nodes send each member's name in lower case, so the members must never be renamed.
     """
 
+    #: The two sides have different cluster secrets.
     SECRET = auto()
+    #: The two sides belong to different clusters.
     CLUSTER_ID = auto()
+    #: The two releases have no RPC protocol version in common.
     PROTOCOL_VERSION = auto()
+    #: A node's release is too old for the format that `stele upgrade finalize` has enabled.
     CLUSTER_FORMAT = auto()
+    #: The two sides have different layouts for the same region and epoch.
     LAYOUT = auto()
+    #: The peer did not complete the handshake in time.
     NO_HANDSHAKE = auto()
     CERTIFICATE_EXPIRED = auto()
     CERTIFICATE_NOT_YET_VALID = auto()
     WRONG_CERTIFICATE = auto()
+    #: The node rejects the operator's client certificate.
     OPERATOR_NOT_ACCEPTED = auto()
+    #: The peer rejects this node's certificate.
     OWN_CERTIFICATE_NOT_ACCEPTED = auto()
+    #: The peer's host name cannot be resolved.
     UNKNOWN_HOST = auto()
+    #: Only one of the two sides uses TLS.
     TLS_MISMATCH = auto()
     TLS_REQUIRED = auto()
     UNKNOWN_NODE = auto()
@@ -37,7 +47,7 @@ class Rejection(StrEnum):
     OTHER = auto()
 
 
-#: The endings of the reasons that concern a node's name.
+#: Suffixes that identify three rejections by their English reason. Released nodes match them.
 UNKNOWN_NODE_SUFFIX: Final = "is no node that is known here"
 NAME_IN_USE_SUFFIX: Final = "is connected already, by another process of that name"
 HOST_REPLACED_SUFFIX: Final = "now, and the host that it was on is refused"

@@ -1,8 +1,8 @@
 """The types and formatters that ``kvnode.views.catalog`` uses to define the text of findings.
 
-Every formatter accepts either one value or a list of values. Lists occur when the findings of many
-nodes are merged into one finding, which then has the distinct values of all these nodes. A list of
-numbers is printed as a range.
+Every formatter accepts either one value or a list of values. Lists come from merging: when several
+nodes have similar findings, the merged finding lists each distinct value. A list of numbers is
+printed as a range.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -35,11 +35,13 @@ class FindingValues(TypedDict, total=False):
     kind: TextOrList
     #: The reason, as text.
     why: TextOrList
-    #: The code of the rejection whose reason is ``why``.
+    #: The ``Rejection`` code of a failed handshake. ``why`` has the same reason as text.
     rejection: TextOrList
+    #: The reasons why a node is not ready.
     reasons: TextOrList
     #: The other nodes or regions that are involved.
     others: TextOrList
+    #: The ids of the nodes that the message lists.
     names: TextOrList
     #: The replica that has the most documents.
     fullest: TextOrList
@@ -60,14 +62,17 @@ class FindingValues(TypedDict, total=False):
     keys: TextOrList
     phase: TextOrList
     count: IntOrList
+    #: The replication factor.
     copies: IntOrList
     #: The number of corrupt records that were repaired.
     replaced: IntOrList
+    #: The number of records that a repair sent to peers.
     pushed: IntOrList
+    #: The number of records that a repair fetched from peers.
     pulled: IntOrList
     #: The work that a layout change has left: a number of replicas, or descriptions.
     left: int | Sequence[str]
-    #: The used share of an outbox.
+    #: How full the queue of writes for another region is (1 = at its limit).
     fullness: NumberOrList
     #: The offset between a node's clock and the clocks of its peers.
     apart_s: NumberOrList
@@ -75,13 +80,16 @@ class FindingValues(TypedDict, total=False):
     commit_s: NumberOrList
     #: How long the condition has lasted.
     for_s: NumberOrList
+    #: The size of a jump of the node's clock.
     jump_s: NumberOrList
     lag_s: NumberOrList
     #: The time until a clock jump is accepted without an operator's confirmation.
     left_s: NumberOrList
     #: The largest allowed offset between clocks.
     most_s: NumberOrList
+    #: The Unix time at which the problem was detected.
     at_ms: IntOrList
+    #: The Unix time at which the problem started.
     since_ms: IntOrList
 
 

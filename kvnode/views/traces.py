@@ -66,8 +66,9 @@ def merge_traces(responses: Iterable[TracesView]) -> list[TraceView]:
 def _merge_trace_parts(parts: Sequence[TraceView]) -> TraceView:
     """Merge several nodes' views of one trace.
 
-    The name and timing come from the longest view whose root span is not an incoming RPC. If all
-    root spans are incoming RPCs, they come from the longest view.
+    The name and timing should describe the original request, so they come from the view with the
+    longest duration. A view that starts with an incoming RPC covers only a part of the request, and
+    is used only if there is no other view.
     """
     longest = max(parts, key=lambda part: (not part.name.startswith("rpc."), part.duration_us))
     spans = {span.span_id: span for part in parts for span in part.spans}

@@ -85,7 +85,7 @@ class ClusterHistory:
     """Combines the traffic and lag history of all nodes into points for the console's plots."""
 
     def __init__(self) -> None:
-        #: By step number and node id: the node's region, and the step that it reported.
+        #: Maps a history interval's number and a node id to the node's region and its report.
         self._node_reports_by_step: dict[int, dict[str, tuple[str, HistoryStep]]] = {}
         self._point_by_step: dict[int, PlotPoint] = {}
         #: One point per round of polling, to cover the time since the last complete step.
@@ -95,8 +95,8 @@ class ClusterHistory:
     def points(self) -> list[PlotPoint]:
         """The points to plot, oldest first.
 
-        There is one point for each completed interval of HISTORY_STEP_S seconds. The time since the
-        last completed interval is covered by one point per poll.
+        There is one point for each completed interval of HISTORY_STEP_S seconds. After the last
+        completed interval, there is one point for each poll of the nodes.
         """
         complete_s = max(self._point_by_step, default=0) * HISTORY_STEP_S
         later = (point for point in self._points_from_recent_polls if point.at_s > complete_s)

@@ -70,7 +70,7 @@ class ClusterMonitor:
         contexts: NodeContexts | None = None,
         locate: Callable[[NodeSettings], NodeSettings] = lambda node: node,
     ) -> None:
-        self._with_current_address = locate
+        self._resolve_current_address = locate
         self._tls_contexts = contexts
         self._settings = settings
         self._rings = rings
@@ -95,8 +95,8 @@ class ClusterMonitor:
     def failover_origins(self) -> list[str]:
         """The base URLs of other nodes' consoles. A page switches to one if this node fails.
 
-        They are listed in the page's Content-Security-Policy. IPv6 addresses are left out, because
-        that header cannot express them.
+        The page may connect only to URLs that its Content-Security-Policy header lists. That header
+        cannot express IPv6 addresses, so nodes with such an address are omitted.
         """
         sampled = (
             polled.node for polled in self._poller.nodes.values() if polled.is_in_cluster_sample
@@ -143,13 +143,13 @@ class ClusterMonitor:
     def _members_with_addresses(self) -> list[NodeSettings]:
         """Return the nodes of all regions, each with the address at which to poll it.
 
-        A node's address comes from the first of these sources that has one: an address change
-        recorded at run time, the cluster file, the layout.
+        If a new address was recorded for a node at run time, that address is used. Otherwise the
+        address comes from the cluster file or, if the node is not in that file, from the layout.
         """
         from_cluster_file = {node.id: node for node in self._settings.node}
         members = [member for layout in self._rings.layouts.values() for member in layout.members]
         return [
-            self._with_current_address(from_cluster_file.get(member.id, member))
+            self._resolve_current_address(from_cluster_file.get(member.id, member))
             for member in members
         ]
 

@@ -50,16 +50,18 @@ from kvnode.views.rates import Traffic
 OPEN_PAGES_MAX: Final = 16
 #: This many digits of a cluster's id are enough to tell clusters apart.
 _SHORT_CLUSTER_ID_DIGITS: Final = 8
-#: How much earlier than planned a timer may fire, measured on the wall clock.
+#: If the history timer fires at most this long before an interval ends, that interval counts as
+#: complete. The timer's clock can run slightly faster than the wall clock.
 _EARLY_WAKE_TOLERANCE_S: Final = 0.5
 _HISTORY_STEP_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,15}")
 #: The timeout of a request to the node's HTTP API, whose own deadline is shorter.
 _DOCUMENT_REQUEST_TIMEOUT_S: Final = 15.0
-#: JSON writes a control character as six bytes, which is more than base64 needs.
+#: The most bytes that one byte of content can take in a JSON body, as in the escape ``\u0000``.
 _JSON_ESCAPE_BYTES_MAX: Final = 6
-#: Allowance for the other fields of a create.
+#: The bytes allowed in a create request's body for all fields other than the content.
 _CREATE_OVERHEAD_BYTES: Final = 4_096
-#: The origins of other consoles are appended, because the page may connect to them; see rule 1.
+#: The URLs of other nodes' consoles are appended to ``connect-src``, so that the page can fail over
+#: to them (rule 1).
 _CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; connect-src 'self'"
@@ -196,7 +198,7 @@ class Console:
             "/ui/live", SseEndpoint(self._stream_updates, OPEN_PAGES_MAX, _RESPONSE_HEADERS).serve
         )
         router.add_get(SNAPSHOT_PATH, self._send_snapshot)
-        router.add_get("/ui/inspect/{id}", self._inspect_document)
+        router.add_get("/ui/inspect/{id}", self._send_document_details)
         router.add_post("/ui/documents", self._proxy_document_request)
         router.add_get("/ui/documents/{id}", self._proxy_document_request)
         router.add_delete("/ui/documents/{id}", self._proxy_document_request)
@@ -291,7 +293,7 @@ class Console:
                     await response.write(f"data: {json.dumps(changed)}\n\n".encode())
                 await self._monitor.wait_for_next_poll()
 
-    async def _inspect_document(self, request: web.Request) -> web.Response:
+    async def _send_document_details(self, request: web.Request) -> web.Response:
         document_id = parse_document_id(request.match_info["id"])
         if document_id is None:
             raise web.HTTPBadRequest(text="Invalid document id. Enter a UUID with hyphens.")

@@ -1,7 +1,8 @@
 """Renders the console's plots of throughput, errors, latency and replication lag.
 
-A plot is an SVG without text, which the browser stretches to the page; the labels are HTML around
-it. Its x unit is one second, and its y unit is one percent of the axis.
+The browser stretches each plot's SVG to fit the page. That would distort text, so the labels are
+HTML elements around the SVG. In SVG coordinates, x is in seconds, and y is in percent of the plot's
+height.
 """
 
 import math
@@ -13,7 +14,7 @@ from kvnode.views.rates import Rates
 
 MISSING_VALUE_TEXT: Final = "—"
 _SVG_HEIGHT: Final = 100
-#: A curve is interrupted where nothing was measured for longer than this.
+#: If two consecutive points are further apart than this, the plot leaves a gap between them.
 _LINE_GAP_MAX_S: Final = 2.5 * HISTORY_STEP_S
 #: The time ranges that a plot can cover. The shortest one that shows all values is used, so that
 #: the few values of a new cluster fill the plot.
@@ -26,6 +27,7 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
     """Render all plots, and return their HTML keyed by the id of the page element to fill."""
 
     def curve(value: Callable[[Rates], float | None]) -> Curve:
+        """Build a curve from the rate or percentile that ``value`` selects at each point."""
         return [(point.at_s, value(point.rates) if point.rates else None) for point in points]
 
     throughput = {

@@ -199,7 +199,7 @@ def render_partitions(overview: Overview) -> str:
 def render_antientropy(overview: Overview) -> str:
     """Render the anti-entropy table, with one row per node.
 
-    Each row shows the peer whose last complete repair with that node is the oldest.
+    Each row shows the peer with which that node has gone longest without completing a repair.
     """
     rows = []
     for name, snapshot in overview.snapshots.items():

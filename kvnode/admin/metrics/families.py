@@ -52,7 +52,9 @@ def gauge(
 ) -> Metric:
     """Build a gauge, which is a value that can rise and fall."""
     family = core.GaugeMetricFamily(name, help_text, labels=_as_tuple(by))
-    for labels, number in _labelled_values(value if isinstance(value, Mapping) else {(): value}):
+    for labels, number in _label_tuples_and_values(
+        value if isinstance(value, Mapping) else {(): value}
+    ):
         family.add_metric(labels, number)
     return family
 
@@ -74,7 +76,9 @@ def counter(
 ) -> Metric:
     """Build a counter, which only grows. The exported name gets the suffix ``_total``."""
     family = core.CounterMetricFamily(name, help_text, labels=_as_tuple(by))
-    for labels, number in _labelled_values(value if isinstance(value, Mapping) else {(): value}):
+    for labels, number in _label_tuples_and_values(
+        value if isinstance(value, Mapping) else {(): value}
+    ):
         family.add_metric(labels, number)
     return family
 
@@ -84,7 +88,7 @@ def summary(
 ) -> Metric:
     """Build a summary without quantiles, from the count and the sum of each series."""
     family = core.SummaryMetricFamily(name, help_text, labels=by)
-    for labels, (count, total) in _labelled_values(value):
+    for labels, (count, total) in _label_tuples_and_values(value):
         family.add_metric(labels, count, total)
     return family
 
@@ -94,12 +98,14 @@ def histogram(
 ) -> Metric:
     """Build a histogram with one label."""
     family = core.HistogramMetricFamily(name, help_text, labels=(by,))
-    for labels, buckets in _labelled_values(value):
+    for labels, buckets in _label_tuples_and_values(value):
         family.add_metric(labels, buckets.cumulative, buckets.total_s)
     return family
 
 
-def _labelled_values(values: Mapping[Any, _Value]) -> Iterator[tuple[tuple[str, ...], _Value]]:
+def _label_tuples_and_values(
+    values: Mapping[Any, _Value],
+) -> Iterator[tuple[tuple[str, ...], _Value]]:
     return ((_as_tuple(labels), value) for labels, value in values.items())
 
 

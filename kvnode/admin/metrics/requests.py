@@ -32,7 +32,8 @@ BUCKET_BOUNDS_S: Final = (
 )
 REQUEST_BUCKET_BOUNDS_S: Final = (*BUCKET_BOUNDS_S, 10.0)
 _HTTP_DURATION_METRIC: Final = "http_server_request_duration_seconds"
-_BUFFERED_DURATIONS_MAX: Final = 256
+_UNBUCKETED_DURATIONS_MAX: Final = 256
+#: The consistency label of calls that need a quorum in every region.
 _EACH_QUORUM: Final = "each_quorum"
 _DOCUMENT_ROUTE_PREFIXES: Final = ("/documents", "/objects")
 #: These statuses count as errors of the node: it was overloaded, or it failed.
@@ -61,13 +62,13 @@ class DurationHistogram:
     def add(self, duration_s: float) -> None:
         """Record the duration of a completed request."""
         self._unbucketed_durations_s.append(duration_s)
-        if len(self._unbucketed_durations_s) > _BUFFERED_DURATIONS_MAX:
+        if len(self._unbucketed_durations_s) > _UNBUCKETED_DURATIONS_MAX:
             self._move_durations_into_buckets()
 
     def add_all(self, durations_s: Sequence[float]) -> None:
         """Record the durations of several completed requests."""
         self._unbucketed_durations_s += durations_s
-        if len(self._unbucketed_durations_s) > _BUFFERED_DURATIONS_MAX:
+        if len(self._unbucketed_durations_s) > _UNBUCKETED_DURATIONS_MAX:
             self._move_durations_into_buckets()
 
     def add_failure(self, duration_s: float, code: str) -> None:

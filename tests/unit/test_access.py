@@ -88,7 +88,7 @@ def content(book):
     )
 
 
-def test_registry_tracks_the_expiry_of_issued_tokens_by_name(monkeypatch):
+def test_access_registry_lists_issued_tokens_by_name_until_they_expire(monkeypatch):
     book, heard = AccessRegistry(), AccessRegistry()
     told = []
     book.change_callbacks.append(lambda: told.append("changed"))
@@ -123,7 +123,7 @@ def test_registry_merge_is_commutative_associative_and_idempotent(one, other, th
 
 
 @given(entries, entries)
-def test_merge_returns_only_new_entries_for_forwarding_to_peers(one, other):
+def test_access_registry_merge_returns_only_the_entries_that_were_new_to_it(one, other):
     """Otherwise nodes would forward the same entries to each other forever."""
     book, calls = book_of(one), []
     book.change_callbacks.append(lambda: calls.append(book.digest))
@@ -137,7 +137,7 @@ def test_merge_returns_only_new_entries_for_forwarding_to_peers(one, other):
 
 
 @given(entries, st.lists(st.tuples(names, times, bounds), max_size=5))
-def test_latest_operator_change_wins_despite_clock_skew(told, said):
+def test_latest_quota_revocation_or_address_change_takes_effect_despite_clock_skew(told, said):
     """This node's clock may be behind the clock that dated the previous entry."""
     book = book_of(told)
     for name, at_s, number in said:
@@ -175,7 +175,7 @@ def test_revocation_is_kept_until_its_last_token_expires():
     assert not book.is_revoked("shop", NOW_S)
 
 
-def test_full_registry_rejects_operator_changes_but_accepts_entries_from_peers(monkeypatch):
+def test_full_access_registry_rejects_new_entries_from_operators_but_not_from_peers(monkeypatch):
     monkeypatch.setattr(access, "REVOKED_TOKEN_NAMES_MAX", 2)
     monkeypatch.setattr(access, "QUOTAS_MAX", 1)
     monkeypatch.setattr(access, "ADDRESSES_MAX", 1)
@@ -197,7 +197,7 @@ def test_full_registry_rejects_operator_changes_but_accepts_entries_from_peers(m
     assert list(book.revocation_cutoffs_s) == ["a", "d"]
 
 
-def test_rejects_a_name_over_the_byte_limit():
+def test_revoking_a_token_name_longer_than_128_bytes_is_rejected():
     """The limit counts bytes, not characters, because names are stored as bytes."""
     with pytest.raises(ValueError, match="at most 128 bytes"):
         AccessRegistry().revoke("ä" * 64 + "x", NOW_S, SKEW_S)
@@ -234,7 +234,7 @@ def test_accepts_entries_of_maximum_size():
         (b"q", struct.pack(">Qdd", 1, 0, -1)),
     ],
 )
-def test_malformed_entry_rejects_the_whole_message(entry):
+def test_access_registry_merges_no_entry_of_a_message_if_one_entry_is_malformed(entry):
     """The sender has a bug, so the connection is closed and none of its entries are kept."""
     book = AccessRegistry()
     with pytest.raises((ValueError, TypeError)):

@@ -122,6 +122,6 @@ def test_oversized_token_is_rejected_before_parsing():
         Grant("a", "", frozenset({Scope.READ}), 0, TOKEN_LIFETIME_MAX_S + 1),
     ],
 )
-def test_rejects_an_invalid_grant(grant):
+def test_signer_refuses_to_issue_a_token_with_an_invalid_name_scope_or_lifetime(grant):
     with pytest.raises(ValueError, match=r"name|scope|days"):
         SIGNER.sign(grant)

@@ -116,7 +116,7 @@ async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes(
             )
 
 
-async def test_admin_request_reaches_its_route_or_gets_an_explanatory_error():
+async def test_admin_api_serves_valid_requests_and_explains_why_it_rejects_invalid_ones():
     """Operators type paths from memory, and tools display the error message."""
     there_is = "no such route; GET routes: status, owners/{document_id}, jobs, events, traces\n"
     async with listening() as (offered, client):

@@ -245,7 +245,7 @@ async def test_requested_repairs_continue_as_soon_as_the_bandwidth_limit_allows(
 
 
 @virtually
-async def test_fenced_partition_is_rebuilt_from_all_peers_before_scheduled_repairs():
+async def test_untrusted_partition_is_rebuilt_from_all_peers_before_scheduled_repairs_run():
     """If two replicas are fenced, it is enough that each has queried the other."""
     region = Region()
     await region.fill(3)
@@ -300,7 +300,7 @@ async def test_repair_rounds_adapt_to_layout_changes():
 
 
 @virtually
-async def test_peers_in_a_region_declared_gone_do_not_block_a_repair():
+async def test_repair_stops_waiting_for_a_peer_once_its_region_is_declared_permanently_lost():
     """No node may communicate with such peers."""
     region = Region()
     region.rings.region_of[A3] = "b"
@@ -371,7 +371,7 @@ async def test_interrupted_round_restarts_from_the_beginning(again):
 
 @pytest.mark.parametrize("cancelled", [True, False])
 @virtually
-async def test_finished_repair_job_is_not_updated_by_later_rounds(cancelled):
+async def test_repair_job_status_stays_unchanged_after_the_job_finishes_or_is_cancelled(cancelled):
     region = Region()
     job = region.service.repair_now()
     await region.service.run_once()

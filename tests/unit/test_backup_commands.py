@@ -196,7 +196,7 @@ def test_verify_does_not_count_expired_documents(tmp_path, capsys):
     assert "with 2 documents" in out
 
 
-def test_restore_sends_revocations_in_batches_before_documents(
+def test_restore_sends_all_token_revocations_in_batches_before_it_sends_documents(
     tmp_path, capsys, brought, monkeypatch
 ):
     entries = [(b"t%04d" % number, bytes(8)) for number in range(1001)]
@@ -270,7 +270,7 @@ def test_excel_csv_starts_with_a_byte_order_mark(tmp_path, capsys):
     assert "Add --format csv" in err
 
 
-def test_restore_prints_its_counts_under_the_released_json_keys(capsys):
+def test_json_output_of_restore_keeps_the_field_names_of_earlier_releases(capsys):
     """The Python names of some fields differ from their keys."""
     total = RestoreResult(
         restored=1, already_present=2, deletions=3, still_deleted=4, expired=5, possibly_deleted=6

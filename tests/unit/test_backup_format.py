@@ -95,7 +95,7 @@ def page_reader():
 @given(
     st.lists(st.lists(lines, max_size=12), min_size=1, max_size=4), st.sampled_from([1, 60, 9999])
 )
-def test_latest_backup_line_for_a_document_wins(layers, size):
+def test_reading_a_backup_returns_only_the_newest_version_of_each_document(layers, size):
     """This holds for any split into frames and parts, and for the sample reader in the docs."""
     newest = {}
     with TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patch:
@@ -122,7 +122,7 @@ def test_latest_backup_line_for_a_document_wins(layers, size):
 
 @settings(max_examples=30)
 @given(st.lists(st.lists(lines, max_size=6), min_size=2, max_size=5), st.data())
-def test_merging_layers_preserves_their_content(layers, data):
+def test_merging_incremental_backup_layers_does_not_change_the_backed_up_documents(layers, data):
     with TemporaryDirectory() as place:
         directory, manifest = Path(place), EMPTY
         for found in layers:
@@ -139,7 +139,7 @@ def test_merging_layers_preserves_their_content(layers, data):
 
 
 @pytest.mark.parametrize("grows", [0, 1, 7])
-def test_layer_count_stays_bounded_over_a_thousand_runs(grows):
+def test_number_of_backup_layers_stays_bounded_over_a_thousand_incremental_backups(grows):
     layers, written = [sized(1_000_000, 0)], 0
     for number in range(1, 1000):
         layers.append(sized(100 + grows * number, number))
@@ -157,7 +157,7 @@ def sized(size, number):
 
 
 @pytest.mark.parametrize("doubt", [{"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
-def test_merging_layers_keeps_the_time_of_the_last_complete_backup(doubt):
+def test_merging_backup_layers_preserves_the_time_of_the_last_complete_backup(doubt):
     """Regression: after 128 runs with a region unreachable, that time was lost."""
     layers = [sized(1, number) for number in range(1, LAYERS_MAX)]
     for number in range(LAYERS_MAX, 20 * LAYERS_MAX):
@@ -265,7 +265,7 @@ def test_empty_index_encodes_as_four_zero_bytes():
 
 
 @pytest.mark.parametrize("doubt", [{}, {"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
-def test_deletion_journal_from_an_older_release_applies_until_the_next_complete_backup(
+def test_deletes_that_an_older_release_logged_in_a_backup_are_kept_until_a_complete_run(
     tmp_path, doubt
 ):
     """The journal may hold deletes that the incomplete runs since then have missed."""

@@ -142,7 +142,7 @@ async def test_node_pauses_between_backup_pages_to_limit_its_load(monkeypatch):
 
 
 @virtually
-async def test_hint_is_listed_only_if_newer_than_the_local_copy():
+async def test_node_offers_a_hint_for_backup_only_if_it_is_newer_than_the_local_record():
     """The backup must notice that copies differ."""
     cluster = Cluster()
     first, second = DOCUMENTS[:2]
@@ -187,7 +187,9 @@ async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
     [([], True, 2), ([A2], True, 1), ([A2, A3], True, 0), ([A2], False, 0)],
 )
 @virtually
-async def test_document_is_absent_only_if_a_majority_lacks_it(silent, is_sure, absent):
+async def test_backup_treats_a_document_as_absent_only_if_a_majority_of_replicas_lack_it(
+    silent, is_sure, absent
+):
     """A replica that is unresponsive or fenced may still have the document."""
     cluster = Cluster()
     cluster.wire.fates = dict.fromkeys(silent, Fate.DOWN)
@@ -238,7 +240,9 @@ async def test_merkle_tree_response_has_bucket_digests_and_purge_progress(leaves
 
 @pytest.mark.parametrize("is_gone", [False, True])
 @virtually
-async def test_region_declared_gone_is_not_asked_to_confirm_that_a_document_is_absent(is_gone):
+async def test_backup_can_confirm_that_a_document_is_absent_without_a_permanently_lost_region(
+    is_gone,
+):
     cluster, b1 = Cluster(), NodeId("b1")
     cluster.reading._rings = rings_with({"a": [(A1, A2, A3), (A1, A2)], "b": [(b1,)] * 2})
     cluster.wire.fates[b1] = Fate.DOWN

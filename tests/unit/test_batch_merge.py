@@ -141,7 +141,7 @@ test_batch_merge_equals_single_merges_without_the_native_core = patch.multiple(
 
 @needs_core
 @pytest.mark.parametrize("is_sound", [False, True])
-def test_native_merge_handles_only_new_local_records_without_a_ttl(is_sound):
+def test_native_fast_path_merges_only_new_documents_in_owned_partitions_that_have_no_ttl(is_sound):
     """This covers nearly all creates, which would otherwise be much slower."""
     new, late, ending, damaged = MINTED
     pairs = [
@@ -159,7 +159,7 @@ def test_native_merge_handles_only_new_local_records_without_a_ttl(is_sound):
 
 
 @needs_core
-def test_simple_deletes_and_ttl_creates_take_the_fast_path():
+def test_batch_merge_uses_the_fast_path_for_simple_deletes_and_for_documents_with_a_ttl():
     """The fast path takes a third of the time."""
     merged = Merged(CONDITIONS[0])
     with patch.object(merged.replica, "merge_verified", None):

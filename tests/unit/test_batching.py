@@ -77,7 +77,7 @@ async def test_writes_share_a_batch_only_if_they_have_matching_callbacks_options
 
 
 @virtually
-async def test_records_whose_options_differ_in_any_field_do_not_share_a_write():
+async def test_writes_are_not_batched_together_if_any_of_their_options_differ():
     """A strict write in a sloppy batch could be acknowledged although only a hint was stored."""
     writes = Writes()
     others = [replace(ONE, **{name: int(not value)}) for name, value in asdict(ONE).items()]

@@ -55,7 +55,7 @@ def test_content_attributes_and_key_survive_export_and_load(tmp_path_factory, so
 
 
 @pytest.mark.parametrize("content", [b"\x1f\x8b\x08", b"\xff\xfea\0", b"a\0b", b" "])
-def test_binary_input_format_keeps_the_bytes_that_the_text_format_changes_or_rejects(
+def test_loading_a_file_as_binary_preserves_bytes_that_loading_it_as_text_does_not(
     tmp_path, content
 ):
     (path := tmp_path / "file").write_bytes(content)
@@ -92,7 +92,7 @@ def test_restore_batches_of_the_largest_documents_fit_a_request(byte):
 
 
 @virtually
-async def test_backup_pages_are_limited_in_bytes_and_an_old_cli_cannot_read_version_2_records(
+async def test_node_limits_backup_page_size_and_refuses_to_send_version_2_records_to_an_old_cli(
     monkeypatch,
 ):
     cluster = Cluster()

@@ -119,7 +119,7 @@ def wanting(connections):
 
 @example(limit=170, wanted=1024, tables=True)
 @given(limit=st.integers(1, 2**31), wanted=st.integers(1, 100_000), tables=st.booleans())
-def test_connection_limit_is_lowered_to_fit_the_file_limit_with_correct_ulimit_advice(
+def test_low_open_file_limit_lowers_the_connection_limit_and_node_suggests_a_sufficient_ulimit(
     limit, wanted, tables
 ):
     """Applying the suggested ulimit must make the message go away.

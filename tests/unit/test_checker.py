@@ -139,7 +139,7 @@ def test_detects_key_reuse_before_the_purge(told, monkeypatch):
     assert told.broken() == set()
 
 
-def test_session_may_see_a_key_reused_only_after_the_tombstone_retention_period(told):
+def test_checker_reports_a_key_that_is_reused_within_the_tombstone_retention_period(told):
     """No purge can happen within the retention period, so the later create is a stale state."""
     first = told.of("of two")[READ]
     second = copy(first)
@@ -154,7 +154,7 @@ def test_session_may_see_a_key_reused_only_after_the_tombstone_retention_period(
         assert told.broken() == broken
 
 
-def test_detects_two_acknowledged_quorum_creates_that_conflict_on_a_key(told):
+def test_checker_reports_two_successful_quorum_creates_with_one_key_but_different_content(told):
     """One of the two clients was told that content is stored when it is not."""
     second = copy(told.of("of two")[CREATE])
     second.content = "another"

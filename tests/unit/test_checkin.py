@@ -120,7 +120,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_partition_is_served_while_enough_replicas_confirm_the_lease(seed):
+async def test_node_serves_a_partition_only_while_enough_replicas_have_renewed_its_lease(seed):
     random, node = Random(seed), Node()
     model = Model(node)
     times = []
@@ -170,7 +170,7 @@ async def test_partition_is_served_while_enough_replicas_confirm_the_lease(seed)
     assert node.events == []
 
 
-def test_newly_gained_partition_gets_its_own_lease():
+def test_node_computes_a_lease_for_a_newly_assigned_partition_and_keeps_its_other_leases():
     node = Node()
     for peer in (A2, A3, B1):
         node.up.add(peer)
@@ -189,7 +189,9 @@ def test_newly_gained_partition_gets_its_own_lease():
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_node_fences_itself_if_a_peer_knows_of_a_restart_that_is_missing_from_its_disk(is_known):
+def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_no_record_of(
+    is_known,
+):
     node = Node()
     node.up.add(A2)
     if is_known:
@@ -223,7 +225,7 @@ def test_node_fences_itself_if_a_peer_knows_of_a_restart_that_is_missing_from_it
     assert node.checkin.peers_awaiting_checkin == [A2]
 
 
-def test_node_fences_a_partition_if_peers_purged_its_tombstones_without_this_node():
+def test_node_distrusts_its_copy_of_a_partition_if_it_missed_a_tombstone_purge():
     """The fencing is logged once, and malformed responses change nothing."""
     node = Node()
     node.up.add(A2)
@@ -260,7 +262,7 @@ async def test_node_gets_no_lease_until_it_has_checked_in_with_every_live_replic
     assert node.checkin.joining_partitions == []
 
 
-def test_node_in_a_large_cluster_sends_all_incarnations_only_to_peers_that_share_its_partitions(
+def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_sharing_a_partition(
     monkeypatch,
 ):
     node = Node()
@@ -284,7 +286,7 @@ def test_node_in_a_large_cluster_sends_all_incarnations_only_to_peers_that_share
     assert told == [everybody, [A3, B1], everybody, everybody]
 
 
-def test_checkin_reply_lists_known_incarnations_and_purges():
+def test_checkin_reply_lists_known_node_incarnations_and_tombstone_purge_progress():
     node, replies = Node(), []
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
     node.replica.merge_peer_purge_mark(0, 5, 100)
@@ -305,7 +307,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 
 
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
-def test_lease_expires_before_a_majority_can_purge_without_its_holder(heard_s, kept_s):
+def test_lease_of_a_node_expires_before_its_peers_can_purge_tombstones_without_it(heard_s, kept_s):
     """A peer does not purge without a node that it heard from within the tombstone retention."""
     end_s = lease_expiry_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
     if end_s == -inf:
@@ -318,7 +320,7 @@ def test_lease_expires_before_a_majority_can_purge_without_its_holder(heard_s, k
 
 
 @given(heard_s=st.lists(times, max_size=8))
-def test_lease_lasts_as_long_as_is_safe(heard_s):
+def test_lease_does_not_expire_earlier_than_safe_tombstone_purging_requires(heard_s):
     """If the lease were any longer, the peers that no longer wait for it could form a majority."""
     end_s = lease_expiry_s(heard_s, 10.0)
     if end_s in (inf, -inf):
@@ -330,6 +332,6 @@ def test_lease_lasts_as_long_as_is_safe(heard_s):
 @pytest.mark.parametrize(
     ("heard_s", "end_s"), [([], inf), ([None], -inf), ([None] * 5, -inf), ([7.0], inf)]
 )
-def test_lease_end_depends_on_which_peers_have_responded(heard_s, end_s):
+def test_lease_expiry_time_depends_on_when_each_peer_last_confirmed_the_lease(heard_s, end_s):
     """A sole replica needs no lease, and of two replicas neither purges without the other."""
     assert lease_expiry_s(heard_s, 10.0) == end_s

@@ -170,7 +170,7 @@ def test_each_node_is_the_first_replica_of_a_fair_share_of_the_partitions(histor
 
 @settings(max_examples=20)
 @given(histories(), st.randoms(use_true_random=False))
-def test_the_order_of_candidates_does_not_matter(history, random):
+def test_replica_placement_does_not_depend_on_the_order_in_which_nodes_are_listed(history, random):
     """Every node computes the ring by itself, from files that may list nodes differently."""
     owners = None
     for candidates, copies in history:

@@ -421,7 +421,7 @@ def test_the_preferred_region_is_used_while_it_responds():
     assert told == {(A, "x"), (B, "y")}, "a balancer would send it back"
 
 
-def test_client_tries_the_next_region_after_a_session_unreachable_error():
+def test_client_tries_the_next_region_if_a_server_cannot_reach_the_data_of_its_session():
     near = {f"n{number}": always(problem("session-unreachable")) for number in range(3)}
     servers = Servers(**near, far=in_turn(problem("unavailable"), found()))
     client = AsyncClient({"n": [f"http://{name}" for name in near], "f": ["http://far"]})
@@ -724,7 +724,7 @@ def test_bulk_requests_in_an_explicit_session_use_smaller_batches():
     assert servers.tries[-1][3]["Stele-Session"].startswith("token ")
 
 
-def test_bulk_is_split_so_that_each_request_can_carry_its_session_tokens():
+def test_bulk_request_is_split_into_batches_whose_session_tokens_fit_in_the_header():
     session, ids = Session(), [f"{ID[:-1]}{number}" for number in range(10)]
     for one in ids:
         session.note([one], one * 50, brought="")

@@ -127,7 +127,7 @@ def test_subclasses_of_str_and_int_are_accepted(transport, word, number):
     assert client._endpoints._all_endpoints[0].region == "quorum"
 
 
-def test_client_accepts_uuid_objects_any_iterable_of_texts_and_an_empty_key(transport):
+def test_client_accepts_uuid_objects_as_ids_and_any_iterable_and_replaces_an_empty_key(transport):
     for call in (
         lambda client: client.get(uuid.UUID(ID)),
         lambda client: client.get(ID.upper()),

@@ -130,7 +130,7 @@ def test_token_renewals_are_rate_limited():
     play(server, program, AsyncClient("http://a", token=provider.token))
 
 
-def test_an_error_of_the_token_function_reaches_the_caller():
+def test_exception_raised_by_the_token_provider_callback_reaches_the_caller():
     """It is raised directly at first. If an old token was used, it is the cause of Unauthorized."""
     broken = OSError("the provider is away")
     server = Guarded(NEW)
@@ -158,7 +158,7 @@ def test_waiting_for_a_token_ends_at_the_deadline():
     play(server, program, AsyncClient("http://a", token=provider.token, deadline_s=2.0))
 
 
-def test_token_function_cancelled_at_program_exit_logs_no_error(caplog):
+def test_no_error_is_logged_if_the_program_exits_while_the_client_is_fetching_a_token(caplog):
     async def program():
         with pytest.raises(NoAnswer):
             await get(
@@ -194,7 +194,9 @@ def test_a_rejected_session_token_is_dropped():
     ("call", "first"),
     [("create", always(silent)), ("create_many", always(silent)), ("create_many", each_refused)],
 )
-def test_outcome_stays_unknown_after_an_authentication_error(code, call, first):
+def test_write_outcome_stays_unknown_if_its_retry_fails_with_an_authentication_error(
+    code, call, first
+):
     """The token may expire between two attempts, or a proxy may misroute the retry."""
     refused = always(problem(code) if code else Answer(404, {}, b"<html>"))
     server = Guarded(OLD, say=once(first, refused))

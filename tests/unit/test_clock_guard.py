@@ -78,7 +78,7 @@ def test_temporary_clock_jump_is_never_trusted_even_across_restarts(faults):
 
 @pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, JUMP_CONFIRMATION_MAX_S)])
-def test_clock_jump_is_trusted_after_it_has_lasted_as_long_as_its_size_or_one_day(
+def test_node_accepts_a_clock_jump_after_waiting_for_the_length_of_the_jump_or_at_most_a_day(
     sign, size_ms, wait_s
 ):
     machine = Machine()
@@ -101,7 +101,7 @@ def test_second_clock_jump_restarts_the_waiting_period():
     assert machine.guard.jump_ms == HOUR_MS
 
 
-def test_time_spent_paused_does_not_count_towards_trusting_a_clock_jump():
+def test_waiting_period_after_a_clock_jump_excludes_time_in_which_the_process_was_paused():
     machine = Machine()
     machine.ahead_ms = HOUR_MS
     machine.run(1000)
@@ -155,7 +155,7 @@ def test_clock_is_not_treated_as_wrong_if_the_skew_limit_is_set_to_zero():
     assert (len(machine.guard.skewed_peers), machine.guard.is_wrong) == (2, False)
 
 
-def test_node_lowers_its_clock_jump_estimate_to_that_of_a_peer_with_the_same_time():
+def test_node_adopts_a_peers_smaller_clock_jump_estimate_if_their_clocks_agree():
     machine = Machine()
     machine.restart(HOUR_MS)
     machine.hear(0, 0, 0)

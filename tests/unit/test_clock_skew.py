@@ -58,7 +58,7 @@ def test_measurement_that_spans_a_local_clock_jump_is_ignored():
     assert skews.get(PEER) is None
 
 
-def test_skew_bounds_of_two_measurements_are_intersected():
+def test_second_measurement_narrows_the_clock_skew_estimate_to_the_overlap_of_both_ranges():
     skews = ClockSkews()
     skews.observe(PEER, 100, 100, 150)
     skews.observe(PEER, 200, 200, 252)

@@ -127,7 +127,7 @@ def test_clean_command_keeps_and_reports_data_behind_a_symlink(var, tmp_path):
     assert f"kept {disk} (not created by Stele, or behind a symlink)" in said.getvalue()
 
 
-def test_old_data_is_moved_aside_inside_the_node_directory(var):
+def test_old_node_data_is_archived_in_a_subdirectory_of_the_node_directory(var):
     """The directory may be a mount point, which can't be renamed and may contain lost+found."""
     _initialise(var)
     directory = var.node_directory("a1")
@@ -184,7 +184,7 @@ def test_directory_lock_excludes_concurrent_commands(tmp_path):
         assert var.settings() == SETTINGS
 
 
-def test_locking_keeps_an_empty_cluster_directory_and_fails_if_the_path_is_a_file(var):
+def test_locking_a_cluster_directory_does_not_remove_it_if_empty_and_fails_if_it_is_a_file(var):
     """A rejected command must change nothing: the directory may have a custom owner and mode."""
     for make in (False, True):
         with var.locked(create=make):

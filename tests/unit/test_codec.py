@@ -72,7 +72,9 @@ def test_merge_never_mixes_fields_of_two_creates_or_tombstones(a, b):
 
 
 @given(both, tombstones)
-def test_merge_with_an_erasing_tombstone_always_drops_the_content(record, tombstone):
+def test_merging_a_record_with_a_tombstone_marked_as_erased_always_drops_the_content(
+    record, tombstone
+):
     erasing = msgspec.structs.replace(tombstone, erased=True)
     merged = merge(record, Record(tombstone=erasing))
     ordinary = merge(record, Record(tombstone=tombstone)).tombstone
@@ -84,7 +86,7 @@ def test_merge_with_an_erasing_tombstone_always_drops_the_content(record, tombst
 
 
 @given(creates, creates)
-def test_earliest_create_wins_with_checksum_as_tiebreaker(a, b):
+def test_merge_keeps_the_earlier_of_two_creates_and_breaks_ties_by_checksum(a, b):
     """A direct check of rule 2."""
     wins = merge(Record(a), Record(b)).create
     assert (wins.created_at_ms, wins.checksum) == min(
@@ -170,7 +172,7 @@ def test_record_round_trips_through_its_encoding(document_id, record):
 
 
 @given(both, both)
-def test_two_records_have_equal_encodings_and_headers_exactly_if_they_are_equal(a, b):
+def test_comparing_encodings_or_headers_gives_the_same_result_as_comparing_records(a, b):
     """Replicas compare both, to avoid decoding or sending records that the peer already has."""
     one, other = encode(ID, a), encode(ID, b)
     assert (one == other) == (header_of(one) == header_of(other)) == (a == b)
@@ -253,7 +255,9 @@ def test_newer_record_version_is_reported_as_unsupported_instead_of_corrupt(vers
 
 
 @given(document_ids, nodes, nodes)
-def test_key_prefixes_separate_row_kinds_and_hint_targets(document_id, target, other):
+def test_records_votes_and_the_hints_for_each_node_have_disjoint_storage_key_ranges(
+    document_id, target, other
+):
     """Scans rely on keys alone, so this must hold even if one name is a prefix of another."""
     hint, record, vote = (
         hint_key(target, document_id),

@@ -226,7 +226,7 @@ def test_shell_completion_lists_nodes_of_the_selected_cluster(tmp_path):
     assert complete_node(context, "a3") == ["a3"]
 
 
-def test_layout_plan_command_reports_an_unreachable_node_that_may_have_a_staged_change(
+def test_layout_plan_command_reports_unreachable_nodes_instead_of_assuming_nothing_is_staged(
     tmp_path, capsys
 ):
     """Regression: `stele layout plan` crashed when the first node of another region was down."""

@@ -54,7 +54,7 @@ async def test_fast_quorum_read_gives_the_same_result_as_a_normal_read(held):
 
 
 @virtually
-async def test_peer_confirmation_is_ignored_if_the_local_record_has_changed():
+async def test_fast_quorum_read_ignores_a_peers_reply_if_the_local_record_changed_meanwhile():
     region = Region(A1)
     await region.hold(LIVE, LIVE, None)
     region.wire.fates[A2] = Fate.HANGS
@@ -69,7 +69,7 @@ async def test_peer_confirmation_is_ignored_if_the_local_record_has_changed():
 
 
 @virtually
-async def test_read_times_out_at_its_own_deadline_while_waiting_for_a_peer_confirmation():
+async def test_quorum_read_meets_its_deadline_while_an_earlier_request_to_a_peer_still_hangs():
     region = Region(A1)
     await region.hold(LIVE, LIVE, LIVE)
     region.wire.fates |= dict.fromkeys((A2, A3), Fate.HANGS)
@@ -81,7 +81,7 @@ async def test_read_times_out_at_its_own_deadline_while_waiting_for_a_peer_confi
 
 
 @virtually
-async def test_a_node_without_peers_falls_back_to_an_ordinary_read():
+async def test_fast_quorum_read_falls_back_to_a_normal_read_if_there_is_no_other_replica():
     region = Region(A1)
     region.placement.read_plan = lambda *_, **__: (ReplicaTarget(A1),)
     assert await confirm(region, region.clock.monotonic_s() + DEADLINE_S) == OPTIONS

@@ -159,7 +159,7 @@ def test_dial_that_times_out_just_as_it_connects_logs_no_traceback(run, monkeypa
         assert thread.submit(run, dial()).result() == []
 
 
-async def test_messages_sent_in_one_tick_share_a_frame(connected):
+async def test_messages_sent_in_one_event_loop_iteration_are_written_as_one_frame(connected):
     """Each write costs a system call and each frame a CRC, so a tick should need one of each."""
     dialler, acceptor = connected
     requests = Writes(dialler.connection("a2"))
@@ -572,7 +572,7 @@ RELEASED_REASONS = {
         (["cluster id differs", [1]], Rejection.CLUSTER_ID),
     ],
 )
-async def test_handshake_rejection_is_classified_by_its_text_only_if_it_has_no_code(
+async def test_reason_for_a_handshake_rejection_comes_from_its_code_or_else_from_its_text(
     listening, fields, code
 ):
     friend = await listening.introduce("a1")

@@ -176,7 +176,7 @@ def test_curves_stay_within_the_plot_area(values, least):
     assert svg.split('class="line lag"')[1].count("M") == 2
 
 
-def test_inspection_shows_replicas_and_events():
+def test_document_details_page_shows_the_replicas_traces_and_events_of_the_document():
     record = nodes.RecordView("created", 0, None, "ab" * 32, 5, None, None)
     deleted = replace(record, state="deleted", deleted_at_ms=60_000, purge_or_expire_at_ms=120_000)
     replicas = [
@@ -202,7 +202,7 @@ def test_inspection_shows_replicas_and_events():
     assert "b2" not in text
 
 
-def test_screen_reader_text_changes_only_with_the_findings():
+def test_screen_reader_status_does_not_change_when_only_the_duration_of_a_problem_grows():
     """It must not change every minute just because a finding's duration grows."""
     shown = []
     for for_s in (400.0, 500.0):

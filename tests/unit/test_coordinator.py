@@ -220,7 +220,9 @@ def many(check):
 
 @heres
 @many
-async def test_write_result_counts_only_replicas_and_hints_that_stored_the_record(region, random):
+async def test_write_counts_an_acknowledgement_only_from_nodes_that_stored_the_record_or_a_hint(
+    region, random
+):
     """The count must be true at response time. Eventually each replica has the record or a hint."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     stored, failed, took_s = await region.create(quorum, sloppy=sloppy)
@@ -284,7 +286,9 @@ async def test_batched_creates_behave_like_single_creates(region, random):
 
 @pytest.mark.parametrize("here", [A1])
 @many
-async def test_batched_keyed_creates_behave_like_single_creates(region, random):
+async def test_creates_with_idempotency_keys_behave_the_same_in_a_batch_as_individually(
+    region, random
+):
     """One create may be rejected because a replica has different content under its key."""
     ids = [region.id[:15] + bytes([number]) for number in range(random.randint(2, 4))]
     held = {one: random.choice([None, None, LIVE, FIRST, LATER]) for one in ids}
@@ -310,7 +314,7 @@ async def test_batched_keyed_creates_behave_like_single_creates(region, random):
 
 
 @virtually
-async def test_batch_across_partitions_stores_each_key_on_its_own_replicas():
+async def test_batch_that_spans_partitions_stores_each_document_only_on_its_own_replicas():
     """No other node gets a copy."""
     region = Region(A3)
     ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(4)]
@@ -474,7 +478,9 @@ async def test_session_read_finds_the_version_the_client_has_seen_if_a_live_repl
 @pytest.mark.parametrize("down", [1, 2, 3])
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_sloppy_read_counts_a_fallback_node_only_if_it_has_the_document(here, down, quorum):
+async def test_fallback_node_counts_towards_a_sloppy_read_quorum_only_if_it_has_the_document(
+    here, down, quorum
+):
     """A fallback node is not a replica, so its lack of a document proves nothing."""
     region = Region(here)
     random = Random(down)
@@ -845,7 +851,7 @@ async def test_a_stale_replica_is_repaired_once():
 @pytest.mark.parametrize("held", [None, LIVE, DELETED])
 @pytest.mark.parametrize("quorum", [1, 2])
 @virtually
-async def test_quorum_read_during_rebalancing_writes_its_result_to_the_replicas(quorum, held):
+async def test_quorum_read_during_rebalancing_writes_the_record_back_to_the_replicas(quorum, held):
     region = Region(A4)
     moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: MoveRoles(OWNERS, ())})
     region.placement.adopt(moving, dict.fromkeys(NODES, "z"))

@@ -247,7 +247,9 @@ def counted(case):
 
 @pytest.mark.parametrize("before_ms", [0, 1])
 @virtually
-async def test_remote_region_is_queried_only_if_the_id_is_newer_than_its_watermark(before_ms):
+async def test_read_skips_a_remote_region_whose_writes_have_arrived_up_to_the_ids_timestamp(
+    before_ms,
+):
     """Rule 4. An id without a timestamp cannot be compared with the watermark."""
     world = World()
     for node in ("b1", "b2", "b3"):

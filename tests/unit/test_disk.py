@@ -46,7 +46,7 @@ units = st.integers(0, 12).map(lambda count: count * UNIT)
 
 @given(ballast=units, low=units, usage=st.lists(units, min_size=1, max_size=8))
 @settings(max_examples=60, deadline=None)
-def test_ballast_invariants_hold_as_the_disk_fills_and_empties(ballast, low, usage):
+def test_ballast_file_is_allocated_only_while_the_disk_has_enough_free_space(ballast, low, usage):
     with tempfile.TemporaryDirectory() as directory:
         disk = SmallDisk(Path(directory), 12 * UNIT, ballast_bytes=ballast, low_bytes=low)
         for disk.others_bytes in usage:
@@ -65,7 +65,9 @@ def test_ballast_invariants_hold_as_the_disk_fills_and_empties(ballast, low, usa
 
 @given(ballast=units, low=units, others=units)
 @settings(max_examples=60, deadline=None)
-def test_ballast_is_stable_while_disk_usage_is_constant(ballast, low, others):
+def test_ballast_file_is_not_repeatedly_created_and_deleted_while_disk_usage_is_constant(
+    ballast, low, others
+):
     """Regression: the ballast flapped if the low mark was less than half its size."""
     with tempfile.TemporaryDirectory() as directory:
         disk = SmallDisk(Path(directory), 12 * UNIT, ballast_bytes=ballast, low_bytes=low)
@@ -77,7 +79,7 @@ def test_ballast_is_stable_while_disk_usage_is_constant(ballast, low, others):
             assert (disk.ballast_held_bytes, disk.low) == (held_bytes, was_low)
 
 
-def test_ballast_release_is_immediate_and_idempotent(tmp_path):
+def test_releasing_the_ballast_file_frees_its_space_at_once_and_can_be_repeated(tmp_path):
     """The next periodic check may be a second away, and the ballast may already be released."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=4 * UNIT)
     disk.check()
@@ -144,7 +146,7 @@ def test_missing_directory_raises_a_clear_error(tmp_path):
         DiskGuard(tmp_path / "gone", ballast_bytes=UNIT, low_bytes=0).check()
 
 
-def test_file_identity_changes_only_when_the_database_is_copied(tmp_path):
+def test_copying_a_database_changes_its_file_identity_but_renaming_it_does_not(tmp_path):
     """This includes a copy to the same path, whose files often reuse the old inode numbers."""
     node, backup = tmp_path / "a1", tmp_path / "backup"
     create_database(node, {})
@@ -174,7 +176,7 @@ def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_pat
     assert lock.stat().st_mtime > 1, "a backup from before this start has another time"
 
 
-def test_file_identity_is_empty_when_statx_is_forbidden(tmp_path, monkeypatch):
+def test_copy_detection_is_skipped_if_the_statx_system_call_is_forbidden(tmp_path, monkeypatch):
     """Older versions of Docker forbid statx, and a node must keep running in their containers."""
     create_database(tmp_path, {})
 
@@ -212,7 +214,7 @@ class NotYetDurable:
         pass
 
 
-def test_rejects_a_database_without_an_identity():
+def test_node_refuses_to_start_on_a_database_that_has_no_node_identity_record():
     """It may be another program's LevelDB, or a partly created one."""
     with pytest.raises(CannotStart, match=r"not created by 'python -m kvnode\.storage'"):
         decode_identity(None)
@@ -242,7 +244,7 @@ def test_rejects_a_disk_from_another_cluster_node_or_layout(field, value, messag
     assert not engine.gathered, "a refused incarnation is not counted on a stranger's disk"
 
 
-def test_incarnation_number_is_durable_before_it_is_announced():
+def test_starting_node_persists_its_new_incarnation_number_before_announcing_it_to_peers():
     """Peers could not tell apart two runs with the same incarnation number."""
     engine = NotYetDurable(IDENTITY.encode())
     announced = []

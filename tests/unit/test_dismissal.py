@@ -129,7 +129,7 @@ def test_node_exits_when_all_peers_keep_rejecting_its_node_id(reason):
     assert (node.allowed, node.distrusted) == (False, 1)
 
 
-def test_node_does_not_exit_while_it_has_a_peer_or_is_rejected_for_other_reasons():
+def test_rejected_node_keeps_running_if_it_still_has_a_peer_or_nothing_shows_it_was_removed():
     """A node that is still joining does not exit either, because peers may not know it yet."""
     for node in (
         Node(f"a1 {UNKNOWN_NODE_SUFFIX}", linked=("a3",)),

@@ -221,7 +221,9 @@ _operations = st.sampled_from([*(int(op) for op in Op if op > Op.PULSE), 5, 99])
 @example(int(Op.READ), [ID, 1, True, [1]])
 @example(int(Op.CREATE), [ID, ENCODED, True, "2", True])
 @settings(max_examples=300, deadline=None)
-def test_request_with_arbitrary_fields_is_answered_or_closes_the_connection(operation, fields):
+def test_request_with_arbitrary_fields_causes_either_one_response_or_a_closed_connection(
+    operation, fields
+):
     """Rule 1. Regression: an empty request or an infinite quorum caused a traceback."""
     answers = serve([operation, 7, 1000, *fields])
     assert len(answers.sent) + len(answers.aborted) + len(answers.ended) == 1
@@ -414,7 +416,7 @@ def test_response_with_wrong_fields_fails_validation(op):
         assert validate_response(op, fields).startswith("the response is malformed: "), fields
 
 
-def test_inspect_request_returns_the_durable_state_without_waiting_for_commits():
+def test_inspect_request_responds_at_once_and_does_not_show_uncommitted_writes():
     ((_, _, *fields), merged) = serve(merge(1, None, ID, ENCODED), [Op.INSPECT, 2, 1000, ID]).sent
     assert inspection_from_wire(fields) == Inspection(
         owner=True,
@@ -525,7 +527,7 @@ async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
     assert len(waited_for) == 3
 
 
-def test_fenced_replica_accepts_a_record_only_if_the_sender_has_the_same_purge_progress():
+def test_untrusted_replica_accepts_records_only_from_peers_with_equal_tombstone_purge_progress():
     """Otherwise the document may have been purged. A replica that is behind accepts no records."""
     loop, answers = HandCrankedLoop(), Answers()
     engine = memory_engine(loop)

@@ -277,7 +277,7 @@ def test_layout_change_is_a_note_while_it_progresses_and_a_warning_when_it_stall
     assert ("layout-waits", "region a") in codes(views)
 
 
-def test_node_outside_the_layout_produces_only_a_note_even_if_it_is_disconnected():
+def test_doctor_reports_a_disconnected_node_only_as_a_note_if_it_is_not_a_cluster_member():
     views = sound()
     changing(views)
     layout = views["a3"].status.layout
@@ -521,7 +521,9 @@ def test_down_node_is_reported_once_even_if_its_peers_also_declare_it_dead():
 @pytest.mark.parametrize(
     "changes", [{"warnings": ["cannot reach region b"]}, {"members": [MemberView("a2", "dead")]}]
 )
-def test_status_of_selected_nodes_is_degraded_if_they_report_problems_with_other_nodes(changes):
+def test_status_limited_to_some_nodes_is_degraded_if_they_report_a_problem_with_another_node(
+    changes,
+):
     views = sound()
     assert diagnose_subset([views["a1"]]) == []
     says(views, "a1", **changes)

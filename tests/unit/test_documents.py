@@ -244,7 +244,7 @@ def test_no_tenant_can_read_or_delete_a_document_of_another(names, key):
     assert answer(owner, created.document_id) == "deleted"
 
 
-def test_stored_id_of_a_tenant_document_is_in_the_same_partition_as_its_public_id():
+def test_internal_and_public_ids_of_a_tenants_document_map_to_the_same_partition():
     """So a node that generates an id in one of its own partitions still stores the first copy."""
     world = World(partition=7)
     created = Tenant(world, "shop").create("text")

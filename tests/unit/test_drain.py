@@ -153,7 +153,7 @@ async def test_drain_can_be_cancelled_at_any_time():
     assert node.events == ["node.draining", "node.drain_ended", "node.draining", "node.drained"]
 
 
-async def test_writes_arriving_during_a_drain_are_added_to_its_progress_total():
+async def test_total_work_reported_by_a_drain_grows_when_new_writes_arrive():
     """Otherwise progress would exceed the total. Writes for an unreachable region are left out."""
     node = Node()
     node.up.discard(B1)

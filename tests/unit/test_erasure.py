@@ -118,7 +118,7 @@ async def test_erasure_removes_the_digest_of_the_erased_record_from_the_merkle_t
     node.start(3)
 
 
-async def test_retried_create_does_not_bring_back_the_fingerprint_of_an_erased_document():
+async def test_retrying_a_create_after_erasure_leaves_no_hash_of_the_content_on_disk():
     node = Node()
     await node.vote()
     await node.merge(tombstone=ERASED)
@@ -129,7 +129,7 @@ async def test_retried_create_does_not_bring_back_the_fingerprint_of_an_erased_d
     assert node.holds(SECRET.fingerprint) == ""
 
 
-async def test_idempotency_votes_are_erased_when_their_partition_moves_away():
+async def test_content_hashes_kept_for_idempotency_are_erased_when_the_node_loses_the_partition():
     node = Node()
     await node.vote()
     await node.work()
@@ -150,7 +150,7 @@ async def test_records_of_a_moved_partition_are_erased_from_disk():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_losing_create_of_a_conflict_is_erased_but_stays_in_the_conflict_log():
+async def test_content_that_loses_a_conflict_is_erased_but_the_conflict_stays_in_the_log():
     node = Node()
     for create in (OTHER, SECRET):
         await node.merge(create)
@@ -163,7 +163,7 @@ async def test_losing_create_of_a_conflict_is_erased_but_stays_in_the_conflict_l
     assert (conflict.lost_created_at_ms, conflict.lost_fingerprint) == (OTHER.created_at_ms, b"")
 
 
-async def test_hint_that_erases_content_is_accepted_even_if_the_hint_store_is_full():
+async def test_full_hint_store_still_accepts_a_tombstone_that_erases_the_content_of_a_hint():
     size_bytes = 8 + len(encode(ID, Record(SECRET)))
     node = Node(HintSettings(target_bytes_max=size_bytes))
     await node.hint(SECRET)
@@ -172,7 +172,7 @@ async def test_hint_that_erases_content_is_accepted_even_if_the_hint_store_is_fu
     assert node.holds(SECRET.content) == ""
 
 
-async def test_old_tombstone_does_not_erase_the_hint_of_a_reused_key():
+async def test_tombstone_of_an_earlier_document_does_not_erase_a_hint_that_reuses_its_key():
     node = Node()
     await node.merge(tombstone=Tombstone(NOW_MS - 2000, NOW_MS - 1000, erased=True))
     await node.hint(SECRET)
@@ -180,7 +180,7 @@ async def test_old_tombstone_does_not_erase_the_hint_of_a_reused_key():
     assert node.replica.hints.merged_record(ID, 0) == encode(ID, Record(SECRET))
 
 
-async def test_clock_jump_does_not_end_a_recovery_window():
+async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_still_recoverable():
     node = Node(recovery_window_s=2 * DAY_S)
     deleted = Tombstone(NOW_MS, ERASED.purge_at_ms)
     await node.merge(SECRET, deleted)
@@ -195,7 +195,7 @@ async def test_clock_jump_does_not_end_a_recovery_window():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_range_stays_marked_for_erasure_if_marked_during_a_rewrite_or_the_rewrite_crashes():
+async def test_key_range_still_needs_erasure_after_a_crash_or_a_new_delete_during_its_compaction():
     node = Node()
     residue = node.replica.residue
     residue.mark(HINT_PREFIX)
@@ -214,7 +214,7 @@ async def test_range_stays_marked_for_erasure_if_marked_during_a_rewrite_or_the_
     assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS
 
 
-async def test_all_data_is_scheduled_for_rewriting_if_an_older_release_ran_since_the_last_start():
+async def test_whole_database_is_marked_for_erasure_compaction_after_an_older_release_used_it():
     node = Node()
     await node.replica.durable()
     node.start(2)
@@ -230,7 +230,7 @@ async def test_all_data_is_scheduled_for_rewriting_if_an_older_release_ran_since
 
 @pytest.mark.parametrize("is_owner", [True, False])
 @pytest.mark.parametrize("is_corrupt", [True, False])
-async def test_erase_removes_every_local_copy_even_in_a_fenced_or_moved_partition(
+async def test_erase_removes_all_local_copies_even_if_the_partition_is_untrusted_or_has_moved(
     is_owner, is_corrupt
 ):
     node = Node()

@@ -33,7 +33,9 @@ async def vote_for_another_body(region, *owners):
 
 @pytest.mark.parametrize("here", [A1])
 @many
-async def test_keyed_create_is_stored_only_with_a_majority_of_votes(region, random):
+async def test_create_with_an_idempotency_key_is_stored_only_if_most_replicas_vote_for_it(
+    region, random
+):
     await vote_for_another_body(region, *(owner for owner in OWNERS if random.random() < 0.3))
     options = WriteOptions(random.choice([2, 3]), random.random() < 0.5, keyed=True)
     (result,) = await region.coordinator.create([(region.id, LIVE)], options, region._deadline_s)
@@ -101,7 +103,7 @@ async def test_one_hung_peer_does_not_delay_a_keyed_create(peer):
 
 
 @virtually
-async def test_keyed_create_succeeds_on_two_peers_while_the_local_disk_stalls():
+async def test_create_with_a_key_reaches_its_quorum_through_peers_while_the_local_disk_stalls():
     region = Region(A1)
     region.nodes[A1].commit_s = 60.0
     stored, _, took_s = await region.create(2, sloppy=False, keyed=True)

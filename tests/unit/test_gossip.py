@@ -276,7 +276,7 @@ async def test_failure_detection_stays_accurate_under_message_loss(size):
     assert {member for node in world.nodes.values() for _, member in node.events} == {A1}
 
 
-async def test_suspected_node_sends_its_refutation_to_all_neighbours():
+async def test_node_that_is_suspected_of_being_down_tells_all_neighbours_that_it_is_alive():
     """The node that raised the suspicion may be gone by then."""
     world = World(3)
     await world.run(1.0)

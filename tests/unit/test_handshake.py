@@ -87,7 +87,7 @@ def test_frame_with_a_flipped_bit_is_never_decoded(sent):
 @given(st.integers(0, (1 << 32) - 1))
 @example(HELLO_BYTES_MAX)
 @example(HELLO_BYTES_MAX + 1)
-def test_oversized_frame_is_rejected_from_its_header_alone(size):
+def test_oversized_frame_is_rejected_before_its_payload_arrives(size):
     """No payload has arrived yet, so no memory can have been allocated for it."""
     decoder = FrameDecoder()
     decoder.feed(struct.pack(">II", size, 0))

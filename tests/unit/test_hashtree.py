@@ -210,7 +210,7 @@ def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("slots", "counts"), [(3, (1, 1)), (9, (2047, 2048))])
-def test_leaves_are_checkpointed_when_the_change_log_grows_too_large(
+def test_merkle_leaves_are_saved_as_a_snapshot_when_their_change_log_grows_too_large(
     slots, counts, restarts, monkeypatch
 ):
     """Startup replays the whole log, which must not take longer than loading the leaves."""

@@ -218,7 +218,7 @@ async def test_rejected_hints_do_not_block_the_others(rate, batch, monkeypatch):
 
 
 @virtually
-async def test_hint_counts_as_delivered_when_the_target_quarantines_it():
+async def test_hint_counts_as_delivered_even_if_the_receiving_node_puts_it_in_quarantine():
     """A quarantined copy is durable on the target."""
     region = Region()
     target = region.nodes[A2].replica
@@ -375,7 +375,7 @@ DELETED = Record(CREATE, Tombstone(2, 10**9))
         (None, DELETED, False),
     ],
 )
-async def test_hint_is_redundant_only_if_an_unfenced_local_replica_has_an_intact_copy(
+async def test_hinted_record_counts_as_stored_locally_only_if_the_copy_is_intact_and_trusted(
     held, hinted, is_here
 ):
     """On a fenced node, or one that is not a replica, the hint may be the last good copy."""
@@ -457,7 +457,7 @@ async def test_hints_for_a_removed_node_go_to_the_current_replicas():
 
 @pytest.mark.parametrize("fate", [Fate.DOWN, Fate.GONE])
 @virtually
-async def test_redirected_hint_is_not_delayed_by_expired_hints(fate):
+async def test_undeliverable_expired_hints_do_not_delay_a_hint_whose_partition_has_moved(fate):
     """Its new replica may be up soon, while no node can accept the expired hints."""
     region = Region()
     region.wire.fates = dict.fromkeys([A2, A3, A4], fate)
@@ -473,6 +473,6 @@ async def test_redirected_hint_is_not_delayed_by_expired_hints(fate):
     assert (region.having(A4, moved), region.book.stored_count) == (1, 1)
 
 
-def test_record_in_a_fetch_response_is_ignored_unless_the_status_is_found():
+def test_record_fetched_from_a_peer_is_used_only_if_the_response_has_the_status_found():
     assert record_from_response([FetchResult.FOUND, b"record"]) == b"record"
     assert record_from_response([FetchResult.UNKNOWN, b"record"]) is None

@@ -78,7 +78,7 @@ class Disk:
         return [(debt.target, debt.partition) for debt in self.store.pending_repairs()]
 
 
-def test_corrupt_hint_is_counted_as_dropped_once_when_a_new_hint_replaces_it():
+def test_replacing_a_corrupt_hint_counts_one_dropped_hint_and_keeps_the_byte_count_correct():
     """Regression: a node crashed on a negative count, or a leaving node never finished."""
     disk, key = Disk(), hint_key(A2, document(0))
     disk.hold(A2, document(0))
@@ -107,7 +107,7 @@ def test_paging_returns_each_hint_once_in_order(tails, limit):
 
 
 @pytest.mark.parametrize("loss", ["expired", "corrupt"])
-def test_hint_is_dropped_and_its_pending_repair_is_stored_in_one_atomic_write(loss):
+def test_dropping_a_hint_and_scheduling_a_repair_in_its_place_are_one_atomic_write(loss):
     """Rule 3: a crash between the two writes would lose the hint without a trace."""
     disk = Disk()
     disk.hold(A2, document(0))
@@ -141,7 +141,7 @@ def test_pending_repair_survives_restarts_until_completed():
     assert disk.debts() == disk.owed() == [(A3, 0)]
 
 
-def test_repair_request_stays_pending_if_it_was_made_after_the_finished_repair_started():
+def test_completing_a_repair_does_not_clear_a_repair_request_made_after_it_started():
     """Completing the older repair must not delete the row of the newer one."""
     disk = Disk(hint_bytes_max=10)
     disk.hold(A2, document(0))
@@ -253,7 +253,7 @@ def test_hint_counters_match_the_disk(happens):
         assert disk.debts() or not any(store.dropped_counts.values())
 
 
-def test_per_target_size_limit_leaves_space_for_hints_to_other_targets():
+def test_hints_for_one_node_cannot_fill_the_whole_hint_store():
     """A node that is down for a long time must not use up the space for other nodes' hints."""
     size_bytes = len(encode_hint(0, encode(document(0), LIVE)))
     disk = Disk(2 * size_bytes, 3 * size_bytes)
@@ -290,7 +290,7 @@ def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
 
 
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))
-def test_id_range_computed_for_a_range_of_hint_keys_covers_every_hint_in_it(
+def test_converting_a_range_of_hint_keys_to_a_range_of_document_ids_misses_no_hint(
     target, first, last, tail
 ):
     bounds = [hint_key(each, document(at, 5)) for each in TARGETS for at in (first, last)]

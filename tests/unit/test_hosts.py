@@ -142,7 +142,9 @@ def test_operator_file_grants_access_without_the_cluster_secret(prod):
         ClusterDirectory(prod.root / "a1.stele").settings()
 
 
-def test_existing_cluster_is_not_overwritten_and_certificates_need_the_ca_key(prod):
+def test_existing_cluster_is_not_overwritten_and_issuing_a_certificate_fails_without_the_ca_key(
+    prod,
+):
     """Creating a second cluster with the same name would destroy the first one's key."""
     before = (prod.root / "ca.key").read_text()
     with pytest.raises(UsageError, match="already exists"):
@@ -384,7 +386,7 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
     assert capsys.readouterr().out == ""
 
 
-def test_operator_can_be_created_and_revoked_and_invalid_names_are_rejected(
+def test_operator_commands_create_and_revoke_credentials_and_reject_invalid_names(
     prod, monkeypatch, capsys
 ):
     """The name goes into a certificate, where it must not be mistaken for another identity."""

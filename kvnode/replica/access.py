@@ -60,7 +60,7 @@ _REVOCATION_KIND: Final = b"t"
 _QUOTA_KIND: Final = b"q"
 _ADDRESS_KIND: Final = b"n"
 _ISSUED_TOKENS_KIND: Final = b"i"
-#: The revocation cutoff.
+#: The revocation cutoff: tokens with the entry's name that were issued up to this time are revoked.
 _REVOCATION_ROW: Final = RowFormat(">Q")
 #: The timestamp, requests per second and bytes per second. Positive floats sort by their bytes in
 #: numeric order.
@@ -118,6 +118,7 @@ class AccessRegistry:
         self.change_callbacks: list[Callable[[], None]] = []
 
     def require_synced(self) -> None:
+        """Raise Unavailable if this process has not fetched the token revocations yet."""
         if not self.is_synced:
             raise Unavailable(
                 "this service does not know yet which tokens were revoked, because it has not "
@@ -153,6 +154,7 @@ class AccessRegistry:
         return at if _ADDRESS_ROW.unpack_from(value)[0] > certificate.issued_at_s else None
 
     def address_entries(self, node: str) -> list[Entry]:
+        """Return the entry with a moved node's new address as a list; empty if there is none."""
         key = _ADDRESS_KIND + node.encode()
         return [(key, self._entries[key])] if key in self._entries else []
 
@@ -212,7 +214,7 @@ class AccessRegistry:
         return self.merge([(key, row)], now_s)
 
     def _check_limits_and_build_key(
-        self, kind: bytes, name: str, now_s: int, limit: int, label: str
+        self, kind: bytes, name: str, now_s: int, limit: int, plural_noun: str
     ) -> bytes:
         self.drop_expired(now_s)
         key = kind + name.encode()
@@ -223,8 +225,9 @@ class AccessRegistry:
         count = sum(known.startswith(kind) for known in self._entries)
         if key not in self._entries and count >= limit:
             raise Refused(
-                f"there are {count} {label}, and the limit is {limit}; obsolete entries expire "
-                f"{TOKEN_LIFETIME_MAX_S // 86_400} days after their last change"
+                f"there are {count} {plural_noun}, and the limit is {limit}; retry when obsolete "
+                f"entries have expired, {TOKEN_LIFETIME_MAX_S // 86_400} days after their last "
+                "change"
             )
         return key
 
@@ -255,6 +258,7 @@ class AccessRegistry:
         return merged
 
     def page(self, after: bytes = b"") -> list[Entry]:
+        """Return up to ENTRIES_PER_PAGE entries whose keys follow ``after``, in key order."""
         keys = sorted(key for key in self._entries if key > after)
         return [(key, self._entries[key]) for key in keys[:ENTRIES_PER_PAGE]]
 
@@ -278,6 +282,7 @@ class AccessRegistry:
         return self._digest
 
     def restore(self, now_s: int) -> None:
+        """Load the registry from the database, and drop the entries that have expired."""
         assert self._engine is not None
         for row_key, value in scan_prefix(self._engine, ACCESS_CONTROL_PREFIX):
             try:

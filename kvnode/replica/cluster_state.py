@@ -208,7 +208,11 @@ class Incarnations:
         self._engine.replay_notes(_PEER_INCARNATION_NOTE_KIND, store_incarnation_from_note)
 
     def store_gossiped_incarnation(self, peer: NodeId, incarnation: Incarnation) -> None:
-        """Store a peer's incarnation that a third node has reported (rule 4)."""
+        """Store a peer's start (incarnation) that was learned through gossip, if it is the newest.
+
+        It never replaces the last start that the peer reported itself, because it may come from a
+        stale disk (rule 4).
+        """
         stored_starts = self._stored_incarnations(peer)
         if all(entry.number < incarnation.number for entry in stored_starts):
             self._store_peer_incarnations(peer, [*stored_starts[:1], incarnation])
@@ -260,16 +264,20 @@ class Incarnations:
 def decode_incarnations(row: bytes) -> list[Incarnation]:
     incarnations = [Incarnation(*fields) for fields in _INCARNATION_ROW.iter_unpack(row)]
     if not incarnations:
-        raise CorruptBlock("the database is corrupt: the row that records a peer's starts is empty")
+        raise CorruptBlock(
+            "the database is corrupt: the stored start history of a peer node is empty"
+        )
     return incarnations
 
 
-#: The limit on a declared state, far beyond what operators will reach.
+#: The limit on a region's state counter, which grows each time the region is declared gone or
+#: returns.
 REGION_STATE_MAX: Final = (1 << 32) - 1
 _REGION_STATE_ROW: Final = RowFormat(">Q")
 
 
 def is_gone(declared: int) -> bool:
+    """Return whether a region's state counter means that an operator has declared it gone."""
     return declared % 2 == 1
 
 
@@ -320,6 +328,7 @@ class RegionStates:
         return raised
 
     def restore(self) -> None:
+        """Load the regions' state counters from the database."""
         for key, value in scan_prefix(self._engine, REGION_STATE_PREFIX):
             (self.state_counters[name_in_key(key)],) = _REGION_STATE_ROW.unpack(value)
 

@@ -40,6 +40,7 @@ class Conflict(msgspec.Struct, frozen=True):
     """
 
     document_id: DocumentId
+    #: When this replica detected the conflict.
     met_at_ms: int
     kept_created_at_ms: int
     kept_fingerprint: bytes
@@ -82,6 +83,7 @@ class Conflicts:
         self.detected_count = 0
 
     def restore(self) -> None:
+        """Load the recorded conflicts from the database, skipping corrupt blocks."""
         for key, value in salvage_prefix(self._engine, IDEMPOTENCY_CONFLICT_PREFIX):
             number, conflict = number_in_key(key), Conflict(*_CONFLICT_ROW.unpack(value))
             is_erased = value == _encode_conflict_row(number, without_fingerprints(conflict))

@@ -20,7 +20,8 @@ from kvnode.topology.ids import DocumentId, NodeId
 _COPIES_PER_PAGE: Final = 64
 
 CopyLocation = Literal["hint", "outbox", "quarantine"]
-#: The residue slot of each kind of copy (``kvnode.replica.residue``).
+#: For each kind of copy, the key range that must be rewritten to erase such a copy from the
+#: database files (``kvnode.replica.residue``).
 RESIDUE_SLOT_BY_LOCATION: Final[dict[CopyLocation, bytes]] = {
     "hint": HINT_PREFIX,
     "outbox": OUTBOX_PREFIX,

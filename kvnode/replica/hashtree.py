@@ -19,13 +19,14 @@ Rules for the trees
 
 Rules for storing the leaves
 ----------------------------
-5. Each batch writes all its changed leaves as one row of a circular log. One row per leaf would
-   double the rows written and cost a tenth of a create's CPU time, because records in one batch
-   rarely share a leaf. Batches that change leaves are numbered, and batch n uses slot n modulo
-   CHANGE_LOG_SLOTS. Slots are deleted only to erase their digests.
-6. A batch writes a snapshot of all leaves instead if its slot is still needed, or if the log holds
-   as many changes as there are leaves. The snapshot is split into chunks, and each chunk carries
-   the batch's number.
+5. Each batch writes all its changed leaves as one row of a circular log. Records in one batch
+   rarely share a leaf, so one row per leaf would double the rows written, and cost a tenth of a
+   create's CPU time. Batches that change leaves are numbered, and batch n writes the row (*slot*) n
+   modulo CHANGE_LOG_SLOTS. Slots are normally overwritten. They are deleted only when their digests
+   could reveal erased content.
+6. A batch writes a snapshot of all leaves instead of a log row in two cases: its slot holds changes
+   that the last snapshot lacks, or the log holds as many changes as there are leaves. The snapshot
+   is split into chunks, and each chunk carries the batch's number.
 7. To restore the leaves, read the snapshot, then apply the changes of later batches in order.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7 (Merkle trees, there without XOR); Bellare
@@ -89,7 +90,9 @@ def digest_of(document_id: bytes, encoded: bytes) -> int:
 def _add_leaves(
     rows: Sequence[bytes], leaves: "array[int]", roots: "array[int]", changed: dict[int, None]
 ) -> int:
-    """XOR the digests of records into leaves and roots, and return the XOR of those digests.
+    """Add records to the Merkle trees, by XORing each record's digest into its leaf and root.
+
+    Returns the XOR of all these records' digests.
 
     Args:
         rows: The id and the header of each record.
@@ -198,6 +201,7 @@ class HashForest:
         self._changed_leaves[tail] = None
 
     def restore_leaf(self, tail: int, digest: int) -> None:
+        """Set the digest of leaf number ``tail``, without scheduling a write to disk."""
         self._update_leaf_digests()
         change = self._leaves[tail] ^ digest
         self._total_digest ^= change

@@ -60,7 +60,8 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import HintSettings
 
 HINT_TIMESTAMP_BYTES: Final = 8
-#: The number of age checks per hint window. A hint may outlive the window by one such interval.
+#: How many times per ``hints.window_s`` (the maximum age of a hint) the hints may be scanned for
+#: expired ones. A hint may outlive that age by the time between two scans.
 _AGE_CHECKS_PER_WINDOW: Final = 16
 
 #: Why a hint was lost.
@@ -126,6 +127,7 @@ class Hints:
         self.delivered_count = 0
         self.superseded_count = 0
         self.dropped_counts: dict[HintLossReason, int] = {"overflow": 0, "expired": 0, "corrupt": 0}
+        #: The total size of the stored hints.
         self.held_bytes = 0
 
     @property
@@ -140,6 +142,7 @@ class Hints:
         return [(node, hints) for node, hints in self._stats_by_target.items() if hints.count]
 
     def restore(self) -> None:
+        """Load the pending repairs and the hint statistics from the database."""
         for key, _ in salvage_prefix(self._engine, PENDING_REPAIR_PREFIX):
             self._pending_repairs[parse_pending_repair_key(key)] = PendingRepair(
                 *parse_pending_repair_key(key)
@@ -164,8 +167,8 @@ class Hints:
 
         Args:
             done: Called with True once the hint is durable, or with False if it was rejected.
-            capped: Apply the size limits (rule 2). Pass False if the hint replaces a record that is
-                being removed.
+            capped: Whether to reject the hint if it exceeds the size limits for hints (rule 2).
+                Pass False if the hint replaces a record that is being removed.
         """
         key, partition = hint_key(target, document_id), partition_of(document_id, self._partitions)
         try:
@@ -331,6 +334,7 @@ class Hints:
         return now_ms - stored_at_ms > self._window_ms
 
     def is_age_check_due(self, target: NodeId, now_ms: int) -> bool:
+        """Return whether a target node's hints should now be scanned for expired ones."""
         oldest_hint_time_ms = self._stats_by_target[target].oldest_hint_time_ms
         slack_ms = self._window_ms // _AGE_CHECKS_PER_WINDOW
         return oldest_hint_time_ms is not None and self.is_expired(

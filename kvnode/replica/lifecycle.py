@@ -23,11 +23,13 @@ Rules for incoming records
    - If the deleted document is still live, the tombstone gets a new purge time, so that all
      replicas receive it before it is purged.
    - If the live document is a later one with the same idempotency key, the tombstone is ignored.
-   - The node that holds the tombstone does the same when a replica sends it the live document. A
-     fenced (out of service) partition therefore keeps its tombstones until it is repaired.
+   - The same two cases apply in reverse, when the node that holds the tombstone receives the live
+     document from a replica. A fenced (out of service) partition therefore keeps its tombstones
+     until it is repaired.
 4. Anti-entropy skips obsolete buckets. For records with a TTL, the clock of the node that starts
-   the repair decides which buckets are obsolete. For tombstones, both nodes' purge marks decide.
-   Removal starts later than skipping, by the maximum clock skew.
+   the repair decides which buckets are obsolete. For tombstones, both nodes' purge marks decide. A
+   node removes an expired bucket only after anti-entropy has been skipping it for the maximum clock
+   skew.
 
 Rules for the purge mark
 ------------------------
@@ -73,6 +75,7 @@ class PurgeState(msgspec.Struct, frozen=True):
     purged_up_to: int = 0
     #: The bucket up to which this node has promised to purge.
     promised_up_to: int = 0
+    #: The deletion time of the newest tombstone that has been purged.
     newest_deleted_ms: int = 0
     #: Whether this node's replica of the partition is out of service until it is rebuilt.
     fenced: bool = False
@@ -83,6 +86,7 @@ class PurgeState(msgspec.Struct, frozen=True):
         )
 
     def promise(self, bucket: int) -> "PurgeState":
+        """Return the state after this node has agreed to purge tombstones up to ``bucket``."""
         return msgspec.structs.replace(self, promised_up_to=max(self.promised_up_to, bucket))
 
     def advance(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
@@ -135,7 +139,8 @@ class Lifecycle:
         #: The largest ``newest_deleted_ms`` of any partition, plus the clock skew. Most records are
         #: newer than this, and so cannot belong to a purged document.
         self.maybe_purged_before_ms = -1
-        #: The first bucket that no partition has promised to purge.
+        #: The highest time bucket up to which this node has agreed to purge tombstones, over all
+        #: partitions.
         self.max_agreed_purge_bucket = 0
 
     def admit(self, partition: int, lifetime: Lifetime, *, vouched: bool) -> Admission:
@@ -224,14 +229,15 @@ class Lifecycle:
         return tombstone.deleted_at_ms
 
     def vote_cutoff_ms(self, lifetime: Lifetime) -> int:
-        """Return the time after which votes on an idempotency key belong to a new document.
+        """Return the earliest time at which a document's idempotency key can have been reused.
 
-        Replicas vote on which request body wins a key. The key can be reused once its old document,
-        which ``lifetime`` describes, has been removed.
+        Replicas vote on which request body wins a key. When the document that ``lifetime``
+        describes is removed, a vote that was counted after this time belongs to the key's next
+        document, and must be kept.
 
-        No replica removes the old document before its time bucket ends, so the result is normally
-        that end. For a very short TTL, it is the creation time plus the maximum clock skew, if that
-        is later.
+        No replica removes a document before its time bucket ends, so the result is the end of that
+        bucket. It is never earlier than the document's creation time plus the maximum clock skew,
+        which matters only for a very short TTL.
         """
         bucket_end_ms = (lifetime.expires_or_purge_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.clock_skew_max_ms)
@@ -273,11 +279,17 @@ class Lifecycle:
         return Record(merged.create, renewed)
 
     def first_unexpired_ttl_bucket(self) -> int:
-        """Return the first time bucket of expiring records that anti-entropy should compare."""
+        """Return the oldest time bucket of records with a TTL that has not certainly expired.
+
+        Anti-entropy compares this bucket and later ones.
+        """
         return time_bucket_of(self._clock_guard.certainly_passed_ms(), self.bucket_ms)
 
     def first_retained_ttl_bucket(self) -> int:
-        """Return the first time bucket of expiring records that must not be removed yet."""
+        """Return the oldest time bucket of records with a TTL that must still be kept on disk.
+
+        Earlier buckets have expired on every node's clock, so their records may be removed.
+        """
         return time_bucket_of(self.passed_on_all_clocks_ms(), self.bucket_ms)
 
     def passed_on_all_clocks_ms(self) -> int:
@@ -310,6 +322,7 @@ class Lifecycle:
         return self._purge_states[partition]
 
     def purged_partitions(self) -> list[tuple[int, PurgeState]]:
+        """Return (partition, state) for each partition that has had a tombstone purge."""
         return [entry for entry in enumerate(self._purge_states) if entry[1].purged_up_to]
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:

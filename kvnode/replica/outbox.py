@@ -61,8 +61,9 @@ CURSOR_ROW: Final = RowFormat(">QQQ")
 #: A pending repair: since_ms.
 _REPAIR_ROW: Final = RowFormat(">Q")
 _ENTRY_KEY_BYTES: Final = 9
-#: The limits on rows that are deleted at once, and read at once.
+#: The limit on entries that one call of ``Outbox.trim`` deletes.
 _DELETES_PER_TRIM_MAX: Final = 4096
+#: The limit on entries that one call of ``Outbox.read`` returns.
 _READ_ROWS_MAX: Final = 1024
 _ENTRIES_PER_SCAN_PAGE: Final = 256
 _SEQUENCE_MAX: Final = 1 << 62
@@ -216,6 +217,7 @@ class Outbox:
         return self.read(self._last_deleted_sequence, size_bytes)
 
     def acknowledge(self, region: str, upto: OutboxEntry) -> None:
+        """Record that a region has received all entries up to and including ``upto``."""
         cursor = self.cursors[region]
         if upto.sequence > cursor.sequence:
             cursor.sequence, cursor.cumulative_bytes = upto.sequence, upto.cumulative_bytes
@@ -223,6 +225,7 @@ class Outbox:
             self.trim()
 
     def trim(self) -> None:
+        """Delete a batch of the entries that all active regions have acknowledged."""
         waiting = (self.cursors[region].sequence for region in self.regions)
         last = min(
             min(waiting, default=self.last_sequence),
@@ -254,6 +257,7 @@ class Outbox:
         return self.held_bytes > self._bytes_max
 
     def drop(self, entries: Sequence[OutboxEntry]) -> None:
+        """Discard the oldest entries, and schedule repairs for the regions that lack them."""
         for region in self.regions:
             for entry in entries:
                 if entry.sequence > self.cursors[region].sequence:
@@ -326,6 +330,7 @@ class Outbox:
         self._put_cursor(region)
 
     def watermark_ms(self, region: str) -> int:
+        """Return the time up to which a region has received all of this node's writes."""
         oldest_ms = self._oldest_unsent_ms(region)
         repairs = self._pending_repairs[region].values()
         return min([oldest_ms, *(repair.since_ms for repair in repairs)])
@@ -343,6 +348,10 @@ class Outbox:
         return cursor.sent_watermark_ms
 
     def _oldest_unsent_ms(self, region: str) -> int:
+        """Return the time of the oldest entry that a region has not acknowledged.
+
+        Returns the current time if there is no such entry, and 0 if its timestamp is unreliable.
+        """
         sequence = self.cursors[region].sequence + 1
         if sequence <= self.last_sequence:
             try:
@@ -382,9 +391,11 @@ class Outbox:
         return self._last_timestamp_ms
 
     def restore(self, *, is_new: bool, gone: Sequence[str] = ()) -> None:
-        """Load the log's bounds, the cursors and the pending repairs. Call this once, at start-up.
+        """Load the outbox's state from the database. Call this once, at start-up.
 
-        In an existing database, a region without a cursor is new, and gets a full repair.
+        A region with no stored position (cursor) has received nothing from this node. A repair of
+        all partitions is scheduled with it, unless the database is new (``is_new``). ``gone`` lists
+        the regions that have been declared gone, for which no entries are kept.
         """
         self.regions = tuple(region for region in self.regions if region not in gone)
         rows = dict(scan_prefix(self._engine, OUTBOX_CURSOR_PREFIX))

@@ -77,7 +77,7 @@ class _Presence:
             newest_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
         )
         self._last_plausible_id = b"\xff" * _TIMESTAMP_BYTES + _MAX_ID_SUFFIX
-        #: Whether the filters contain any version 7 id.
+        #: Whether the Bloom filters contain a UUIDv7 id whose timestamp was implausibly far ahead.
         self._has_future_ids = False
         self._new_generation: set[bytes] = set()
         self._old_generation: set[bytes] = set()
@@ -95,13 +95,15 @@ class _Presence:
         return int.from_bytes(self._max_id_needing_lookup[:_TIMESTAMP_BYTES], "big")
 
     def set_horizon(self, horizon_ms: int) -> None:
+        """Set the latest plausible timestamp of a UUIDv7 id. Later ids use the Bloom filter."""
         self._last_plausible_id = horizon_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
 
     def lower_floor(self) -> None:
-        """Reset ``floor_ms`` after a stored id with a future timestamp has raised it (rule 6).
+        """Stop requiring disk lookups for new ids because of a stored id with a future timestamp.
 
-        New ids then no longer need a disk lookup. First pass all stored ids to ``add_stored``. Do
-        not call ``set_horizon`` between those calls and this one.
+        Such an id raises ``floor_ms``, up to which every id needs a lookup. This method lowers
+        ``floor_ms`` to the latest plausible timestamp (rule 6). First pass all stored ids to
+        ``add_stored``, and do not call ``set_horizon`` between those calls and this one.
         """
         self._max_id_needing_lookup = min(self._max_id_needing_lookup, self._last_plausible_id)
 

@@ -41,9 +41,11 @@ class Probation:
         self.started_at_s[partition] = self._clock.elapsed_s()
 
     def end(self, partition: int) -> None:
+        """Allow this replica to vote on takes (read-once requests) in a partition again."""
         del self.started_at_s[partition]
         self._engine.delete(probation_key(partition))
 
     def restore(self) -> None:
+        """Load the partitions that are on probation from the database."""
         for key, _ in scan_prefix(self._engine, PROBATION_PREFIX):
             self.started_at_s[number_in_key(key)] = self._clock.elapsed_s()

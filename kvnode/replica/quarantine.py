@@ -29,6 +29,7 @@ class QuarantineState(IntEnum):
     """The state of a quarantined copy. The numbers are stored on disk."""
 
     AWAITING_CHECK = 0
+    #: No replica has a record of the document, so an operator must decide what to do with the copy.
     ORPHAN = 1
 
 
@@ -52,6 +53,7 @@ class Quarantine:
         self.counts = dict.fromkeys(QuarantineState, 0)
 
     def restore(self) -> None:
+        """Count the quarantined copies in the database, by state."""
         after = b""
         while copies := self.copies(after, _COPIES_PER_RESTORE_PAGE):
             for copy in copies:

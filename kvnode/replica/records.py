@@ -51,6 +51,7 @@ from kvnode.topology.ids import DocumentId, partition_of
 #: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
 #: and bucket_ms.
 _TOTALS_ROW: Final = RowFormat(">QQQQQ")
+#: The value of an expiry index entry: the record's ``deleted_at_ms``.
 _EXPIRY_INDEX_VALUE: Final = struct.Struct(">Q")
 
 
@@ -74,7 +75,8 @@ class RecordStore:
         self._id_scan_position: bytes | None = RECORD_PREFIX
         #: Whether ``_id_filter`` may lack ids because part of the disk is unreadable.
         self._has_unreadable_ids = False
-        #: Whether the current scan will lower the floor of ``_id_filter``.
+        #: Whether the stored ids are being scanned again, because an id with a future timestamp
+        #: makes ``_id_filter`` require a disk lookup for every new id.
         self._is_rescanning_future_ids = False
         self._leaf_log = LeafLog(engine)
         #: The number of records that the current batch changes.
@@ -118,8 +120,10 @@ class RecordStore:
 
         Args:
             is_open: Returns whether a partition accepts writes.
-            created_after_ms: Skip creates up to this time, whose documents may have been purged.
-            first_bucket: Skip tombstones in earlier time buckets, which may have been purged.
+            created_after_ms: Only creates after this time are merged. An earlier document may have
+                been deleted and its tombstone purged.
+            first_bucket: Only tombstones in this time bucket or a later one are merged. Earlier
+                buckets may have been purged.
             first_retained_ttl_bucket: Returns the first time bucket in which TTL records are kept.
             is_verified: Whether the records have already been verified.
 
@@ -192,8 +196,8 @@ class RecordStore:
     def correct_leaf_digest(self, tail: int, digest: int) -> bool:
         """Set a Merkle leaf's digest to ``digest``, and return whether that changed it.
 
-        Nothing is changed while writes are in flight, because the leaf includes those writes and
-        ``digest`` does not.
+        Nothing is changed while writes are in flight. The leaf in memory already includes those
+        writes, but ``digest`` covers only durable records.
 
         Args:
             digest: The XOR of the digests of the leaf's durable records.

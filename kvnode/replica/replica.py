@@ -88,6 +88,7 @@ from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
 
+#: The state that detects clock jumps across restarts (``ClockGuard.checkpoint``).
 _CLOCK_CHECKPOINT_ROW: Final = RowFormat(">qqQ")
 #: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
 #: small batch can write hundreds of megabytes.
@@ -113,9 +114,11 @@ class _MergeBatch(msgspec.Struct):
     reply_bytes: int = 0
 
     def fit_in_reply(self, document_id: bytes, held: bytes) -> bytes | StoreError:
-        """Return the stored record ``held`` if it still fits in the reply, and count its size.
+        """Return what the reply to a merge should contain for the stored record ``held``.
 
-        Otherwise return only its tombstone, or an Overloaded error if it has none.
+        That is the whole record if it still fits, and its size is then added to ``reply_bytes``.
+        Otherwise it is only the record's tombstone, or an Overloaded error if there is no
+        tombstone.
         """
         if self.reply_bytes + len(held) <= RECORD_BYTES_MAX:
             self.reply_bytes += len(held)
@@ -362,8 +365,8 @@ class Replica:
                 this node.
 
         Returns:
-            The stored record, for the reply to the sender. None if it equals ``encoded``, or if
-            ``encoded`` is a delete whose tombstone is now stored.
+            The record that is now stored, if the sender needs it. None if that record equals
+            ``encoded``, or if ``encoded`` is a delete whose tombstone is now stored.
 
         Raises:
             NotOwner: This node does not own the document's partition.
@@ -553,9 +556,11 @@ class Replica:
     ) -> bool:
         """Delete an expired or purged record that the expiry index lists in ``bucket``.
 
-        Only the index entry is deleted if the record is gone, has moved to a later bucket, or was
-        written by a later release. A corrupt record is deleted too: its index entry shows that it
-        is due, and no other node has an intact copy by now.
+        If the record is gone, has moved to a later bucket, or was written by a later release, only
+        its index entry is deleted.
+
+        A corrupt record is deleted rather than repaired. Its index entry shows that it is due for
+        removal, so the other replicas no longer have a copy to repair it from.
 
         Args:
             expiring: The first time bucket to keep for records with a TTL.
@@ -720,11 +725,13 @@ class Replica:
         self._engine.barrier(partial(done, voted, stored))
 
     def vote_for_new_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
-        """Vote that each record in ``pairs`` should be the one stored for its idempotency key.
+        """Cast this replica's votes in the idempotency key elections of several new documents.
 
-        Returns the positions of the records that did not get this replica's vote, for example
-        because their document already exists. The caller must not report the votes to another node
-        before they are durable. If this raises Overloaded, no vote was cast.
+        For each (id, record) pair, the replica votes for that record's body. Returns the positions
+        of the records that did not get the vote, for example because their document already exists.
+
+        The caller must not report the votes to another node before they are durable. If this raises
+        Overloaded, no vote was cast.
         """
         self.require_write_capacity()
         contested = []

@@ -15,9 +15,10 @@ Rules
    may miss this replica's vote, but the replica never votes twice.
 4. A replica reserves or votes only if it may serve reads from the partition (``Replica.serves``),
    and the partition is not on probation after a data loss (``kvnode.replica.probation``).
-5. A replica rejects a reservation if the coordinator's layout is older than its own. A layout
-   change waits only for requests from its own region, but the coordinator may be in another region.
-   Each phase of a layout change lasts until the previous phase's reservations have expired.
+5. A replica rejects a reservation if the coordinator's layout is older than its own. This check is
+   needed because a layout change waits only for requests from its own region, and a take's
+   coordinator may be in another region. Each phase of a layout change also lasts until the
+   reservations from the previous phase have expired.
 
 Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and Broughton, 1987.
 """

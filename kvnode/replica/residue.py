@@ -11,11 +11,11 @@ Rules
 -----
 1. Code that deletes content or a hash of content marks the slot in the same batch, so a crash
    cannot lose the mark.
-2. A mark holds the time of the slot's oldest deletion, from which the deadline counts. If this node
-   learns of a deletion late, the mark is backdated by at most half the deadline. That is enough to
-   make the rewrite due immediately.
-3. Deleting a record also marks the Merkle trees. An old digest may cover just one record, whose
-   content could then be guessed from it.
+2. A mark holds the time of the slot's oldest deletion, and the erasure deadline counts from that
+   time. If this node learns of a deletion late, the mark is backdated, but by at most half the
+   deadline. A mark of that age already makes the rewrite due.
+3. Deleting a record also marks the slots that store the Merkle trees. An old digest there may cover
+   just that record, so someone could check guesses of the content against the digest.
 4. A mark is removed only by a rewrite that started after the slot's last deletion.
 5. Earlier releases set no marks, so every slot is marked if the node last ran such a release. To
    detect that, this module stores the node's start count at each start, and checks that the
@@ -46,7 +46,8 @@ from kvnode.storage.keys import (
     salvage_prefix,
 )
 
-#: The slots for rows other than records. Like all slots, each is named by its first key.
+#: The key ranges (slots) other than records that can hold content or a hash of it. Each is
+#: identified by its first key.
 NON_RECORD_SLOTS: Final = (
     IDEMPOTENCY_CONFLICT_PREFIX,
     HINT_PREFIX,
@@ -68,7 +69,8 @@ class Residue:
         self._clock = clock
         self._leaves_per_slot = max(1, MERKLE_LEAF_COUNT // partitions // _SLOTS_PER_PARTITION)
         self._backdating_max_ms = round(deadline_s * 500)
-        #: By slot, the time of its oldest drop that no rewrite in progress covers.
+        #: For each key range (slot), the time of its oldest deletion that no running rewrite
+        #: covers.
         self._dirty_since_ms: dict[bytes, int] = {}
         #: The marks of the slots that are being rewritten.
         self._rewriting_since_ms: dict[bytes, int] = {}

@@ -115,7 +115,7 @@ def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeS
             if shutil.disk_usage(directory).free < needed_bytes:
                 raise CannotStart(
                     f"recovering the database in {aside} needs {needed_bytes >> 20:,} MiB of free "
-                    "space on its disk"
+                    "space on its disk; free up that much space and retry"
                 )
             ignored = shutil.ignore_patterns("LOCK", "LOG*")
             shutil.copytree(aside, copy, copy_function=_link_or_copy, ignore=ignored)
@@ -231,7 +231,9 @@ async def _merge_records(
                 await replica.durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
         except UnsupportedFormat as error:
-            raise CannotStart(f"cannot recover the old database, because a {error}") from error
+            raise CannotStart(
+                f"cannot recover the old database: {error}; run the release that last used it"
+            ) from error
         except StoreError:
             # The record is corrupt, or has been quarantined.
             continue

@@ -9,13 +9,15 @@ Rules
    document may exist. Otherwise two bodies could both be elected.
 2. A vote is dropped when its document is removed, so that the key can be reused.
 3. A key may be reused while its old record is still being removed. Removing the old record must not
-   drop a vote that the new election has counted. A second row therefore stores when the vote was
-   last counted, which happens only while the replica has no record for the key. A vote without that
-   row, such as one from an older release, belongs to the old record.
+   drop a vote that the election for the new document has counted. To recognise such a vote, a
+   second row stores when a coordinator last counted the vote. A vote is counted only while the
+   replica has no record for the key. A vote without that row, such as one from an older release,
+   belongs to the old record.
 4. A vote contains a hash of the content, so it is dropped as soon as its document is erased. From
    then on, the tombstone decides every election.
-5. The votes of a partition that has moved away are dropped, because deletes no longer reach them.
-   If the partition returns, this node starts without votes, like any new replica.
+5. When a partition moves to other nodes, this node drops its votes for that partition. It no longer
+   receives the partition's deletes, which would otherwise drop them. If the partition returns, this
+   node starts without votes, like any new replica.
 """
 
 from collections.abc import Callable

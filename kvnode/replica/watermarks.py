@@ -51,7 +51,10 @@ class Watermarks:
         """Record the watermark that a node of another region has reported."""
         reported_ms = self._node_watermarks_ms.get(self._region_of.get(node, ""))
         if reported_ms is None:
-            raise ValueError(f"{node} sent a watermark, but is not a known node of another region")
+            raise ValueError(
+                f"{node} reported its cross-region replication progress (watermark), but is not a "
+                "known node of another region"
+            )
         # Ignore a node that is not, or not yet, a member.
         if node in reported_ms:
             reported_ms[node] = max(reported_ms[node], watermark_ms)

@@ -10,9 +10,9 @@ Rules: when a commit starts
    engine commits at the end of the tick (event loop iteration).
 2. Under concurrent load, commits start at least COMMIT_INTERVAL_S apart. This saves CPU time: a
    record costs ten times as much in a commit of its own as in a commit of sixteen. Load counts as
-   concurrent if a client's write arrived during the commit of another, or if a commit held several
-   clients' writes. A single client is therefore never delayed. A large batch of creates is not
-   delayed either, because it has already waited.
+   concurrent if one client's write arrived while another client's write was being committed, or if
+   a commit held several clients' writes. A single client is therefore never delayed. A large batch
+   of creates is not delayed either, because it has already waited.
 3. Commits for which no client waits start at least DEFERRED_COMMIT_INTERVAL_S apart, at any load. A
    replica whose copy is not needed for the write quorum (W) can thus write more records per fsync.
    Without this delay, the fsyncs of such replicas were half of the cost of a create (three nodes,
@@ -60,7 +60,7 @@ _CONCURRENT_LOAD_WINDOW_S: Final = 0.02
 _IMMEDIATE_COMMIT_BYTES: Final = 256 * 1024
 #: A batch with this many keys is committed without a pause if a client waits for it.
 _IMMEDIATE_COMMIT_KEYS: Final = 8
-#: Pending bytes beyond which the engine reports itself full.
+#: The size of the pending batch beyond which ``Engine.is_overloaded`` returns True.
 PENDING_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The weight of the latest commit in the moving average of commit durations.
 _COMMIT_AVERAGE_WEIGHT: Final = 0.1

@@ -152,7 +152,7 @@ def lock_database(directory: Path) -> Iterator[None]:
         try:
             fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            msg = f"another process has the lock {lock.name}"
+            msg = f"another process has the database open and holds {lock.name}; stop it first"
             raise OSError(msg) from error
         yield
 

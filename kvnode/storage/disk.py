@@ -30,6 +30,7 @@ from typing import Final
 
 from kvnode.errors import CannotStart
 
+#: The preallocated reserve file, which is deleted to free space when the disk is nearly full.
 BALLAST_FILE_NAME: Final = "ballast"
 #: The errors that mean no space: a full disk, an exhausted quota, or a file size limit.
 DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -63,6 +64,7 @@ class DiskGuard:
         self._ballast_bytes = ballast_bytes
         self._min_free_bytes = low_bytes
         self.free_bytes = 0
+        #: Whether free space is so low that creates are rejected (rule 1).
         self.low = False
         #: Whether the database is waiting for free space (rule 4).
         self.is_out_of_space = False
@@ -101,7 +103,7 @@ class DiskGuard:
             os.utime(self._directory / "LOCK")
             return file_identity_of(self._directory)
         except OSError as error:
-            msg = f"cannot check whether the files of {self._directory} are a copy: {error}"
+            msg = f"cannot check whether {self._directory} was copied or restored: {error}"
             raise CannotStart(msg) from error
 
     def release_ballast(self) -> None:

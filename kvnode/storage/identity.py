@@ -50,8 +50,11 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         for name in ("cluster_id", "node", "partitions"):
             found, configured = getattr(self, name), getattr(expected, name)
             if found != configured:
-                label = name.replace("_", " ")
-                msg = f"the database has {label} {found!r}, the cluster file says {configured!r}"
+                setting = name.replace("_", " ")
+                msg = (
+                    f"the database has {setting} {found!r}, the cluster file says {configured!r}; "
+                    "check that the node uses the right data directory and cluster file"
+                )
                 raise CannotStart(msg)
 
 

@@ -44,9 +44,11 @@ LEAF_SNAPSHOT_PREFIX: Final = b"l"
 LEAF_CHANGES_PREFIX: Final = b"m"
 EXPIRY_INDEX_PREFIX: Final = b"e"
 PURGE_STATE_PREFIX: Final = b"f"
+#: The partitions in which this replica may not vote on takes (``kvnode.replica.probation``).
 PROBATION_PREFIX: Final = b"R"
 QUARANTINE_PREFIX: Final = b"q"
 PEER_INCARNATION_PREFIX: Final = b"b"
+#: The row that detects whether the database's files were copied or restored from a backup.
 COPY_DETECTION_KEY: Final = b"p"
 OWN_INCARNATION_PREFIX: Final = b"o"
 OUTBOX_PREFIX: Final = b"w"
@@ -56,7 +58,9 @@ REGION_STATE_PREFIX: Final = b"g"
 IDEMPOTENCY_CONFLICT_PREFIX: Final = b"c"
 LAYOUT_PREFIX: Final = b"k"
 ACCESS_CONTROL_PREFIX: Final = b"u"
+#: The state that detects clock jumps across restarts.
 CLOCK_CHECKPOINT_KEY: Final = b"z"
+#: The key ranges whose files may still contain deleted content (``kvnode.replica.residue``).
 ERASURE_MARK_PREFIX: Final = b"s"
 
 

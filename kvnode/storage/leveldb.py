@@ -287,7 +287,9 @@ class LevelDBEngine(Engine):
 
     def _require_writable(self) -> None:
         if self._is_closing or self.has_failed:
-            raise NotExpunged("the node is stopping")
+            raise NotExpunged(
+                "the database files cannot be rewritten, because the node is stopping"
+            )
         if self.out_of_space or not self._is_writable:
             raise NotExpunged("the disk is full: free up some space")
 

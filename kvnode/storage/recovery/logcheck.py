@@ -13,15 +13,15 @@ preallocated zeros (``kvnode/native/env.h``).
 
 Rules
 -----
-1. A batch is *torn* if it is invalid and neither case of rule 2 applies. A power cut during a write
-   leaves the batch in this state. Its 512-byte sectors may have reached the disk in any order, or
-   not at all, so later records of the same batch may be intact.
+1. A power cut during a write leaves an invalid, *torn* batch. The batch's 512-byte sectors may have
+   reached the disk in any order, or not at all, so later records of the same batch may be intact.
+   An invalid batch counts as torn unless rule 2 shows that it is corrupt.
 2. The log is *corrupt* in two cases:
    (a) A valid batch follows the invalid batch, which must therefore once have been intact.
    (b) Flipping one bit or changing the length field makes the invalid batch valid. A bit in an
        all-zero sector does not count, because that sector may never have been written.
-3. If the last batch has more corruption than in rule 2b, it cannot be distinguished from a torn
-   batch.
+3. If the last batch is corrupt in more than one bit, and not just in its length field, it cannot be
+   distinguished from a torn batch.
 
 Source: LevelDB 1.23, doc/log_format.md, db/log_reader.cc and db/version_edit.cc. The formats are
 the same in 1.22, which plyvel bundles.
@@ -46,6 +46,7 @@ _UNWRITTEN_PAGE_END: Final = bytes(64)
 _RECORD_HEADER: Final = struct.Struct("<IHB")
 #: The polynomial of CRC-32C, reflected.
 _CRC32C_POLYNOMIAL: Final = 0x82F63B78
+#: The record types: a whole batch, and the first and last fragments of a batch that spans blocks.
 _FULL, _FIRST, _LAST = 1, 2, 4
 #: A batch in the write-ahead log starts with its first sequence number and its count of changes.
 _BATCH_HEADER: Final = struct.Struct("<QI")
@@ -148,8 +149,9 @@ def _has_later_batch(
     too, the batch may start anywhere.
 
     Document content or stale disk content may look like a batch, so a candidate must also have a
-    plausible sequence number. Each change takes at least one byte. So the sequence number cannot
-    exceed ``number`` by more than the bytes read since ``at``.
+    plausible sequence number. Each put or delete uses one sequence number and at least one byte of
+    the log. So a real batch's sequence number cannot exceed ``number`` by more than the number of
+    bytes read since offset ``at``.
 
     Args:
         number: The lowest sequence number that a later batch can have; None if it is unknown.
@@ -192,8 +194,9 @@ def _has_flipped_bit(block: bytes, position: int) -> bool:
     Each payload bit changes the CRC in a unique way, independently of the other bits, so the
     difference between the stored and the computed CRC identifies the bit.
 
-    Returns False if the bit lies in a sector of zeros. The intended content of that sector may have
-    had a single 1 bit, so the cause could be a torn write rather than corruption.
+    Returns False if the bit lies in a sector that is all zeros. That sector may never have been
+    written, and its intended content may have been all zeros except for this bit. The cause would
+    then be a torn write rather than corruption.
     """
     crc, length, _ = _RECORD_HEADER.unpack_from(block, position)
     end = position + _RECORD_HEADER.size + length

@@ -66,7 +66,9 @@ def inspect_files(directory: Path, *, synced: bool = True) -> FileCheckResult:
     """Check a closed database for corruption and torn writes. Raises OSError.
 
     Args:
-        synced: Whether each batch was synced before the next one was written (rule 2).
+        synced: Whether each batch was fsynced before the next one was written. If False, several
+            batches may be torn, so the first torn batch and all later ones are marked for
+            truncation (rule 2).
     """
     manifest = _current_manifest(directory)
     if manifest is None:

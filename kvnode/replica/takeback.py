@@ -231,9 +231,7 @@ async def _merge_records(
                 await replica.durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
         except UnsupportedFormat as error:
-            raise CannotStart(
-                f"cannot recover the old database: {error}; run the release that last used it"
-            ) from error
+            raise CannotStart(f"cannot recover the old database: {error}") from error
         except StoreError:
             # The record is corrupt, or has been quarantined.
             continue

@@ -37,8 +37,10 @@ from kvnode.topology.settings import LifecycleSettings
 JUMP_CONFIRMATION_MAX_S: Final = 86_400.0
 #: The minimum tolerance, however small ``clock_skew_max_s`` is.
 TOLERANCE_MIN_S: Final = 1.0
-#: A skew measurement of this age no longer counts in rule 1.
+#: A peer's measured clock offset is discarded at this age, and no longer counts in rule 1.
 SKEW_MEASUREMENT_TTL_MS: Final = 300_000
+#: How long a node without a stored checkpoint waits for a peer to report whether the clocks have
+#: jumped (rule 5).
 PEER_JUMP_REPORT_TIMEOUT_MS: Final = 5_000
 #: A gap between checks counts towards confirmation only up to this length, because the clock was
 #: not observed in between.
@@ -50,8 +52,9 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     #: The wall clock without its unconfirmed jump.
     confirmed_wall_ms: int
-    #: Copies of ``Jump.pending_size_ms`` and ``Jump.pending_age_ms``.
+    #: The part of the clock jump that is waiting to be accepted as correct.
     pending_size_ms: int
+    #: How long ``pending_size_ms`` has waited.
     pending_age_ms: int
 
 
@@ -79,12 +82,14 @@ class ClockGuard:
         self.skewed_peers: dict[NodeId, Skew] = {}
         #: The elapsed time at which this clock first agreed with its peers'.
         self._first_agreed_with_peers_ms: int | None = None
-        #: Whether the size of the jump is known; see rule 5.
+        #: Whether this node knows how far its clock has jumped. A node that starts without a
+        #: checkpoint does not know at first (rule 5).
         self._is_jump_size_known = False
         #: Whether the unconfirmed jump happened while running, and so is not merely downtime.
         self.has_jumped_while_running = False
-        #: The unconfirmed jump; 0 if it is within the tolerance.
+        #: The size of the clock jump that is not yet accepted as correct; 0 within the tolerance.
         self.jump_ms = 0
+        #: Whether this clock differs from most peers' clocks by more than the tolerance.
         self.is_wrong = False
         #: Whether this clock's timestamps need checking, because it is wrong or has jumped back.
         self.is_wrong_or_jumped_back = False
@@ -131,6 +136,7 @@ class ClockGuard:
 
     @property
     def seconds_until_confirmed(self) -> float:
+        """The time left until the current clock jump is accepted as correct."""
         return self._jump.ms_until_confirmed(self._jump_wait_max_ms) / 1000
 
     @property
@@ -249,6 +255,7 @@ class ClockGuard:
         )
 
     def restore(self, stored: Checkpoint) -> None:
+        """Load the state saved before a restart. The downtime counts as a forward jump."""
         self._jump = Jump(
             self._last_check_wall_ms - stored.confirmed_wall_ms,
             stored.pending_size_ms,

@@ -22,15 +22,16 @@ class Jump(msgspec.Struct):
 
     #: The wall clock minus the confirmed time; negative after a backward jump.
     size_ms: int = 0
-    #: The part of ``size_ms`` that is waiting for confirmation, and how long it has waited.
+    #: The part of ``size_ms`` that is accepted as correct when the current wait ends.
     pending_size_ms: int = 0
+    #: How long the current wait has lasted.
     pending_age_ms: int = 0
 
-    def advance(self, passed_ms: int, step_ms: int, period_ms: int) -> None:
+    def advance(self, passed_ms: int, step_ms: int, wait_max_ms: int) -> None:
         """Record that ``passed_ms`` have elapsed, during which the wall clock jumped ``step_ms``.
 
-        A jump is accepted as correct after a wait as long as the jump itself. ``period_ms`` is the
-        maximum wait.
+        A jump is accepted as correct after a wait as long as the jump itself. The wait is limited
+        to ``wait_max_ms``.
         """
         self.size_ms += step_ms
         if self.pending_size_ms * self.size_ms <= 0:
@@ -38,7 +39,7 @@ class Jump(msgspec.Struct):
             return
         self.pending_size_ms = min(self.pending_size_ms, self.size_ms, key=abs)
         self.pending_age_ms += passed_ms
-        if self.pending_age_ms >= min(abs(self.pending_size_ms), period_ms):
+        if self.pending_age_ms >= min(abs(self.pending_size_ms), wait_max_ms):
             self.reset(self.size_ms - self.pending_size_ms)
 
     def reset(self, size_ms: int) -> None:
@@ -46,7 +47,7 @@ class Jump(msgspec.Struct):
         self.size_ms = self.pending_size_ms = size_ms
         self.pending_age_ms = 0
 
-    def ms_until_confirmed(self, period_ms: int) -> int:
+    def ms_until_confirmed(self, wait_max_ms: int) -> int:
         """Return the time until the whole jump is accepted as correct, if no other jump follows."""
-        first_ms = max(0, min(abs(self.pending_size_ms), period_ms) - self.pending_age_ms)
-        return first_ms + min(abs(self.size_ms - self.pending_size_ms), period_ms)
+        first_ms = max(0, min(abs(self.pending_size_ms), wait_max_ms) - self.pending_age_ms)
+        return first_ms + min(abs(self.size_ms - self.pending_size_ms), wait_max_ms)

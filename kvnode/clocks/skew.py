@@ -16,7 +16,8 @@ import msgspec
 
 from kvnode.topology.ids import NodeId
 
-#: This cannot be mistaken for a real summary, which has 8 bytes.
+#: Marks a SUMMARY request as a clock probe. A normal SUMMARY request has an 8-byte membership hash
+#: as its payload, so the two cannot be confused.
 CLOCK_PROBE_PAYLOAD: Final = b"clock"
 #: The error of a reading, because clocks are read in whole milliseconds, rounded down.
 _CLOCK_RESOLUTION_MS: Final = 1
@@ -25,6 +26,7 @@ _CLOCK_RESOLUTION_MS: Final = 1
 class ProbeReply(msgspec.Struct, frozen=True, array_like=True):
     """A peer's response to a clock probe."""
 
+    #: The hash of the peer's membership state, which every response to SUMMARY contains.
     summary: bytes
     wall_ms: int
     #: The peer's unconfirmed jump. It is None if the peer cannot confirm its own clock, and UNSET
@@ -40,6 +42,7 @@ class Skew(NamedTuple):
 
     @property
     def ahead_s(self) -> float:
+        """The estimated number of seconds by which the peer's clock is ahead."""
         return (self.ahead_min_ms + self.ahead_max_ms) / 2000
 
     @property
@@ -56,9 +59,10 @@ class Skew(NamedTuple):
 class ClockSkews(dict[NodeId, Skew]):
     """Bounds on how far peers' clocks are from this node's.
 
-    1. The peer's clock was read after the request left and before the response arrived. So it is
-       ahead of this node's clock by something between (theirs - received) and (theirs - sent). A
-       slow exchange gives wide bounds, but never a false alarm.
+    1. The peer's clock was read after the request left and before the response arrived. So the
+       peer's offset is at least its reading minus the local time of arrival, and at most its
+       reading minus the local time of sending. A slow exchange gives wide bounds, but never a false
+       alarm.
     2. The bounds of several exchanges are intersected, so the quickest exchanges matter most. When
        new bounds contradict the earlier ones, a clock was set or has drifted, and the earlier ones
        are dropped.

@@ -4,10 +4,10 @@ Each node stores these entries in its access registry (``kvnode.replica.access``
 
 Rules
 -----
-1. A node sends its entire registry on each new connection, in any region. It does so even if all
-   other requests to that peer are blocked. It broadcasts each change immediately. A receiver
-   forwards the entries that were new to it, so a change also reaches nodes that are not connected
-   to its origin.
+1. A node sends its entire registry on each new connection, in any region. It does so even if it may
+   send that peer no other requests, for example because the peer's region is declared gone. The
+   node also broadcasts each change immediately. A receiver forwards the entries that were new to
+   it, so a change also reaches nodes that are not connected to its origin.
 2. A starting node may have missed a revocation, so it waits until its registry is up to date
    (*synced*). A node becomes synced in either of two ways. (a) It receives the registry of a synced
    peer. (b) It receives the registries of all its peers. The second way is needed when all nodes
@@ -58,6 +58,7 @@ class AccessSync(Component):
 
     @property
     def now_s(self) -> int:
+        """Return the Unix time in whole seconds."""
         return self._clock.wall_ms() // 1000
 
     def revoke(self, name: str) -> None:

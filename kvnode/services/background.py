@@ -46,9 +46,9 @@ from kvnode.services.service import Service
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
 
-#: How long a replaced or removed node tries to deliver its hints before it exits, and how long it
-#: first waits for connections.
+#: How long a replaced or removed node tries to deliver its hints before it exits.
 FINAL_HINT_FLUSH_TIMEOUT_S: Final = 10.0
+#: How long a replaced or removed node waits for connections before it delivers its hints.
 _CONNECT_TIMEOUT_S: Final = 2.0
 #: The scrub runs at the repair rate divided by this. Corruption is rare, and reads detect it too.
 #: At the full rate, the scrub would take a tenth of a node's time.

@@ -39,16 +39,22 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
 
     settings: ClusterSettings
     node_settings: NodeSettings
+    #: Identifies this start of the node.
     incarnation: Incarnation
+    #: The assignment of partitions to nodes in each region.
     rings: Rings
     replica: Replica
     transport: Transport
+    #: Sends records to other replicas in batches.
     merges: MergeBatcher
+    #: Sends requests to peers, and returns the responses as futures.
     requester: Requester
+    #: Throttles the bandwidth and event loop time of background work.
     budget: Budget
     jobs: Jobs
     tracer: Tracer
     clock: Clock
+    #: The source of random numbers.
     entropy: Entropy
     log: Log
     is_up: Callable[[NodeId], bool]
@@ -79,6 +85,7 @@ class Component:
         self._transport = context.transport
         self._merge_batcher = context.merges
         self._requester = context.requester
+        #: Throttles the bandwidth and event loop time of background work.
         self._budget = context.budget
         self._jobs = context.jobs
         self._clock = context.clock

@@ -7,8 +7,10 @@ from kvnode.services.service import Work
 
 #: Records read per call of ``run_once``, which takes a few milliseconds.
 _RECORDS_PER_RUN: Final = 500
-#: How far ahead the horizon of ``kvnode.replica.presence`` is set, and how often it is advanced.
+#: How far in the future the index of stored ids still considers an id's timestamp plausible, in
+#: addition to the clock tolerance (``kvnode.replica.presence``).
 _ID_TIMESTAMP_FUTURE_MARGIN_MS: Final = 30_000
+#: How often the latest plausible id timestamp is advanced.
 _ID_TIMESTAMP_LIMIT_UPDATE_INTERVAL_S: Final = 10.0
 _UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 

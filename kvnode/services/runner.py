@@ -46,6 +46,7 @@ class _TimedRun(msgspec.Struct):
 
     coroutine: "Coroutine[Any, Any, Work | asyncio.Future[None]]"
     clock: Clock
+    #: How long the call has occupied the event loop, excluding the time that it spent waiting.
     loop_time_s: float = 0.0
 
     def __await__(self) -> "Generator[Any, Any, Work | asyncio.Future[None]]":
@@ -77,6 +78,7 @@ class Runner:
     ) -> None:
         self._clock = clock
         self._entropy = entropy
+        #: Aligns the pauses of idle services, so that their timers fire together.
         self._timer_coalescing = coalescing
         self.is_stopping = False
         self._pause_futures: dict[asyncio.Future[None], None] = {}

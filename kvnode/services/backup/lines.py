@@ -92,8 +92,8 @@ def _validated_content(line: Line) -> bytes:
             content.decode()
         except UnicodeDecodeError:
             raise ValueError(
-                f"document {line.id} has binary content, so it needs attributes such as a content "
-                "type, but it has none"
+                f"document {line.id} has binary content but no attributes; binary content "
+                "requires an attribute such as a content type"
             ) from None
     return content
 

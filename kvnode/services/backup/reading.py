@@ -5,8 +5,8 @@ Rules
 1. Each response is one page, limited by PAGE_RECORDS and PAGE_BYTES. The node pauses after each
    page, so that a backup stays within the event loop time allowed for background work.
 2. A replica reports no records of a fenced partition (one that is waiting to be rebuilt).
-3. Where replicas differ, ``stele backup`` requests the document from one node, which fetches the
-   records of all replicas and merges them.
+3. If the replicas of a document have different records, ``stele backup`` requests the document from
+   one node. That node fetches the records of all replicas and merges them.
 """
 
 import asyncio
@@ -109,6 +109,7 @@ class BackupReader(Component):
         return response
 
     def _partition_tree(self, partition: int, *, leaves: bool) -> Tree:
+        """Return a partition's status and digests, including Merkle tree leaves if requested."""
         check_partition(partition, self._tree_reader.partition_count)
         replica, forest = self._replica, self._replica.records.forest
         is_readable, hinted = (
@@ -303,6 +304,7 @@ class BackupReader(Component):
         return True
 
     def _build_backup_row(self, document_id: DocumentId, encoded: bytes, *, lines: bool) -> Row:
+        """Return a record's id and digest. With ``lines``, also include its JSON backup line."""
         lifetime = lifetime_of(encoded)
         if lifetime.family is Family.LASTING:
             number = tail_of(document_id)

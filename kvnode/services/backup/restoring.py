@@ -13,9 +13,10 @@ Rules
 3. If a tombstone newer than the cutoff was purged, it may have belonged to a document in the
    backup. Documents that are old enough to have been deleted and purged are then skipped, and
    counted as ``possibly_deleted``. They are not quarantined, because the backup still has them.
-4. A node restores documents only into partitions that it serves, because it knows the purge history
-   of those. It can therefore guarantee to the other replicas that the documents were not purged.
-   Anti-entropy repair gives the same guarantee.
+4. A node restores documents only into partitions that it serves, because only for those does it
+   know how far tombstones have been purged. When it forwards a document, it can therefore guarantee
+   that the document's tombstone was not purged, so the other replicas need not quarantine the
+   document. Anti-entropy repair gives the same guarantee.
 """
 
 import asyncio

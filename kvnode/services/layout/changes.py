@@ -71,7 +71,8 @@ class LayoutChanges(Component):
         self.moves_total = 0
         self._change_job: Job | None = None
         self._rebuild_job: Job | None = None
-        self._last_progress: object = None
+        #: The layout change's progress at the last check, for detecting a stalled change.
+        self._last_progress_snapshot: object = None
         #: The time at which the progress last changed.
         self._last_progress_at_s = self._clock.monotonic_s()
 
@@ -240,12 +241,15 @@ class LayoutChanges(Component):
     async def run_once(self) -> Work:
         own = self._layout_protocol.own_layout
         if own.is_stable:
-            self.moves_total, self._last_progress = 0, None
+            self.moves_total, self._last_progress_snapshot = 0, None
         else:
             self.moves_total = max(self.moves_total, own.moves_left())
             progress = own.epoch, self._transfer.progress(), self._transfer.pending_handover()
-            if progress != self._last_progress:
-                self._last_progress, self._last_progress_at_s = progress, self._clock.monotonic_s()
+            if progress != self._last_progress_snapshot:
+                self._last_progress_snapshot, self._last_progress_at_s = (
+                    progress,
+                    self._clock.monotonic_s(),
+                )
         if self._change_job is not None and self._change_job.state is JobState.RUNNING:
             self._update_change_job(self._change_job)
         if self._rebuild_job is not None and self._rebuild_job.state is JobState.RUNNING:

@@ -14,19 +14,19 @@ Rules
    - If a peer of the same region connects with a newer layout, the node fetches that layout before
      it sends the peer any other request. Otherwise a node that was restored from an old disk could
      count former replicas toward a quorum.
-2. A member reaches two levels of progress in each phase. It is EARLIER_REQUESTS_FINISHED once the
-   deadlines of all its requests from earlier phases have passed. It is DONE once it has also done
-   its work for the phase. Nodes forward each member's progress. Progress never decreases within an
-   epoch, so nodes keep the highest value that they receive.
+2. A member reports two levels of progress in each phase. It reports EARLIER_REQUESTS_FINISHED once
+   all requests that it started in earlier phases have passed their deadlines. It reports DONE once
+   it has also moved the data that the phase requires. Nodes forward each member's progress.
+   Progress never decreases within an epoch, so nodes keep the highest value that they receive.
 3. Once all members are DONE, any node can create the next layout
    (``kvnode.topology.layout.next_phase_layout``).
 4. Only the first member in the layout's list can start a change, so only one change runs at a time.
    All members must be connected and have the same layout, so that the change can start immediately.
 5. Nodes of other regions track how far they have received each member's writes
    (``kvnode.replica.watermarks``), so they must know the members. A joining node therefore
-   coordinates no writes until all of them know that it is a member. Likewise, the last phase of a
-   change ends only after all of them have received its layout. Regions that are declared gone are
-   ignored.
+   coordinates no writes until all nodes of other regions know that it is a member. Likewise, the
+   last phase of a change ends only after all those nodes have received that phase's layout. Regions
+   that are declared gone are ignored.
 6. Periodic announcements go to the neighbours and to a few other peers in rotation, so their cost
    to a node does not grow with the size of the cluster.
 """
@@ -52,8 +52,9 @@ from kvnode.topology.watching import cluster_closes_idle_links
 
 #: How often the progress of a change is checked and announced.
 INTERVAL_S: Final = 0.25
-#: How often the layout versions are announced while no change is running, and to how many peers.
+#: How often the layout versions are announced while no layout change is running.
 _IDLE_ANNOUNCEMENT_INTERVAL_S: Final = 5.0
+#: The most peers, chosen in rotation, that receive one periodic announcement (rule 6).
 _ANNOUNCEMENT_FANOUT: Final = 8
 #: The size limit for the layouts in one message. A single layout may exceed it. A frame can hold
 #: twice as much.
@@ -284,6 +285,7 @@ class LayoutProtocol(Component):
             self._adopt_layout(layout)
 
     def peer_linked(self, peer: NodeId, versions: Sequence[LayoutVersion]) -> None:
+        """Record a peer's layout versions from its handshake, and schedule a fetch if newer."""
         self._peer_epochs_at_handshake[peer] = {region: epoch for region, epoch, _ in versions}
         self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs_at_handshake[peer])
 

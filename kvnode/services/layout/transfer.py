@@ -16,10 +16,10 @@ Rules for each phase
 
 Rules for data that repair can't move
 -------------------------------------
-4. The node also hands over the *stale copies* in its quarantine, which are records whose documents
-   may have been purged. It sends them to the new replicas as hints. A node that leaves the region
-   must also deliver its hints and its writes for other regions. It coordinates no writes by then,
-   so no new ones are added.
+4. The node's quarantine holds *stale copies*: records of documents that may have been deleted and
+   purged. The node sends these copies to the new replicas as hints. A node that leaves the region
+   must also deliver its hints and its writes for other regions. A leaving node coordinates no
+   writes by then, so these queues no longer grow.
 5. Repair can't hand over two kinds of partition. (a) The partition was fenced when the node gave it
    up. (b) The node no longer owns the partition, but has it on a disk that was restored from an old
    copy. The node sends the records of these partitions to a current replica as hints. The receiver
@@ -54,8 +54,8 @@ class Transfer(Component):
 
     Args:
         count_removed_records: Called with a partition and the number of records removed from it.
-        all_finished_earlier_requests: Returns whether all members have finished their requests of
-            earlier phases.
+        all_finished_earlier_requests: Returns whether every node has finished the requests that it
+            started in earlier phases of the layout change.
     """
 
     name = "moving"
@@ -139,12 +139,13 @@ class Transfer(Component):
             repaired = [
                 partition
                 for partition in gained
-                if not fenced[partition] and not self._peers_awaiting_repair(partition)
+                if not fenced[partition] and not self._peers_left_to_repair_with(partition)
             ]
             return len(repaired), len(gained)
         return len(self._handed_over_partitions), len(self._repair_peers_by_partition)
 
     def is_done(self) -> bool:
+        """Return whether this node has moved all its data for the current layout phase."""
         done, total = self.progress()
         is_last = self._layout.phase is Phase.RETIRE
         return done == total and not (is_last and self.pending_handover())
@@ -193,7 +194,7 @@ class Transfer(Component):
             size_bytes = sum(len(copy.encoded) for copy in found)
         return found
 
-    def _peers_awaiting_repair(self, partition: PartitionId) -> list[NodeId]:
+    def _peers_left_to_repair_with(self, partition: PartitionId) -> list[NodeId]:
         peers, since = (
             self._repair_peers_by_partition[partition],
             self._ignore_repairs_up_to_sequence,
@@ -209,7 +210,7 @@ class Transfer(Component):
             self._ignore_repairs_up_to_sequence = self._ledger.latest_attempt_number
         if self._ignore_repairs_up_to_sequence is not None:
             for partition in self._repair_peers_by_partition:
-                for peer in self._peers_awaiting_repair(partition):
+                for peer in self._peers_left_to_repair_with(partition):
                     self._ledger.request_repair(partition, peer)
 
     async def run_once(self) -> Work:
@@ -235,7 +236,7 @@ class Transfer(Component):
         for partition in self._repair_peers_by_partition:
             fenced = self._replica.fenced[partition]
             if partition not in self._handed_over_partitions and (
-                fenced or not self._peers_awaiting_repair(partition)
+                fenced or not self._peers_left_to_repair_with(partition)
             ):
                 epoch = self._layout.epoch
                 work = await self._hand_over_batch(partition, as_hints=fenced)

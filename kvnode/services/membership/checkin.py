@@ -13,8 +13,9 @@ Terms
 Basic rule
 ----------
 1. A node serves a partition only while it has a lease on it. The other replicas grant the lease by
-   confirming check-ins of the current incarnation. Without a lease the partition is *joining*, and
-   reads of it return "unknown".
+   confirming check-ins of the current incarnation. Without a lease the partition is *joining*: the
+   node responds to reads with "unknown", which means that it can't tell whether the document
+   exists.
 
 Rules for detecting an outdated disk
 ------------------------------------
@@ -49,10 +50,10 @@ Rules for leases
 ----------------
 7. The other replicas can purge tombstones without this node only if they form a majority and have
    not heard from it for the tombstone retention (``kvnode.services.removal.purge``, rules 4 and 6).
-   A lease must rule that out. It therefore needs so many confirmations that the replicas that have
-   not confirmed can't form a majority.
+   A lease must rule that out. A lease is therefore granted only when the replicas that have not
+   confirmed are too few to form a majority.
 8. A lease starts when the check-in was sent. It is shorter than the tombstone retention, because no
-   two clocks run at the same rate. Its clock keeps running while this machine is suspended
+   two clocks run at the same rate. The lease's timer keeps running while this machine is suspended
    (``Clock.elapsed_s``), because the other nodes keep running too.
 9. If a partition has other replicas, the first lease after a start needs at least one confirmation.
    Otherwise no other node would have verified this disk. A sole replica needs no confirmation.
@@ -120,6 +121,7 @@ class CheckIn(Component):
         self._renewal_interval_s = min(
             LEASE_RENEWAL_FRACTION * lease_s, LEASE_RENEWAL_INTERVAL_MAX_S
         )
+        #: Until this time, the node waits for replicas that have not connected since its start.
         self._startup_grace_until_s = self._clock.elapsed_s() + grace_s
         #: The peers that have not confirmed a check-in on their current connection.
         self._peers_awaiting_checkin: dict[NodeId, None] = {}
@@ -315,6 +317,7 @@ class CheckIn(Component):
         )
 
     def _may_still_confirm_checkin(self, peer: NodeId, now_s: float) -> bool:
+        """Return whether a partition without a lease must keep waiting for this peer (rule 4)."""
         if self._transport.connected(peer):
             return not self._has_confirmed_checkin(peer)
         return peer not in self._confirmed_checkin_sent_at_s and now_s < self._startup_grace_until_s

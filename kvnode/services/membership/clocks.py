@@ -14,9 +14,10 @@ Rules
    (``kvnode.services.membership.checkin``). So a node that starts with a wrong clock detects this
    before it serves any partition.
 3. The last accepted time is stored regularly, so that a jump is still detected after a restart.
-4. The timestamps that record purge and replication progress (purge marks and watermarks) only
-   increase. So they stay in the future after a fast clock has been corrected. They are moved back
-   as soon as peers agree that they are in the future.
+4. The timestamps that record the progress of tombstone purges and cross-region replication normally
+   only increase. If they were stored while a clock was ahead, they would stay in the future after
+   that clock is corrected. So the node moves them back as soon as its clock agrees with its peers'
+   clocks and shows that they are in the future.
 """
 
 from collections.abc import Iterable
@@ -55,16 +56,16 @@ class ClockWatch(Component):
     def __init__(self, context: ServiceContext, watermarks: Watermarks) -> None:
         super().__init__(context)
         self._clock_guard = context.replica.clock_guard
-        self._clock_guard.on_is_wrong_change = self._on_clock_state_change
+        self._clock_guard.on_is_wrong_change = self._on_clock_trust_change
         self._watermarks = watermarks
         sweep_s = self._settings.lifecycle.sweep_interval_s
         self._checkpoint_interval_s = min(
             max(sweep_s, _CHECKPOINT_INTERVAL_MIN_S), _CHECKPOINT_INTERVAL_MAX_S
         )
         self._checkpoint_stored_at_s = -inf
-        #: The peers whose clocks were last logged as differing from this node's, and whether a jump
-        #: was logged. Only changes are logged.
+        #: The peers whose clock skew has been logged, so that the warning is not repeated.
         self._peers_with_clock_skew: dict[NodeId, None] = {}
+        #: Whether the current jump of this node's clock has been logged.
         self._has_logged_jump = False
 
     async def run_once(self) -> Work:
@@ -139,7 +140,7 @@ class ClockWatch(Component):
         self._clock_guard.observe_probe(peer, sent_ms, reply)
         self._log_skew(peer)
 
-    def _on_clock_state_change(self) -> None:
+    def _on_clock_trust_change(self) -> None:
         if self._clock_guard.is_wrong:
             self._log.error("clock.distrusted", reason=self._clock_guard.wrong_clock_message)
             # The peers may have jumped as well, and then this node need not stop serving.

@@ -14,8 +14,8 @@ Rules
    ISOLATION_TIMEOUT_S. This happens if a second process is running with the same node file, or if
    the node was removed from its region. Either cause can go away, so the node does not record the
    rejection on disk.
-4. In both cases, the node may hold hints for acknowledged writes that other nodes lack. It delivers
-   them before it exits (``kvnode.node``).
+4. Whether it was replaced or rejected, the node may hold hints for acknowledged writes that other
+   nodes lack. It delivers them before it exits (``kvnode.node``).
 
 A node that is replaced during a network partition can't know it, and keeps serving its data. The
 writes that it accepts reach the cluster once it can contact another node.
@@ -31,8 +31,9 @@ from kvnode.security.certificates import Certificates
 from kvnode.security.identity import HostIdentity
 from kvnode.services.context import Component, ServiceContext
 
-#: How long a replaced node keeps running if it has reached a peer, and if it has reached none.
+#: How long a replaced node keeps running if it has reached a peer.
 EXIT_DELAY_S: Final = 1.0
+#: How long a replaced or rejected node keeps running without a connection to any peer.
 ISOLATION_TIMEOUT_S: Final = 10.0
 
 
@@ -59,7 +60,7 @@ class Dismissal(Component):
         self.reason = ""
         self._dismissed_at_s = inf
         registry.change_callbacks.append(self.check_replaced)
-        self._rejected_since_s = inf
+        self._id_rejected_since_s = inf
 
     def check_replaced(self) -> None:
         """Check whether an operator has moved this node's id to another host.
@@ -92,10 +93,10 @@ class Dismissal(Component):
             if now_s - self._dismissed_at_s >= (EXIT_DELAY_S if reached else ISOLATION_TIMEOUT_S):
                 raise CannotStart(self.reason)
         elif not (rejection := self._node_id_rejection_reason()):
-            self._rejected_since_s = inf
+            self._id_rejected_since_s = inf
         else:
-            self._rejected_since_s = min(self._rejected_since_s, now_s)
-            if now_s - self._rejected_since_s >= ISOLATION_TIMEOUT_S:
+            self._id_rejected_since_s = min(self._id_rejected_since_s, now_s)
+            if now_s - self._id_rejected_since_s >= ISOLATION_TIMEOUT_S:
                 self._set_dismissal_reason(
                     f"its peers reject this node: {rejection}; disable it on this host, unless "
                     f"`stele status` shows {self._node} as down"

@@ -6,16 +6,17 @@ selection, which changes only when connections or layouts change.
 Rules
 -----
 1. In a large cluster, a node has open connections to only a few nodes of each other region
-   (``kvnode.rpc.links``). It subscribes to one of them, which then reports the live nodes of its
-   region. That report is complete, because all nodes of a region are connected to each other. So
-   subscribers learn of a failure as soon as the remote region detects it.
+   (``kvnode.rpc.links``). It subscribes to one of those remote nodes, which then reports the live
+   nodes of the remote region. That report is complete, because all nodes of a region are connected
+   to each other. So subscribers learn of a failure as soon as the remote region detects it.
 2. The node keeps a few more connections to that region, in case the reporting node fails. When it
    has no connection to a region at all, it considers the entire region down.
 3. In a large cluster, each remote region is monitored by only a few nodes. When one of them finds a
    node there unresponsive, it tells all nodes of its own region to check their connections to the
    entire remote region.
 4. After a start, a node first connects to the peers that it needs immediately. These are the nodes
-   of its own region, the other replicas of its partitions, and the few remote nodes of rule 2.
+   of its own region, the other replicas of its partitions, and the few nodes of each other region
+   to which it keeps connections open (rule 2).
 """
 
 import asyncio
@@ -105,10 +106,11 @@ class Neighbours(Component):
 
     @property
     def all(self) -> tuple[NodeId, ...]:
+        """The peers that this node monitors, in its own region and in other regions."""
         return self.local + self.remote
 
     @property
-    def _connects_on_demand(self) -> bool:
+    def _cluster_closes_idle_connections(self) -> bool:
         return cluster_closes_idle_links(len(self._rings.region_of))
 
     def refresh(self) -> None:
@@ -127,7 +129,7 @@ class Neighbours(Component):
         found = (next(filter(linked.__contains__, nodes), None) for nodes in candidates)
         self.remote = tuple(peer for peer in found if peer is not None)
         monitored = self.remote
-        if self._connects_on_demand:
+        if self._cluster_closes_idle_connections:
             local_nodes = [*local_peers, self._node]
             monitored = tuple(
                 peer
@@ -248,7 +250,7 @@ class Neighbours(Component):
         In a large cluster, the other nodes of this region are told to do the same (rule 3).
         ``suspicion_id`` identifies that message. It is None if the suspicion starts on this node.
         """
-        if region != self._region and self._connects_on_demand:
+        if region != self._region and self._cluster_closes_idle_connections:
             if suspicion_id is None:
                 suspicion_id = self._context.entropy.random_bytes(_SUSPICION_ID_BYTES)
             self._recent_suspicion_ids.append(suspicion_id)
@@ -270,6 +272,7 @@ class Neighbours(Component):
         connection.reply(request_id, [], 0)
 
     def peer_changed(self, peer: NodeId) -> None:
+        """Update the records of live nodes after a peer has connected or disconnected."""
         self.needs_refresh = True
         region = self._rings.region_of[peer]
         if region == self._region:

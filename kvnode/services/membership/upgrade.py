@@ -94,7 +94,7 @@ class Upgrade(Component):
         used: dict[str, int] = {self._node: self._cluster_format.number}
         used |= {node: reply[0] for node, reply in replies if not isinstance(reply, RpcFailure)}
 
-        def participant(name: str) -> ProcessUpgradeStatus:
+        def upgrade_status_of(name: str) -> ProcessUpgradeStatus:
             region = region_of.get(NodeId(name), "")
             if supported.get(name, NEWEST_FORMAT) < NEWEST_FORMAT:
                 return ProcessUpgradeStatus(
@@ -109,7 +109,7 @@ class Upgrade(Component):
             for name, number in sorted(supported.items())
             if number < NEWEST_FORMAT and name not in members
         ]
-        number, nodes = self._cluster_format.number, [*map(participant, [*members, *others])]
+        number, nodes = self._cluster_format.number, [*map(upgrade_status_of, [*members, *others])]
         return UpgradeView(number, NEWEST_FORMAT, number == NEWEST_FORMAT, nodes)
 
     async def _reopen_idle_connections(self, members: list[NodeId]) -> None:

@@ -6,10 +6,10 @@ declaration increments the counter, and nodes propagate it.
 
 Rules
 -----
-1. Two nodes communicate only if both of their regions are active. They must also have sent each
-   other the same state counters for these two regions on the current connection. A node that learns
-   of a newer state disconnects from the nodes that lack it, and discards responses that were in
-   flight.
+1. Two nodes communicate only if both of their regions are active. The nodes must also agree on the
+   states of both regions: on the current connection, each must have sent the other the same
+   counters. A node that learns of a newer state disconnects from the nodes that lack it, and
+   discards responses that were in flight.
 2. A node sends the state counters at the start of each connection, even if rule 1 blocks all other
    messages. It broadcasts each change immediately. So a peer always receives a change before any
    message that depends on it. For example, the peer learns that a region is gone before it learns
@@ -24,8 +24,8 @@ Rules
 5. A purge may leave out a gone region only once all other nodes know that it is gone
    (``knows_region_states``). A node that did not know could still accept that region's copy of a
    purged document.
-6. A region that is gone may be missing from the cluster file of nodes that were added later. They
-   store its state anyway, so that all nodes agree.
+6. A node that was added after a region was declared gone may not have that region in its cluster
+   file. The node stores the region's state anyway, so that all nodes agree.
 
 An operator may mistakenly declare a region gone while it is running and serving clients. Even then,
 its copies can't resurrect a deleted document. The other regions don't communicate with a node there

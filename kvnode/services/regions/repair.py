@@ -10,9 +10,9 @@ Rules
    in the outbox is first sent to a replica, because a repair copies only records that replicas
    have. The replica may quarantine the record if its document may have been purged.
 2. A scheduled repair is complete when each local replica of the partition has been repaired against
-   each replica in the other region. Only repairs that started after it was scheduled count. This
-   node polls the local replicas. Each of them reports its progress, and starts the repairs that are
-   missing (``kvnode.services.repair.ledger``, rule 4).
+   each replica in the other region. A repair session counts only if it started after the repair was
+   scheduled. This node polls the local replicas. Each replica reports its progress, and starts the
+   repairs that are missing (``kvnode.services.repair.ledger``, rule 4).
 """
 
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
-#: The time between two polls of the replicas, in shipping intervals.
+#: How often the replicas are polled for repair status, as a multiple of ``ship_interval_s``.
 _POLL_PERIOD_IN_SHIP_INTERVALS: Final = 5
 #: The most partitions in one request.
 _PARTITIONS_PER_REQUEST_MAX: Final = 512

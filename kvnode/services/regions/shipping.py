@@ -6,17 +6,17 @@ last entry that the region has acknowledged.
 Rules
 -----
 1. Each round sends the entries that were queued at its start to one node of the remote region.
-   Several batches are in flight at once. That node coordinates each record in its own region, and
-   responds once every record is on a majority of its replicas. Only then does the region's outbox
-   cursor advance, batch by batch and without gaps.
+   Several batches are in flight at once. The remote node writes each record to the replicas in its
+   own region, and responds once every record is on a majority of its replicas. Only then does the
+   region's outbox cursor advance, batch by batch and without gaps.
 2. A rejected or lost batch ends the round. The next round resumes at the cursor with the next
    reachable node, after an exponential backoff. Duplicates are harmless, because merging is
    idempotent.
 3. Most entries hold only a document id, and the record is read when the entry is sent. If the
-   record is missing from a partition that this node serves, it has expired and is skipped. It can't
-   have been purged, because a purge waits for the outbox. If the record is unreadable or its
-   partition may have moved, a repair with the remote region is scheduled instead
-   (``kvnode.services.regions.repair``).
+   record is missing from a partition that this node serves, it has expired and is skipped. The
+   record can't have been deleted and purged instead, because tombstones are not purged while the
+   outbox has older writes. If the record is unreadable or its partition may have moved, a repair
+   with the remote region is scheduled instead (``kvnode.services.regions.repair``).
 4. Once it has caught up, the service runs at every interval without throttling, to keep the
    replication lag low. While it is behind, it is throttled like other services.
 5. While there is nothing to send, the service sleeps until the node coordinates a write.
@@ -84,6 +84,7 @@ class Shipping(OutboxReader):
         self.interval_s = context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._target_region = region
+        #: The number of failures so far. Each failure moves shipping to the next target node.
         self._failure_count = 0
         self._batch_packer = BatchPacker()
         self._backoff = Backoff(max_s=10.0)

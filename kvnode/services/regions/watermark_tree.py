@@ -16,11 +16,12 @@ Rules
    of its subtree, and the list of nodes in that subtree. So a node exchanges few messages in a
    cluster of any size. The cost is a few more seconds of lag. During that lag, a remote node that
    can't find a document still queries this region (``kvnode.coordinator.regions``, rule 3).
-3. The root sends the minimum watermark of all nodes to one node of each other region. While a
-   node's report is missing, the root repeats the previous watermark, and includes that node's id.
-4. A node forwards watermarks from other regions to its parent if the parent lacks them. The
-   parents' responses then carry them down to every node. A watermark is valid no matter which node
-   forwards it.
+3. The root sends the minimum watermark of all nodes to one node of each other region. While the
+   root lacks the watermark of some node, it can't compute a new minimum. It then repeats the
+   previous watermark, together with the id of the missing node.
+4. A node forwards watermarks from other regions to its parent if the parent lacks them. Each parent
+   includes these watermarks in its responses to its children, so they reach every node. A watermark
+   is valid no matter which node forwards it.
 5. A region's watermark does not cover nodes that joined after it was computed. It is therefore sent
    with the version (epoch) of the region's layout. A receiver that knows a later layout ignores the
    watermark (``kvnode.replica.watermarks``).
@@ -41,9 +42,9 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import is_large_cluster
 
-#: The time between two direct watermarks, and between two reports in the tree, in shipping
-#: intervals.
+#: How often a node of a small cluster sends its watermark, as a multiple of ``ship_interval_s``.
 _WATERMARK_PERIOD_IN_SHIP_INTERVALS: Final = 5
+#: How often a node of a large cluster reports to its parent, as a multiple of ``ship_interval_s``.
 _REPORT_PERIOD_IN_SHIP_INTERVALS: Final = 10
 #: The most children of one node in the tree.
 TREE_CHILDREN_MAX: Final = 8
@@ -82,8 +83,9 @@ class WatermarkReport(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
         )
 
 
-#: The fields of a REPORT request and of its response, which starts with the responder's time.
+#: A REPORT request: the sender's report, if any, and region-wide watermarks.
 _ReportRequest = tuple[WatermarkReport | None, tuple[RegionWatermark, ...]]
+#: The response to REPORT: the responder's wall time, and other regions' watermarks.
 _ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
 

@@ -8,9 +8,9 @@ Rules
 1. Partitions are compacted once there is at least one removed record for every three that remain.
    An earlier compaction is not worth its cost, because LevelDB reclaims much of the space by
    itself.
-2. Small adjacent partitions are compacted as a group, because each compaction has a fixed cost. It
-   flushes the write buffer, and then rewrites all tables that overlap the flushed keys. Those
-   tables span all partitions.
+2. Small adjacent partitions are compacted as a group, because each compaction has a fixed cost.
+   LevelDB first flushes its write buffer, and then rewrites all tables that overlap the flushed
+   keys. Those tables span all partitions, even if the group is small.
 3. One group is compacted at a time, and only after ``Sweep`` has finished removing its records.
 4. The removal counts are lost in a restart. That space is reclaimed with later removals.
 """

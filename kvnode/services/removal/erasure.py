@@ -1,9 +1,9 @@
 """``Erasure`` physically removes deleted content from the database files, within a deadline.
 
-LevelDB keeps the bytes of a removed value until it rewrites the file. So when the replica removes
-content, it records a *mark* with the time of removal for that key range, or *slot*
-(``kvnode.replica.residue``). A *pass* rewrites the files of all marked slots. It consists of one or
-more *steps*, each of which is one call to the storage engine.
+LevelDB keeps the bytes of a removed value until it rewrites the file. The keys are divided into
+ranges called *slots*. When the replica removes content, it *marks* the slot with the time of the
+removal (``kvnode.replica.residue``). A *pass* rewrites the files of all marked slots. It consists
+of one or more *steps*, each of which is one call to the storage engine.
 
 Rules
 -----
@@ -11,7 +11,8 @@ Rules
    rewrite cover many removals, and still leaves half of the time for the rewrite. All replicas
    remove the same content at the same moment, so their passes are staggered.
 2. Passes are a minimum time apart. If the node learns of a delete late, the content is due for
-   erasure immediately, and a series of such deletes would otherwise cause continuous rewrites.
+   erasure immediately. Without the minimum, a series of such deletes would cause continuous
+   rewrites.
 3. A step rewrites adjacent slots together, because each step has a fixed cost: it flushes the write
    buffer and rewrites LevelDB's upper levels. The size of a step is limited, because a shutdown
    must wait for the step to finish.
@@ -37,13 +38,16 @@ from kvnode.topology.settings import LifecycleSettings
 #: A key range, from the start key up to the stop key.
 KeyRange = tuple[bytes, bytes]
 
+#: The size limit for the key ranges that one call to the storage engine rewrites together.
 REWRITE_STEP_BYTES_MAX: Final = 256 * 1024 * 1024
 #: Rewriting a gap of this size between two slots is cheaper than another step.
 REWRITE_GAP_BYTES_MAX: Final = 32 * 1024 * 1024
-#: Fractions of the deadline: the latest start of a pass, its intended end, and the check interval,
-#: which is also the minimum time between two passes.
+#: A rewrite pass starts before this fraction of the erasure deadline has elapsed.
 _PASS_START_FRACTION_OF_DEADLINE: Final = 1 / 2
+#: A rewrite pass should finish before this fraction of the erasure deadline has elapsed.
 _PASS_END_FRACTION_OF_DEADLINE: Final = 3 / 4
+#: The longest time between two checks for content to erase, as a fraction of the erasure deadline.
+#: It is also the minimum time between two rewrite passes.
 CHECK_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 16
 
 

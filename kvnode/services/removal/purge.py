@@ -19,8 +19,10 @@ Rules for voting
    clock jump does not count as elapsed time (``kvnode.clocks.guard``).
 2. A replica promises a purge only if it is not fenced, and its disk has exactly the same records in
    those buckets as the proposer's. Any node, replica or not, vetoes while it holds a hint for the
-   partition. It also vetoes while its outbox has writes that are at least as old as the tombstones.
-   A missing response counts as a veto, because that node may hold a hint or lack a tombstone.
+   partition. A node also vetoes while its outbox (the queue of writes for other regions) has a
+   write that may predate one of the tombstones. Delivering such a hint or write after the purge
+   could resurrect a document. A missing response counts as a veto, because that node may hold a
+   hint or lack a tombstone.
 3. The purge is announced only after all nodes have promised it. The records are then removed
    (``kvnode.services.removal.sweep``).
 
@@ -30,8 +32,8 @@ Rules for unreachable nodes and regions
    unreachable for longer than the tombstone retention. An absent node has not promised the purge,
    so it is fenced and rebuilt when it returns (``kvnode.services.membership.checkin``). Only a
    node's own region can declare it absent, because other regions can't tell a failed node from a
-   network partition. All responding nodes of that region must agree. So an unreachable region
-   blocks every purge until it returns or an operator declares it gone.
+   network partition. All responding nodes of that region must agree that the node is absent. So an
+   unreachable region blocks every purge until it returns or an operator declares it gone.
 5. A purge excludes a gone region only after all other nodes have confirmed that they know it is
    gone. A node that did not know could still accept that region's copy of a purged document. The
    region's own nodes fence themselves when they learn of the declaration
@@ -78,6 +80,7 @@ class Proposal(msgspec.Struct, frozen=True):
     #: The time bucket up to which the proposer wants to purge.
     purge_up_to_bucket: int
     tombstones_digest: int
+    #: The Unix time of the latest delete among the tombstones to purge.
     newest_deleted_ms: int
 
 
@@ -116,7 +119,7 @@ class PurgeVoter:
             state.purged_up_to,
             due,
             self._tombstones_digest(partition, state.purged_up_to, due),
-            self._newest_deleted_ms(partition, due),
+            self._latest_delete_time_ms(partition, due),
         )
 
     def replica_veto_reason(self, proposal: Proposal) -> str | None:
@@ -179,7 +182,7 @@ class PurgeVoter:
         buckets = self._replica.records.forest.buckets(DELETED, partition, after)
         return reduce(xor, (digest for number, digest in buckets if number < bucket), 0)
 
-    def _newest_deleted_ms(self, partition: int, bucket: int) -> int:
+    def _latest_delete_time_ms(self, partition: int, bucket: int) -> int:
         records, newest_ms = self._replica.records, 0
         for number in records.forest.bucket_numbers_before(DELETED, partition, bucket):
             last = b""

@@ -64,7 +64,7 @@ class EraseRequests(Component):
         super().__init__(context)
         self._erasure = erasure
         self._requests: dict[_EraseRequestKey, EraseProgress] = {}
-        self._next_request_future: asyncio.Future[None] | None = None
+        self._wake_on_request_future: asyncio.Future[None] | None = None
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.ERASE: self._handle_erase}
@@ -103,15 +103,15 @@ class EraseRequests(Component):
                     )
                 del self._requests[oldest]
             self._requests[request] = EraseProgress()
-            if self._next_request_future is not None:
-                wake(self._next_request_future)
+            if self._wake_on_request_future is not None:
+                wake(self._wake_on_request_future)
         return self._requests[request]
 
     async def run_once(self) -> "Work | asyncio.Future[None]":
         batch = {key: state for key, state in self._requests.items() if state.ended_ms is None}
         if not batch:
-            self._next_request_future = asyncio.get_running_loop().create_future()
-            return self._next_request_future
+            self._wake_on_request_future = asyncio.get_running_loop().create_future()
+            return self._wake_on_request_future
         failure, old_directories = "", []
         try:
             await self._erase_batch_from_rows_and_files(batch)

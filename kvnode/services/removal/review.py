@@ -16,9 +16,10 @@ Rules
    repeated soon.
 3. A copy of an erased document is replaced by the tombstone, so that the copy's recipient still
    learns of the delete.
-4. An expired copy is dropped once it is so old that replicas would discard it on arrival.
+4. A copy whose TTL has expired is dropped once it is so old that replicas would discard it on
+   arrival.
 5. An idempotency key can be reused after its tombstone's purge time. A copy that was created after
-   that time is a new document, so the tombstone does not erase it.
+   that time belongs to a new document with the same key, so the tombstone does not erase it.
 """
 
 import asyncio
@@ -54,7 +55,7 @@ class CopyReview(Component):
         self.interval_s = erasure_check_interval_s(context.settings.lifecycle)
         self._next_round_at_s = -inf
         self._remaining_copy_pages: Iterator[list[Copy]] | None = None
-        self._round_started_at_s, self._round_cutoff_ms = -inf, 0
+        self._round_started_at_s, self._round_expiry_cutoff_ms = -inf, 0
         self._round_has_checked_all_copies = True
         #: All content that was erased or expired before this time has been dropped. Initially it is
         #: the start time of the process.
@@ -69,7 +70,7 @@ class CopyReview(Component):
         page = next(self._remaining_copy_pages, None)
         if page is not None:
             await self._review_page(page)
-        elif not self._drop_votes_of_moved_partitions():
+        elif not self._drop_idempotency_votes_of_moved_partitions():
             self._end_round()
             return Work.IDLE
         await self._replica.durable()
@@ -77,11 +78,11 @@ class CopyReview(Component):
 
     def _start_round(self) -> None:
         self._round_started_at_s = self._clock.monotonic_s()
-        self._round_cutoff_ms = self._lifecycle.passed_on_all_clocks_ms()
-        self._round_has_checked_all_copies = self._round_cutoff_ms > 0
+        self._round_expiry_cutoff_ms = self._lifecycle.passed_on_all_clocks_ms()
+        self._round_has_checked_all_copies = self._round_expiry_cutoff_ms > 0
         # A new conflict keeps its fingerprints for a while, so that operators can inspect it.
         conflict_cutoff_ms = (
-            self._round_cutoff_ms
+            self._round_expiry_cutoff_ms
             - 2 * CHECK_INTERVAL_FRACTION_OF_DEADLINE * self._erasure_deadline_s * 1000
         )
         self._replica.conflicts.erase_fingerprints(
@@ -97,9 +98,9 @@ class CopyReview(Component):
         )
         self._next_round_at_s = self._round_started_at_s + share * self._erasure_deadline_s
         if self._round_has_checked_all_copies:
-            self.processed_until_ms = max(self.processed_until_ms, self._round_cutoff_ms)
+            self.processed_until_ms = max(self.processed_until_ms, self._round_expiry_cutoff_ms)
 
-    def _drop_votes_of_moved_partitions(self) -> bool:
+    def _drop_idempotency_votes_of_moved_partitions(self) -> bool:
         # A layout change may still be reverted, and then the votes count again.
         is_stable = self._rings.layouts[self._region].is_stable
         return is_stable and self._replica.drop_votes_of_unowned_partitions()
@@ -172,6 +173,7 @@ class CopyReview(Component):
 
 
 def _is_conclusive_response(response: ResponseOrFailure) -> bool:
+    """Return whether a FETCH response shows if the replica has the document or not."""
     return not isinstance(response, RpcFailure) and response[0] != FetchResult.UNKNOWN
 
 

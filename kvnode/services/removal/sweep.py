@@ -1,13 +1,14 @@
 """``Sweep`` removes expired records and purged tombstones from the database.
 
 Records with a TTL (EXPIRING) and tombstones (DELETED) are grouped into *buckets* by the time at
-which they may be removed. The sweep only does the removal: the TTL and the purge protocol decide
-when.
+which they may be removed. The sweep does not decide when a record may be removed: its TTL or the
+purge protocol does.
 
 Rules
 -----
 1. EXPIRING records are removed when their bucket has ended, with a margin for clock skew. By then
-   no replica serves them, and a stale copy of one expires by itself.
+   no replica serves them, and any copy that remains on another node has expired too, so it can't
+   resurrect the document.
 2. DELETED records are removed once their retention has ended and all replicas have agreed to purge
    their bucket (``kvnode.services.removal.purge``). A fenced replica (one that is waiting to be
    rebuilt) keeps its tombstones until it has been repaired against the other replicas

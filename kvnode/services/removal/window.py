@@ -8,8 +8,8 @@ Rules
 1. Content is erased when the recovery window or the TTL has passed, with a margin for clock skew.
    An unconfirmed clock jump does not count as elapsed time (``kvnode.replica.lifecycle``, rule 10).
    The current setting is used, so lowering the window also applies to earlier deletes.
-2. Each replica sets the erased flag on its own copy, and keeps the tombstone's times. So all
-   replicas arrive at the same record without exchanging messages.
+2. Each replica sets the erased flag on its own copy, and leaves the tombstone's timestamps
+   unchanged. So all replicas arrive at the same record without exchanging messages.
 3. Erased records use record version 2, so nothing is erased until the cluster's data format allows
    that version.
 4. Tombstones are grouped into time buckets. A scan skips a bucket if it is unchanged since the last
@@ -30,8 +30,10 @@ from kvnode.services.removal.erasure import erasure_check_interval_s
 from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 
-#: The longest time between two rounds, as a fraction of the erasure deadline.
+#: The longest time between two scans for content to erase, as a fraction of the erasure deadline.
 ROUND_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 4
+#: The time between the starts of two scans, as a multiple of the last scan's duration. It limits
+#: scanning to 5 % of the time (rule 4).
 _SCAN_INTERVAL_TO_DURATION_RATIO: Final = 20
 #: The limits of one call of ``run_once``. A call blocks clients, so it takes only about 1 ms.
 _RECORDS_PER_RUN: Final = 32

@@ -77,6 +77,7 @@ class AntiEntropy(Component):
         # A random delay keeps the nodes from repairing simultaneously after a full restart.
         self._initial_delay_fraction = context.entropy.uniform(0.0, 1.0)
         self.rounds: dict[NodeId, RepairRound] = {}
+        #: The combined statistics of all repair sessions since this node started.
         self.totals = RepairStats()
         self._repair_job: Job | None = None
         #: The peers that the operator's repair job is still waiting for.

@@ -12,11 +12,11 @@ Rules
 2. For each segment that differs, the ids and digests of both sides are compared. Records that the
    peer lacks or that differ are pushed. The peer merges each record, and returns the result if that
    differs from the record it received. Records that are missing here are fetched.
-3. Both sides are replicas of the partition and have taken part in its purges. So the records that
-   they send are never quarantined as stale copies.
-4. A replica that is fenced (waiting to be rebuilt) only receives records, and sends none. It may
-   have a document that the peer lacks, and whose tombstone may have been purged. It moves such a
-   document to its quarantine, and makes that durable before it serves the partition again.
+3. Both nodes are replicas of the partition and took part in its tombstone purges, so neither can
+   resurrect a deleted document. Their records are therefore never quarantined as stale copies.
+4. A replica that is fenced (waiting to be rebuilt) only receives records, and sends none. If it has
+   a document that the peer lacks, the document may have been deleted and its tombstone purged. The
+   fenced replica durably quarantines such documents before it serves the partition again.
 5. A session ends early when it reaches its rate limit, even within a partition. It always repairs
    at least one batch first, because comparing the roots alone could use up a low rate limit. The
    next session finds the remaining differences, including records whose transfer failed. A
@@ -66,8 +66,9 @@ _INITIAL_RECORDS_PER_FETCH_BATCH: Final = 8
 _PREFETCHED_PAGES: Final = 16
 #: The most Merkle tree nodes in one request.
 _TREE_NODES_PER_REQUEST: Final = 1024
-#: The estimated size of a row of digests, and of one entry in a listing.
+#: The estimated message size per Merkle tree root, tree node or time bucket.
 _DIGEST_ROW_BYTES: Final = 32
+#: The estimated message size of one document's id and digest.
 _LISTING_ENTRY_BYTES: Final = 26
 
 
@@ -148,6 +149,7 @@ class RepairSession(Component):
         self.stats = RepairStats()
         #: The partitions that matched or were fully repaired.
         self.repaired_partitions: list[int] = []
+        #: The partitions whose records the peer could not supply, because it is not serving them.
         self.partitions_fenced_on_peer: list[int] = []
         #: The time bucket up to which both sides had purged tombstones when the current partition's
         #: repair started, or None before the first repair.
@@ -424,6 +426,7 @@ def _split_into_batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[Do
 
 
 def _require_response(outcome: ResponseOrFailure) -> Fields:
+    """Return the fields of a response. Raises RepairAborted if the request failed."""
     if isinstance(outcome, RpcFailure):
         raise RepairAborted(f"{outcome.code}: {outcome.detail}")
     return outcome

@@ -14,11 +14,11 @@ Rules
    with exponential backoff until a delivery succeeds.
 4. A hint that is corrupt on this disk is dropped and counted. A hint from a newer release is sent
    unchanged, and stays until a node accepts it.
-5. An expired hint is dropped only once some replica has its document, because hints are the only
-   copies of a write that all replicas missed. Until then the hint is kept, however old it is. While
-   a target is down, its hints are scanned whenever the oldest of them expires.
-6. A hint whose target no longer owns the document is delivered to a current replica. All hints are
-   scanned for this after a layout change.
+5. An expired hint is dropped only once some replica has its document. If all replicas missed a
+   write, its hints are the only copies. Until then the hint is kept, however old it is. While a
+   target is down, its hints are scanned whenever the oldest of them expires.
+6. A hint whose target no longer owns the document is delivered to a current replica. After a layout
+   change, all hints are scanned to find such hints.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.6.
 """

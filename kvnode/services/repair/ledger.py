@@ -1,7 +1,7 @@
 """``RepairLedger`` tracks completed and requested repairs, and unfences rebuilt partitions.
 
-Anti-entropy eventually repairs every partition with every replica. Four cases need a repair sooner,
-and the repair must start after a certain event:
+Anti-entropy eventually repairs every partition with every replica. Four events require a repair
+sooner. In each case, a repair counts only if it starts after the event:
 
 - A hint was lost (``kvnode.replica.hints``).
 - A layout change has stopped writes to the former replicas (``kvnode.services.layout.transfer``).
@@ -137,6 +137,7 @@ class RepairLedger(Component):
         return [self.latest_attempt_number, done]
 
     def _check_and_request_repairs(self, region: str, partition: int, since: int) -> bool:
+        """Return whether a partition was repaired with a region, and request missing repairs."""
         owners = self._rings.owners_in_region(region, partition)
         missing = [peer for peer in owners if not self.was_repaired_since(partition, peer, since)]
         if self._replica.owns(partition):
@@ -233,10 +234,12 @@ class RepairLedger(Component):
                     self._replica.hints.complete_repair(attempt.lost_hint_repairs[partition])
 
     def fenced_partitions(self) -> list[PartitionId]:
+        """Return this node's partitions that serve no reads until they have been rebuilt."""
         owned = self._rings.partitions_of(self._node)
         return [partition for partition in owned if self._replica.fenced[partition]]
 
     def fence_all(self) -> None:
+        """Stop serving all of this node's partitions until they have been rebuilt."""
         self.fence(self._rings.partitions_of(self._node))
 
     def fence(self, partitions: Iterable[PartitionId]) -> None:

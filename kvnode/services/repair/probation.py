@@ -7,9 +7,10 @@ not vote (``kvnode.replica.probation``).
 Rules
 -----
 1. A probation ends when this node has repaired the partition against enough replicas to learn of
-   every completed take. The replicas that it has not repaired against must be a minority in each
-   active region. In its own region, this node counts as one of them. With three copies, it must
-   therefore repair against both other replicas in its region.
+   every completed take. A completed take is stored on a majority of replicas. So in each active
+   region, the replicas that this node has not repaired against must be a minority. In its own
+   region, this node counts toward that minority, because it has lost its votes. With three copies,
+   it must therefore repair against both other replicas in its region.
 2. Repairs count only if they start at least TAKE_TIMEOUT_MAX_S into the probation. This replica may
    have voted for a take just before it lost its disk, and that take may be in flight to the other
    replicas for that long.
@@ -23,7 +24,8 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import PartitionId
 
-#: The margin allows for clocks that run at slightly different rates.
+#: How long a replica on probation waits for read-once requests that may still be in flight (rule
+#: 2). The 10 % margin allows for clocks that run at slightly different rates.
 IN_FLIGHT_READ_ONCE_WAIT_S: Final = 1.1 * TAKE_TIMEOUT_MAX_S
 
 
@@ -65,10 +67,11 @@ class ProbationReview(Component):
         return Work.IDLE
 
     def _has_enough_repairs(self, partition: PartitionId, after_sequence: int) -> bool:
-        """Return whether a rebuilt partition may vote on read-once requests again (rule 1).
+        """Return whether a partition has been repaired against enough replicas (rule 1).
 
-        It must have been repaired against enough replicas. Only repairs with a sequence number
-        above ``after_sequence`` count. If there are too few, the missing repairs are requested.
+        If so, this node may vote on the partition's read-once requests again. Only repairs with a
+        sequence number above ``after_sequence`` count. If there are too few, the missing repairs
+        are requested.
         """
         is_enough = True
         for region in (self._region, *self._replica.region_states.other_active_regions):

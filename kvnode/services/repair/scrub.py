@@ -8,7 +8,8 @@ Rules
 -----
 1. A pass reads all records, a few at a time, and then waits for the interval.
 2. A corrupt record is replaced by a valid copy from another replica, and never merged with it.
-   Until a copy is found, the record stays as it is, is counted, and reads of it return "unknown".
+   Until a copy is found, the record stays on disk and is counted as corrupt. This node responds to
+   reads of it with "unknown".
 3. Each digest is recomputed from the records on disk. A record that the disk has lost is then
    missing from the digest, so anti-entropy fetches it again. A leaf is skipped while a write to it
    is in flight. Buckets are checked after the leaves, because a corrupt record and its replacement
@@ -68,6 +69,7 @@ class Scrub(Component):
         self._unfinished_bucket_check: _BucketCheck | None = None
         self.completed_pass_count = 0
         self.corrupt_count = 0
+        #: The number of corrupt records that were replaced by a valid copy.
         self.healed_count = 0
 
     @property

@@ -9,11 +9,13 @@ Rules
    without a TTL) or a time bucket (expiring or deleted records). A listing has the segment's ids in
    key order, one page at a time.
 2. The trees' digests include records that are not durable yet, but listings contain only durable
-   records. The differences that this causes disappear by the next repair.
+   records. So a digest may briefly disagree with its listing, until the pending writes reach the
+   disk.
 3. Listings omit corrupt records, so their segment differs until they have been replaced. They also
    omit records from a newer release, which stay on disk.
-4. Pages are also limited in bytes. A page that was truncated for its size has a flag. Peers of an
-   earlier release never see that flag, because only version 2 records can make a page that large.
+4. Pages are also limited in bytes. The response has a flag if the page was truncated at that limit.
+   Earlier releases don't know the flag, but never receive it: only version 2 records can make a
+   page that large, and those are written only after all nodes have been upgraded.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -41,6 +43,7 @@ from kvnode.services.integrity import is_valid
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, record_key
 from kvnode.topology.ids import DocumentId
 
+#: A set of records with one digest: a range of Merkle tree leaves, or a time bucket.
 Segment = Span | Bucket
 #: The most entries in one page. Such a response is below a tenth of the frame size limit.
 PAGE_ENTRIES: Final = 2000
@@ -229,6 +232,7 @@ class TreeReader:
 
 
 def segment_to_wire(segment: Segment) -> list[int]:
+    """Encode a range of Merkle tree leaves or a time bucket for a repair request."""
     if isinstance(segment, Span):
         return [0, segment.first, segment.width]
     return [segment.family, segment.partition, segment.number]

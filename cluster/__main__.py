@@ -30,6 +30,7 @@ class _CommandGroup(NamedTuple):
     ``default`` is the function that runs if no subcommand is given.
     """
 
+    #: Maps each subcommand's name to its function, as MODULE.FUNCTION.
     commands: Mapping[str, str]
     help: str | None = None
     default: str | None = None
@@ -235,7 +236,10 @@ def _find_command_name(arguments: Sequence[str]) -> str | None:
 
 
 def __getattr__(name: str) -> typer.Typer:
-    """Build the module attribute ``app``, the complete typer application, on demand for tools."""
+    """Return the complete typer application when the module attribute ``app`` is accessed.
+
+    Tools import ``app``. It is built on demand, because building it imports every command.
+    """
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return build_app()

@@ -1,7 +1,8 @@
-"""Creates, reads and removes a cluster's directory. It is called VAR, after the option ``--var``.
+"""Creates, reads and removes a cluster's directory.
 
-A local cluster has the files below. A cluster on other hosts has ``operator.stele`` instead
-(``cluster.hosts``), and VAR may then be the path of that file.
+The directory is called VAR, after the option ``--var``. For a cluster on other hosts, it holds
+``operator.stele`` (see ``cluster.hosts``), and VAR may also be the path of that file. For a local
+cluster, it holds these files:
 
     cluster.toml                  the nodes and every setting
     cluster.secret                the cluster secret, mode 0600
@@ -16,9 +17,9 @@ A local cluster has the files below. A cluster on other hosts has ``operator.ste
 
 Rules
 -----
-1. VAR holds a cluster if and only if it has cluster.toml. During creation that file is named
-   cluster.toml.unfinished, and it is renamed last. After an interruption the next command starts
-   over, which loses nothing because no node has run yet.
+1. VAR holds a cluster if and only if it has cluster.toml. While a cluster is being created, that
+   file is named cluster.toml.unfinished, and renaming it is the last step. If creation is
+   interrupted, the next command starts over. No data is lost, because no node has run yet.
 2. Only the files above are ever removed, and no cluster is created in a directory that holds
    anything else. A mistyped VAR must not destroy a home directory.
 3. Commands that change VAR take a lock on the directory. The kernel releases the lock even if the
@@ -56,10 +57,12 @@ from kvnode.views.pasting import (
 
 _CLUSTER_FILE: Final = "cluster.toml"
 _UNFINISHED_CLUSTER_FILE: Final = "cluster.toml.unfinished"
+#: The temporary file that ``rewrite`` writes, and then renames to cluster.toml.
 _DRAFT_CLUSTER_FILE: Final = "cluster.toml.rewritten"
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 OPERATOR_FILE: Final = "operator.stele"
-#: Suffixes of files that give access to a cluster. Without TLS, cluster.toml is enough.
+#: Suffixes of the files that ``--var`` accepts in place of a directory: an operator file, or
+#: cluster.toml for a cluster without TLS.
 _CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
 _REPLACED_DIRECTORY_PREFIX: Final = "replaced-"
 _NAMES_CREATED_BY_STELE: Final = (
@@ -75,10 +78,11 @@ class ClusterDirectory:
     root: Path
 
     def command(self, words: str) -> str:
-        """Return a command line, such as ``stele start a2``, in the form that the user must type.
+        """Return a command line, such as ``stele start a2``, for use in a message to the user.
 
-        The result selects this cluster. It includes the path of the ``stele`` program if necessary,
-        because the program may not be on PATH. Nothing is executed.
+        The command line is adjusted to act on this cluster, for example with ``--var DIR``. It
+        includes the path of the ``stele`` program if necessary, because the program may not be on
+        PATH.
         """
         if self.is_remote:
             root = shlex.quote(str(self.root))
@@ -234,7 +238,10 @@ class ClusterDirectory:
         try:
             descriptor = os.open(self.cluster_file.parent, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
-            raise UsageError(f"{self.root} cannot be used ({error.strerror}).") from error
+            raise UsageError(
+                f"{self.root} cannot be used as a cluster directory ({error.strerror}). Check its "
+                "path and permissions."
+            ) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             yield
@@ -254,7 +261,7 @@ class ClusterDirectory:
         Args:
             initialise: Creates the nodes' databases, given the path of a cluster file. If it
                 raises, ``create`` can be called again.
-            secret: The secret of the cluster that this one replaces, if any.
+            secret: An existing cluster secret to reuse. If it is empty, a new one is generated.
         """
         from kvnode.config.template import render_cluster_file
         from kvnode.config.writing import create_secret

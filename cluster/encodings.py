@@ -17,9 +17,10 @@ from typing import Final
 from cluster.errors import UsageError
 from kvnode.config.encodings import UTF_8, Unreadable
 
-#: The size limit of a line, row or object. ``input_record_bytes_max`` raises it for large
-#: documents.
+#: The default size limit of an input line, CSV row or JSON object. ``input_record_bytes_max``
+#: returns a higher limit if the cluster allows large documents.
 INPUT_RECORD_BYTES_MAX: Final = 64 * 1024
+#: Reading fails if an oversized line continues for this many bytes without a line break.
 LINE_BREAK_SEARCH_BYTES_MAX: Final = 16 * 1024 * 1024
 #: A line's number, counted from 1, and its bytes.
 Line = tuple[int, bytes]

@@ -1,8 +1,8 @@
 """The exceptions and exit codes of ``stele`` commands.
 
-Ctrl-C, SIGTERM and a closed terminal all raise KeyboardInterrupt, possibly between any two lines.
-That is safe, because every step leaves a state from which the next command can continue, just as
-after a power cut.
+Ctrl-C, SIGTERM and a closed terminal all raise KeyboardInterrupt, possibly between any two lines of
+code. That is safe because commands are written to survive a power cut: every step leaves a state
+from which the next command can continue.
 """
 
 from collections.abc import Iterator

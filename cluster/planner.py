@@ -29,7 +29,7 @@ DEFAULT_ZONE_COUNT: Final = 3
 REGION_NAMES: Final = "abcdefgh"
 #: The minimum number of partitions per node. Each partition has several replicas.
 _PARTITIONS_PER_NODE: Final = 2.5
-#: The offsets from the port base of the load balancer's ports and of the first region's ports.
+#: Added to the port base to get the load balancer's first port, and the start of the nodes' ports.
 _EDGE_PORT_OFFSET, _NODE_PORT_OFFSET = 80, 100
 #: The minimum distance between the ports of two regions, and of two kinds of listener.
 _REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
@@ -56,9 +56,11 @@ def plan_cluster(
         )
     nodes_max = NODES_MAX // regions
     if not 1 <= nodes <= nodes_max:
-        explanation = "" if regions == 1 else f", because a cluster has at most {NODES_MAX}"
+        because_of_total_limit = (
+            "" if regions == 1 else f", because a cluster has at most {NODES_MAX}"
+        )
         raise UsageError(
-            f"a region can have 1 to {nodes_max} nodes, not {nodes}{explanation}. "
+            f"a region can have 1 to {nodes_max} nodes, not {nodes}{because_of_total_limit}. "
             f"Change {format_up_option_name('nodes')}."
         )
     block = _round_up(nodes + 1, _REGION_PORT_STRIDE)
@@ -93,8 +95,8 @@ def plan_cluster(
 def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> ClusterSettings:
     """Choose a new cluster's replication factor and partition count, then apply ``config``.
 
-    A cluster with large regions gets more partitions, because data is balanced in whole partitions.
-    The partition count cannot be changed later.
+    A partition is the smallest unit of data that is assigned to a node, so regions with many nodes
+    need more partitions for an even balance. The partition count cannot be changed later.
     """
     sizes = Counter(node.region for node in settings.node).values()
     # With fewer nodes than the default replication factor, the user wants a small cluster.

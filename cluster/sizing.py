@@ -141,9 +141,10 @@ def node_usage(workload: Workload, nodes: int) -> NodeUsage:
 def cpu_cores_per_node(workload: Workload, nodes: int) -> float:
     """Return the CPU cores that each node uses.
 
-    Requests are spread over all nodes, so a larger cluster forwards more reads. Each open
-    connection to a peer also costs CPU while idle. This idle cost stops growing once a cluster has
-    FULL_MESH_NODES_MAX nodes, because larger clusters close idle connections between regions.
+    Any node may receive a read, and forwards it if it does not store the document. So a larger
+    cluster forwards a larger fraction of reads. Each open connection to a peer also costs CPU while
+    idle. This idle cost stops growing once a cluster has FULL_MESH_NODES_MAX nodes, because larger
+    clusters close idle connections between regions.
     """
     reads, created, arriving = _node_request_rates(workload, nodes)
     work_us = (

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
 
-#: Output to a pipe or a file needs no omitted columns or wrapped lines.
+#: The width for output to a pipe or a file. It is so large that no column is dropped and no line is
+#: wrapped.
 _WIDTH_WITHOUT_TERMINAL: Final = 1_000
 #: The width of a terminal that does not report its size.
 _DEFAULT_WIDTH: Final = 80
@@ -71,7 +72,8 @@ def live_display() -> Iterator[Callable[["RenderableType"], None]]:
         yield console.print
 
 
-#: Takes the number of completed steps and, if a step is not one document, the number of documents.
+#: Advances a progress bar: ``callback(steps, documents=None)``. Pass ``documents`` if the number of
+#: completed documents differs from the number of completed steps.
 ProgressCallback = Callable[..., None]
 
 

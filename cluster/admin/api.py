@@ -2,17 +2,17 @@
 
 Rules
 -----
-1. Every request goes through ``open_response``, usually by way of ``get`` or ``post``. Those two
-   return a ``Request``: a function that sends the request to the node that it is given, so it can
-   be reused for many nodes (``cluster.admin.fanout``).
-2. Requests and responses carry the cluster id in a header. A node of another cluster on the same
-   port ignores the request, and WrongCluster is raised.
+1. Every request goes through ``open_response``. Most callers use it through ``get`` or ``post``,
+   which build a ``Request``. A ``Request`` is a function that takes a node and sends the request to
+   it, so one ``Request`` can be sent to many nodes (``cluster.admin.fanout``).
+2. Requests and responses carry the cluster id in a header. If a node of another cluster listens on
+   the port, that node ignores the request, and this module raises WrongCluster.
 3. The cluster file holds the credentials. ``open_cluster_file`` attaches them to each node's
    settings, so callers need not handle them.
 4. A node's certificate establishes its identity. If a different node responds at the expected
    node's address, the connection fails.
-5. The client-facing HTTP API may use a certificate that the operator supplied. In that case the
-   certificate's host name is verified, as in a browser.
+5. The client-facing HTTP API may use the operator's own certificate instead of the node's.
+   Connections to that API then verify the certificate's host name, as a browser does.
 """
 
 import http.client
@@ -37,6 +37,7 @@ _RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 _CLUSTER_ID_CHARS_MAX: Final = 32
 _REJECTION_STATUSES: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
 _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
+#: The text of a 401 or 403 response is truncated to this length for the error message.
 _REASON_CHARS_MAX: Final = 200
 _Response = TypeVar("_Response")
 #: Sends a request to one node, with a timeout in seconds. Raises NoResponse or Rejected.
@@ -50,7 +51,7 @@ _TLS_CONTEXTS_ATTRIBUTE: Final = "keys"
 class _TLSContexts(NamedTuple):
     """The TLS contexts with which an operator connects to a node."""
 
-    #: For the operations listener.
+    #: The context for the operations port, which serves the admin API.
     operations_context: ssl.SSLContext
     #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
     http_api_context: ssl.SSLContext

@@ -14,7 +14,8 @@ _Item = TypeVar("_Item")
 
 #: The timeout of requests that go to many nodes.
 TIMEOUT_S: Final = 5.0
-#: This many nodes are queried concurrently. If that many hang, the rest must wait.
+#: The maximum number of nodes that are queried concurrently. If all these requests hang, the
+#: remaining nodes are not queried until one times out.
 _CONCURRENCY_MAX: Final = 128
 
 

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. In each region, one node starts all layout changes. It is called the *first member*. Every node
-   of the region knows which node that is.
+1. In each region, a single node, called the *first member*, starts all layout changes (changes to
+   the assignment of data to nodes). Any node of the region can report which node that is.
 2. Following a job does not affect it. The job continues when the command exits, and several
    commands can follow the same job.
 """
@@ -47,9 +47,10 @@ def fetch_current_layout(settings: ClusterSettings, region: str) -> LayoutView:
 
 
 def newest_layout_view(views: Sequence[LayoutView]) -> LayoutView:
-    """Return the node report that has a region's newest layout (assignment of data to nodes).
+    """Return the view with the newest layout (assignment of data to nodes) of a region.
 
-    Reports from nodes that are not members of the region are used only if no member responded.
+    Each view is one node's report. Views from nodes that are not members of the region are used
+    only if no member responded.
     """
     members = [view for view in views if view.node in view.own_layout.ids]
     return max(

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. Nodes are probed before any document is sent. This keeps documents away from another cluster that
-   uses the same ports, and avoids waiting for a node that hangs.
+1. A command checks the nodes' readiness before it sends any document. So no document goes to
+   another cluster that uses the same ports, and the command does not wait for a hanging node.
 2. A secure cluster accepts only requests with a token. The command uses the operator's credentials
    to issue itself a short-lived one.
 """
@@ -145,9 +145,10 @@ class DocumentInvocation(Invocation):
 
 @contextmanager
 def explain_client_errors(retry_advice: str = "") -> Iterator[None]:
-    """Turn a client error into a CommandError with the appropriate exit code.
+    """Turn an error of the Python client into a CommandError with the appropriate exit code.
 
-    ``retry_advice`` is shown if a write may or may not have been applied. Leave it empty for reads.
+    For a write, pass ``retry_advice``. The message then states whether the write was applied, and
+    adds the advice if the outcome is unknown. For a read, leave ``retry_advice`` empty.
     """
     try:
         yield

@@ -72,7 +72,8 @@ def backup(
     verifying = len(arguments) == 2 and arguments[0] == _VERIFY_SUBCOMMAND
     if not verifying and (len(arguments) != 1 or live):
         raise UsageError(
-            "invalid arguments. Use `stele backup TARGET` or `stele backup verify TARGET [--live]`."
+            "invalid arguments. Use `stele backup TARGET` or `stele backup verify TARGET`. Only "
+            "`verify` accepts --live."
         )
     if verifying:
         _verify_backup(call, storage_at(arguments[-1]), live=live)

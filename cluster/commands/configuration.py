@@ -18,7 +18,8 @@ from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
 
 _PLACEHOLDER_CLUSTER_ID: Final = "0" * 32
-#: Enough nodes for the largest replication factor.
+#: A settings file is validated by planning a dummy cluster with this many nodes, which is enough
+#: for the largest replication factor.
 _PLACEHOLDER_NODE_COUNT: Final = 9
 #: The statistics port if the cluster file sets none. Envoy's own examples use it.
 _STATISTICS_PORT: Final = 9901

@@ -159,8 +159,8 @@ def _check_id_or_key(document: object, key: str | None) -> None:
 def parse_acks(response: Answer) -> dict[str, int]:
     """Parse the ``Stele-Acks`` header of a write's response.
 
-    The header has four counts: acknowledgements received, acknowledgements required, replicas and
-    hints.
+    The header has four counts: acknowledgements received, acknowledgements required, replicas of
+    the document, and hints (copies queued for unavailable replicas).
     """
     match = _ACKS_HEADER_PATTERN.fullmatch(response.headers["stele-acks"])
     assert match is not None, response.headers["stele-acks"]

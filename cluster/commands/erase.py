@@ -18,10 +18,12 @@ from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 from kvnode.views.formatting import format_size
 
 _POLL_INTERVAL_S: Final = 0.2
-#: The time that a node may need for the delete and for its peers' responses.
+#: The timeout of an erase request. The node must delete the document and wait for its peers.
 _REQUEST_TIMEOUT_S: Final = 15.0
 #: How long an unreachable node keeps being polled, in case it was only slow.
 _UNREACHABLE_NODE_GRACE_PERIOD_S: Final = 2.0
+#: The states of a node that has finished erasing. With ``partial``, an old database of the node may
+#: still contain the document.
 _FINISHED_STATES: Final = ("confirmed", "partial")
 
 
@@ -57,7 +59,9 @@ def erase(
     if document is not None:
         check_document_id(document)
     if not all(text.encode(errors="replace").decode() == text for text in (key or "", tenant)):
-        raise UsageError("the key or the tenant is not valid UTF-8.")
+        raise UsageError(
+            "--key or --tenant is not valid UTF-8; convert it, for example with iconv."
+        )
     request = EraseRequest(document, key, tenant, getpass.getuser())
     receipt = _erase_and_wait_for_receipt(call.settings.node, request, timeout_s)
     is_complete = all(node.state == "confirmed" for node in receipt.nodes)

@@ -93,7 +93,7 @@ def export(
     The formats are JSON lines, CSV, and one text file per document. Deleted and expired documents
     are not exported.
     """
-    export_format = file_format or _format_from_name(target)
+    export_format = file_format or _export_format_from_file_extension(target)
     if with_ids and export_format is not ExportFormat.JSONL:
         raise UsageError(
             "--with-ids needs --format jsonl, because the other formats cannot hold ids."
@@ -132,7 +132,7 @@ def export(
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _format_from_name(target: Path) -> ExportFormat:
+def _export_format_from_file_extension(target: Path) -> ExportFormat:
     if target == STDIN_OR_STDOUT_PATH:
         return ExportFormat.JSONL
     try:

@@ -41,7 +41,8 @@ from kvnode.views.poller import Poller
 from kvnode.views.traces import TracesView, merge_traces
 
 _TRACE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
-#: A trace has this name prefix if it started in another process, such as a document service.
+#: A trace's name has this prefix if the request reached the node by RPC from another process, such
+#: as a standalone API server.
 _REMOTE_TRACE_PREFIX: Final = "rpc."
 
 

@@ -42,7 +42,7 @@ from kvnode.views.layout import (
 from kvnode.views.nodes import JobView
 
 _WATCH_INTERVAL_S: Final = 1.0
-_Share = TypeVar("_Share", bound=MemberPartitionCounts)
+_MemberCounts = TypeVar("_MemberCounts", bound=MemberPartitionCounts)
 
 RegionOption = Annotated[
     str | None,
@@ -316,7 +316,8 @@ def check_region(settings: ClusterSettings, region: str) -> str:
 def _node_storing_staged_change(settings: ClusterSettings, region: str | None) -> NodeSettings:
     """Return the node that stores a region's staged (not yet committed) layout change.
 
-    If ``region`` is None, the region is detected. Only one region may have a staged change then.
+    If ``region`` is None, all regions are searched. Raises UsageError if more than one of them has
+    a staged change.
     """
     regions = [check_region(settings, region)] if region else settings.region_names
     first_members = [jobs.layout_change_initiator(settings, name) for name in regions]
@@ -373,9 +374,9 @@ def _print_layout(
 
 
 def _partition_share_table(
-    members: Sequence[_Share],
+    members: Sequence[_MemberCounts],
     region: str,
-    extra_columns: Mapping[str, Callable[[Sequence[_Share]], str]],
+    extra_columns: Mapping[str, Callable[[Sequence[_MemberCounts]], str]],
     *,
     show_all: bool,
 ) -> AutoFitTable:
@@ -400,7 +401,7 @@ def _partition_share_table(
     )
 
 
-def _describe_joins_and_leaves(members: Sequence[_Share]) -> str:
+def _describe_joins_and_leaves(members: Sequence[_MemberCounts]) -> str:
     """Describe which nodes join or leave, such as ``a7 joins; a1, a2, a3 and 4 more leave``."""
     phrases = []
     for verb, names in (

@@ -64,6 +64,7 @@ ColumnOption = Annotated[
         "unknown columns are ignored instead of rejected."
     ),
 ]
+#: The file to which the ids of the stored documents are written.
 IdsOption = Annotated[
     Path | None,
     typer.Option(
@@ -350,7 +351,11 @@ def _print_result(
 
 
 def _rejections_as_json(**rejections: Rejections) -> dict[str, object]:
-    """Summarise rejected input for JSON output: a count and the first examples per keyword."""
+    """Summarise rejected input for JSON output.
+
+    Each keyword argument is one category of rejections. The result maps its name to the number of
+    rejections and the first few examples.
+    """
     return {
         name: {
             "count": group.count,

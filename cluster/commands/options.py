@@ -50,6 +50,7 @@ class Reporter:
     example by adding ``--var DIR``, so that they apply to the cluster that the user chose.
     """
 
+    #: The cluster's directory, named after the option ``--var``.
     var = ClusterDirectory(DEFAULT_CLUSTER_DIRECTORY)
 
     def __init__(self, output: OutputOption = OutputFormat.TABLE) -> None:
@@ -203,6 +204,7 @@ def complete_node(context: typer.Context, incomplete: str) -> list[str]:
     return [node.id for node in nodes if node.id.startswith(incomplete)]
 
 
+#: Names of local processes: node ids, or ``edge`` for the load balancer.
 ProcessesArgument = Annotated[
     list[str],
     typer.Argument(
@@ -257,6 +259,7 @@ ConfigOption = Annotated[
     typer.Option(help="TOML file with settings that override the defaults.", metavar="FILE"),
 ]
 WatchOption = Annotated[bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")]
+#: The directory of an old cluster, whose cluster id and secret the new cluster reuses.
 ReuseIdentityOption = Annotated[
     Path | None,
     typer.Option(

@@ -44,7 +44,7 @@ def list_targets(call: Invocation, file: ClusterFileOption = None) -> None:
 
 
 def prometheus_targets(settings: ClusterSettings) -> list[dict[str, Any]]:
-    """Return the operations ports of all nodes in the format of ``file_sd_configs``.
+    """Return all nodes as Prometheus scrape targets, in the format of ``file_sd_configs``.
 
     A node's own region is in the label ``node_region``, because replication metrics already use the
     label ``region`` for the remote region.

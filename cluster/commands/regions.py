@@ -46,14 +46,14 @@ def declare_gone(
     nodes = _region_nodes(settings, region)
     if not yes:
         alive = [node.id for node in nodes if is_running(node)]
-        still_running = (
+        running_nodes_prefix = (
             f"{', '.join(alive)} still respond{'s' * (len(alive) == 1)}, and " if alive else ""
         )
         raise CommandError(
-            f"{still_running}region {region} would lose all documents that it has not replicated "
-            "yet. Its nodes stop serving once they learn that it was declared gone. Until then, "
-            "their clients may still read documents that other regions have deleted. To proceed, "
-            f"run `stele region gone --yes {region}`."
+            f"{running_nodes_prefix}region {region} would lose all documents that it has not "
+            "replicated yet. Its nodes stop serving once they learn that it was declared gone. "
+            "Until then, their clients may still read documents that other regions have deleted. "
+            f"To proceed, run `stele region gone --yes {region}`."
         )
     responses = _announce_region_state(settings, region, gone=True)
     unaware = [*dict.fromkeys([*_wait_for_gossip(settings, responses), *responses.errors])]

@@ -154,20 +154,20 @@ def open_backup_source(argument: str | Path) -> Iterator[Backup]:
 
 def check_backup_intact(backup: Backup) -> None:
     """Verify a backup's data files before a restore, so that no corrupt data is restored."""
-    for file, fault in backup.verify_files():
-        if fault and not file.name.endswith(INDEX_SUFFIX):
+    for file, corruption_description in backup.verify_files():
+        if corruption_description and not file.name.endswith(INDEX_SUFFIX):
             raise UsageError(
-                f"{backup.storage}/{file.name} {fault}, so nothing was restored. Use another copy "
-                "of the backup. To restore everything except this file, remove its entry from "
-                "`parts` in manifest.json."
+                f"{backup.storage}/{file.name} {corruption_description}, so nothing was restored. "
+                "Use another copy of the backup. To restore everything except this file, remove "
+                "its entry from `parts` in manifest.json."
             )
 
 
 def _check_record_version_supported(cluster_info: BackupInfo, record_version: int) -> None:
     """Raise CommandError if the cluster cannot store records of version ``record_version``.
 
-    Current nodes check this themselves, but nodes of older releases would silently drop the fields
-    that they do not know.
+    The command must check this before it sends any record. Nodes of older releases do not reject a
+    record that is too new, but silently drop its unknown fields.
     """
     if record_version > cluster_info.record_version:
         raise CommandError(
@@ -180,18 +180,22 @@ def _check_record_version_supported(cluster_info: BackupInfo, record_version: in
 def _check_cluster_identity(
     cluster_info: BackupInfo, manifest: Manifest, *, secure: bool, accepted: bool
 ) -> None:
-    """Warn or fail if this cluster has a different id or secret than the backed-up cluster."""
+    """Warn if this cluster has a different id or secret than the backed-up cluster.
+
+    In a secure cluster, a different secret raises UsageError instead, unless the user has
+    ``accepted`` the difference with ``--new-identity``.
+    """
     if cluster_info.secret_id != manifest.secret_id:
-        problem = (
+        identity_mismatch = (
             "the cluster's secret differs from the backup's, so clients cannot find tenants' "
             "documents"
         )
         if secure and not accepted:
             raise UsageError(
-                f"{problem}. Create a cluster with the same secret (`stele cluster new --like "
-                "OLD`), or pass --new-identity to restore anyway."
+                f"{identity_mismatch}. Create a cluster with the same secret "
+                "(`stele cluster new --like OLD`), or pass --new-identity to restore anyway."
             )
-        print_stderr(f"{problem}, if the backup has any.")
+        print_stderr(f"{identity_mismatch}, if the backup has any.")
     if cluster_info.cluster_id != manifest.cluster_id:
         print_stderr(
             "the cluster's id differs from the backup's, so it will not recognise the "

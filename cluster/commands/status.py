@@ -56,7 +56,8 @@ from kvnode.views.nodes import NodeStatus
 _WATCH_INTERVAL_S: Final = 1.0
 #: This many findings fit on one screen below the table.
 _SHOWN_FINDINGS_MAX: Final = 10
-#: With more pairs of regions than this, only lagging pairs are shown.
+#: Replication lag is shown per pair of regions. With more pairs than this, only the lagging pairs
+#: are shown.
 _SHOWN_REGION_PAIRS_MAX: Final = 6
 _STATE_COLOURS: Final = {
     NodeState.READY: "green",
@@ -71,9 +72,10 @@ class HealthSnapshot(NamedTuple):
     """A snapshot of the cluster's health."""
 
     node_views: Sequence[NodeView]
+    #: The state of the load balancer, or None if it is disabled or was never started.
     edge: LoadBalancerView | None
     findings: Sequence[Finding]
-    #: Nodes that the filter options may have excluded.
+    #: The ids of all nodes in the cluster file. Set only if filter options selected a subset.
     configured_node_ids: Container[str] = ()
 
     @property
@@ -105,9 +107,11 @@ def show_status(
 
 
 def _survey_with_updated_cluster_files(call: Invocation, *, full: bool = False) -> HealthSnapshot:
-    """Check the cluster's health.
+    """Check the cluster's health, and update the operator's cluster files if they are outdated.
 
-    If the operator's local cluster files turn out to be outdated, update them and check again.
+    A node that is unresponsive, or missing from the files, may mean that the files of a remote
+    secure cluster are outdated. They are then updated from the responding nodes. If that changes
+    them, the health check is repeated.
     """
     snapshot = survey_cluster(call, full=full)
     responding = [view.node for view in snapshot.node_views if view.status]
@@ -270,7 +274,7 @@ def _node_table(
             "docs": status_cell(
                 lambda statuses: f"{sum(status.documents_estimate or 0 for status in statuses):,}"
             ),
-            "ring": single_node_cell(_ring_cell),
+            "ring": single_node_cell(_format_share_of_partitions),
             "hints": status_cell(
                 lambda statuses: (
                     f"{sum(hints.count for node in statuses for hints in node.hints.values()):,}"
@@ -283,7 +287,7 @@ def _node_table(
             ),
             # In a large cluster, only a few nodes were queried for their healthy members.
             "members": single_node_cell(
-                lambda view: _members_cell(view, len(views) <= LARGE_CLUSTER_THRESHOLD)
+                lambda view: _format_peer_states(view, len(views) <= LARGE_CLUSTER_THRESHOLD)
             ),
         },
         show_all=show_all,
@@ -300,7 +304,7 @@ def _state_cell(group: Sequence[NodeView]) -> Text:
     return Text(f"{ready:,} ready", style="green" if ready == len(members) else "red")
 
 
-def _ring_cell(view: NodeView) -> str:
+def _format_share_of_partitions(view: NodeView) -> str:
     return (
         f"{view.status.ring.owned_partitions / view.status.ring.partitions:.0%}"
         if view.status
@@ -308,7 +312,7 @@ def _ring_cell(view: NodeView) -> str:
     )
 
 
-def _members_cell(view: NodeView, shows_alive: bool) -> str:
+def _format_peer_states(view: NodeView, shows_alive: bool) -> str:
     if suspected := suspected_peers(view):
         return format_list([f"{peer} {state}" for peer, state in suspected.items()])
     is_known = shows_alive and view.status and view.state is not NodeState.NOT_MEMBER
@@ -326,7 +330,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
             "http_url": http_api_url(view.node),
             "ops_url": api.base_url(view.node, view.node.ops_port),
             "pid": view.process.pid if view.process else None,
-            "advice": _format_advice(var, view.problem)
+            "advice": _format_symptom_and_advice(var, view.problem)
             or ", ".join(view.status.warnings if view.status else ()),
             "status": view.status,
         }
@@ -337,7 +341,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
         "state": snapshot.edge.state.value,
         "pid": snapshot.edge.process.pid if snapshot.edge.process else None,
         "rotation": snapshot.edge.nodes_in_rotation,
-        "advice": _format_advice(var, snapshot.edge.problem),
+        "advice": _format_symptom_and_advice(var, snapshot.edge.problem),
     }
     return {
         "var": str(var.root),
@@ -349,7 +353,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
     }
 
 
-def _format_advice(var: ClusterDirectory, trouble: Finding | None) -> str:
+def _format_symptom_and_advice(var: ClusterDirectory, trouble: Finding | None) -> str:
     if trouble is None:
         return ""
     description = describe(trouble, var)

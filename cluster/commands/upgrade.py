@@ -11,7 +11,8 @@ from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgrade
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
-#: In a large cluster the node first connects to every member.
+#: The timeout of an upgrade request. It is long, because in a large cluster the node must first
+#: connect to every member.
 _TIMEOUT_S: Final = 45.0
 _STATE_LABELS: Final = {"ready": "up to date", "outdated": "runs an older release", "down": "down"}
 

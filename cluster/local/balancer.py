@@ -25,7 +25,8 @@ from kvnode.views.cluster import LoadBalancerView, NodeState
 from kvnode.views.findings import make_finding
 from kvnode.views.nodes import Readiness
 
-#: Envoy's flag for a node that serves but is not ready. It is used only while no node is ready.
+#: Envoy's health flag for a node that serves requests but is not ready. Envoy routes to such nodes
+#: only while no node is ready.
 _DEGRADED_HEALTH_FLAG: Final = "failed_active_degraded_check"
 #: Envoy's worker threads. There are few, because a local cluster shares its machine.
 _WORKER_THREADS: Final = 2
@@ -157,6 +158,7 @@ def edge_readiness(settings: ClusterSettings, timeout_s: float) -> Readiness:
 
 
 def _edge_as_node_settings(settings: ClusterSettings, port: int) -> NodeSettings:
+    """Return dummy node settings with the load balancer's address, for the admin API client."""
     host = settings.edge.host
     return NodeSettings(
         id=EDGE, region="", zone="", host=host, http_port=port, rpc_port=port, ops_port=port

@@ -331,6 +331,7 @@ def _stop_processes(
     stop_signal: signal.Signals = signal.SIGINT,
     drain_s: float = 0.0,
 ) -> str:
+    """Stop the named processes, and return the names of those that stopped, joined by commas."""
     stopping = f"stopping {', '.join(sorted(names))}"
     with console.status(stopping) if var.names_with_pid_file() else nullcontext():
         stopped = processes.stop(
@@ -346,11 +347,11 @@ def check_not_started_elsewhere(var: ClusterDirectory, nodes: Iterable[NodeSetti
     """Raise CommandError if a node is running, but was started from another directory or host."""
     foreign = [node.id for node in nodes if not processes.find(var, node.id) and is_running(node)]
     if foreign:
-        run = "runs, but was" if len(foreign) == 1 else "run, but were"
+        runs_but_was = "runs, but was" if len(foreign) == 1 else "run, but were"
         raise CommandError(
-            f"{', '.join(foreign)} {run} not started from {var.root}, so nothing was changed. Run "
-            "the command on the machine that has the databases, and pass their cluster directory "
-            "with --var DIR."
+            f"{', '.join(foreign)} {runs_but_was} not started from {var.root}, so nothing was "
+            "changed. Run the command on the machine that has the databases, and pass their "
+            "cluster directory with --var DIR."
         )
 
 

@@ -4,9 +4,9 @@ Rules
 -----
 1. Only the end of a log is read, however long the file is.
 2. A line is returned once it is complete, or once nothing more can be appended to it.
-3. After the log is renamed, its process keeps writing to the old file until it is signalled to
-   reopen the log, even if a new file exists already. So the old file is followed too, until it is
-   deleted or rotated again.
+3. Rotation renames the log. The logging process keeps writing to the renamed file until a signal
+   tells it to reopen the log, even if a new file exists already. The reader therefore follows both
+   files, until the renamed file is deleted or the log is rotated again.
 4. After logrotate's ``copytruncate`` has emptied the file, it is read from its start. The file's
    size does not reveal the truncation, because the file may have grown past the read position
    again. So the reader checks whether the bytes before that position have changed.
@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Final
 
 _BLOCK_BYTES: Final = 65_536
-#: How many bytes are compared for rule 4. They span at least one timestamp of a typical log.
+#: To detect truncation (rule 4), this many bytes before the read position are read again and
+#: compared. In a typical log they include a timestamp, so new content never matches them.
 _TRUNCATION_CHECK_BYTES: Final = 4_096
 
 

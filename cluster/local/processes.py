@@ -7,10 +7,10 @@ Rules
 -----
 1. ``run/NAME.pid`` exists as long as the process should run. A command creates it, and removes it
    before stopping the process. The supervisor writes the pid into it.
-2. A node's process is identified by its database lock: LevelDB locks the file LOCK, and the kernel
-   reports the lock's holder. The load balancer, and a node that has no database open, are
-   identified by their pid files. Because pids are reused, the command line must also name the
-   node's directory.
+2. A node's pid is found through its database lock: LevelDB locks the file LOCK, and the kernel
+   reports which process holds the lock. For the load balancer, and for a node that has no database
+   open, the pid is read from the pid file. The kernel reuses pids, so the process is accepted only
+   if its command line has the node's directory or the load balancer's configuration file.
 3. Stopping a process needs no supervisor. If the supervisor was killed, its nodes keep running and
    all commands still find them.
 4. Each process runs in its own Unix session (``setsid``), so neither Ctrl-C nor a closed terminal
@@ -42,8 +42,9 @@ from kvnode.config.ports import PortAssignment
 #: ``struct flock``: l_type, l_whence, l_start, l_len, l_pid.
 _FLOCK_STRUCT: Final = struct.Struct("hhqqi0q")
 _POLL_INTERVAL_S: Final = 0.02
-#: A killed process releases its resources immediately, unless a disk hangs.
+#: How long to wait for a process to exit after SIGKILL. It exits at once unless a disk hangs.
 _KILL_TIMEOUT_S: Final = 5.0
+#: How long ``command_line`` retries while a process is in ``exec`` and shows no command line.
 _EXEC_TIMEOUT_S: Final = 5.0
 #: How many lines at the end of a log are searched for one that is not blank.
 _LOG_TAIL_LINES: Final = 100
@@ -102,6 +103,7 @@ class Process:
         return time.clock_gettime(time.CLOCK_BOOTTIME) - started_ticks / os.sysconf("SC_CLK_TCK")
 
     def cpu_s(self) -> float:
+        """Return the CPU time (user and system) that the process has used, in seconds."""
         return sum(map(int, _read_proc_stat(self.pid)[11:13])) / os.sysconf("SC_CLK_TCK")
 
     def send_signal(self, number: int) -> None:

@@ -2,8 +2,9 @@
 
 Rules
 -----
-1. A database is created only with the cluster, or when an operator replaces the node. A node
-   without one has lost its disk, and must not silently start empty.
+1. A node's database is created only when the cluster is created, or when an operator replaces the
+   node. At any other time, a missing database means that the disk was lost, so the node must not
+   silently start with an empty one.
 2. If a process exits during startup, the error quotes its last log line.
 3. A slow machine is not a failure: the command waits as long as there is progress. Three things
    count as progress: a node changes its reason for not being ready (even if only a count changes),
@@ -44,9 +45,10 @@ _SPAWN_TIMEOUT_S: Final = 60.0
 _PROBE_TIMEOUT_S: Final = 2.0
 #: The interval between progress messages when the output is not a terminal.
 _PROGRESS_REPORT_INTERVAL_S: Final = 10.0
-#: Before a process first responds, each step of CPU time counts as progress. Beyond the maximum,
-#: the process is assumed to be in an endless loop.
+#: Until a process first responds, it counts as progressing whenever it has used this much more CPU
+#: time.
 _CPU_TIME_PER_PROGRESS_STEP_S: Final = 0.25
+#: CPU time beyond this total is not progress: the process is probably in an endless loop.
 _STARTUP_CPU_MAX_S: Final = 120.0
 #: The spinner and the space after it.
 _SPINNER_WIDTH: Final = 2
@@ -250,9 +252,10 @@ def wait_until_ready(
                 process.unready_reason != NO_RESPONSE_YET for process in pending
             ):
                 check_at_s = now_s + _NEVER_READY_CHECK_INTERVAL_S
-                if reason := find_never_ready_reason():
+                if why_never_ready := find_never_ready_reason():
                     raise CommandError(
-                        f"{reason}. The processes that this command had started were stopped."
+                        f"{why_never_ready}. The processes that this command had started were "
+                        "stopped."
                     )
             time.sleep(_POLL_INTERVAL_S)
 

@@ -10,11 +10,12 @@ Rules
 4. In a local cluster, a ``stele`` command requests a process by creating its pid file
    (``cluster.local.processes``). The command then sends SIGUSR2, so that the supervisor starts the
    process at once. A lock allows only one supervisor per directory.
-5. On a host of a secure cluster, a node without a database gets an empty one. That is correct for a
-   new cluster. If the disk was lost, the node's peers detect it, and the node is rebuilt before it
-   serves (``kvnode.services.membership.checkin``).
-6. If such a host has a single node, this process execs the node instead of supervising it. Then
-   systemd, a container runtime or a terminal controls the node directly.
+5. On a host of a secure cluster, the supervisor creates an empty database for a node that has none,
+   as a new cluster requires. If the database is missing because the disk was lost, the node's peers
+   detect the loss and rebuild the node before it serves requests
+   (``kvnode.services.membership.checkin``).
+6. If a host of a secure cluster has only one node, the supervisor replaces itself with that node
+   (``exec``). Then systemd, a container runtime or a terminal controls the node directly.
 """
 
 import asyncio

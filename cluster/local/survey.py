@@ -5,7 +5,7 @@ Rules
 1. All nodes are queried concurrently with one short deadline, so several hanging nodes take no
    longer than one.
 2. A node that responds counts as running, whether or not its process is found on this machine.
-3. If reports about a region differ, those of the region's own nodes are preferred.
+3. If nodes disagree about the state of a region, the reports of that region's own nodes win.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -118,7 +118,11 @@ def _refine_with_peer_reports(
     members: Mapping[str, Sequence[str]],
     gone: Sequence[str],
 ) -> NodeView:
-    """Refine the state of an unresponsive node with what the other nodes report about it."""
+    """Return a node's view, corrected with the other nodes' reports if the node did not respond.
+
+    The node is marked as a non-member if it is not in its region's layout, or if the region was
+    declared permanently lost. If peers are still connected to the node, its problem states that.
+    """
     name, region = view.node.id, view.node.region
     if view.status:
         return view
@@ -183,7 +187,7 @@ def collect_findings(
         settings,
         views,
         owners,
-        [*extra_findings, *_disk_findings(var, views), *_edge_findings(edge, views)],
+        [*extra_findings, *_disk_findings(var, views), *_load_balancer_findings(edge, views)],
     )
 
 
@@ -205,7 +209,9 @@ def newest_ring(region: str, rings: Sequence[RingView]) -> RegionRing:
     return max(candidates, key=lambda candidate: (candidate[1], candidate[0].epoch))[0]
 
 
-def _edge_findings(edge: LoadBalancerView | None, views: Sequence[NodeView]) -> Iterator[Finding]:
+def _load_balancer_findings(
+    edge: LoadBalancerView | None, views: Sequence[NodeView]
+) -> Iterator[Finding]:
     if edge is None:
         return
     ready = [view.node.id for view in views if view.state is NodeState.READY]

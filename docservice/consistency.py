@@ -10,8 +10,8 @@ from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.settings import Quorum, ReplicationSettings, resolve_quorum
 
-#: ``each_quorum`` needs a quorum in each region, the other levels only in the region of the
-#: request.
+#: The quorum that each consistency level requires. ``each_quorum`` requires it in every region; the
+#: other levels require it only in the region that received the request.
 QUORUM_BY_CONSISTENCY_LEVEL: Final[Mapping[Consistency, Quorum]] = {
     "one": "one",
     "two": 2,
@@ -49,7 +49,7 @@ def consistency_to_quorums(
     Args:
         consistency: The level for both reads and writes. It overrides ``r`` and ``w``.
         r, w: The read quorum and the write quorum.
-        sloppy: Whether to allow a sloppy quorum.
+        sloppy: Whether fallback nodes may count toward the quorum in place of unavailable replicas.
     """
     if consistency is not None:
         r = w = QUORUM_BY_CONSISTENCY_LEVEL[consistency]

@@ -21,8 +21,8 @@ from kvnode.topology.ids import (
     uuid8_of_key,
 )
 
-#: A flat list of alternating stored ids and encoded records, and a list of the documents with their
-#: client-visible ids.
+#: New documents in two forms. The first list is for the store, and alternates between a stored id
+#: and its encoded record. The second is for the response, and has the client-visible ids.
 BuiltRecords = tuple[list[bytes], list[tuple[DocumentId, Create]]]
 #: The size limit of a batch of creates, unless it has only one document.
 BATCH_BYTES_MAX: Final = BATCH_RECORDS_MAX * V1_CONTENT_BYTES_MAX
@@ -35,10 +35,11 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     content: str | bytes
     #: The TTL, at least 1. With None the document lives until it is deleted.
     ttl_s: int | None = None
-    #: The idempotency key, 1 to 255 bytes in UTF-8. Repeating it returns the first response.
+    #: The idempotency key, 1 to 255 bytes in UTF-8. A retry with this key gets the original
+    #: response.
     key: str | None = None
     attributes: Attributes = NO_ATTRIBUTES
-    #: Whether the create fails if its key has a document, even one with the same content.
+    #: If true, the create fails if the key is already in use, even by the same content.
     exclusive: bool = False
 
 
@@ -46,7 +47,7 @@ def fits_record_v1(new: NewDocument) -> bool:
     """Return whether a document fits version 1 of the record format.
 
     The content must be a ``str`` of at most 2 KiB. The document must have no attributes, and must
-    not be ``exclusive``. The native core builds only version 1 records.
+    not be a create-only write (``exclusive``). The native core builds only version 1 records.
     """
     content = new.content
     return (
@@ -58,10 +59,10 @@ def fits_record_v1(new: NewDocument) -> bool:
 
 
 def with_canonical_content(new: NewDocument) -> NewDocument:
-    """Convert a document's content to the type that selects its record format.
+    """Return the document with its content as ``str`` or ``bytes``, depending on its record format.
 
     The content becomes ``str`` if the document fits version 1 of the format, and ``bytes`` if it
-    needs version 2. Later steps check only this type.
+    needs version 2. Later steps can then tell the version from the content's type alone.
     """
     content = content_as_bytes(new.content)
     if (

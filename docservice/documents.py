@@ -19,7 +19,8 @@ Rules for ids and creates
 Rules for deletes and sessions
 ------------------------------
 5. A delete writes a tombstone without reading first, even for an unknown id, because the create may
-   still be in flight. Only an id with a timestamp in the future is looked up first.
+   still be in flight. The exception is an id whose timestamp is in the future: it gets a tombstone
+   only if a replica has a record for it.
 6. A client with a session never gets an older state than it has already received. If the session
    lists the document as deleted, the service responds without reading a replica. If the session
    lists the document as live and the first replicas lack it, more replicas are read.
@@ -32,7 +33,7 @@ Rules for logging and takes
 ---------------------------
 8. Every acknowledged create and delete is logged (``docservice.events``), except a replay.
 9. A take returns a document to at most one caller, and erases it. It ignores the request's
-   consistency level, because only a majority of the replicas can choose that caller.
+   consistency level: if several callers race, a majority of the replicas must agree on the winner.
 """
 
 from collections.abc import Callable, Sequence
@@ -118,6 +119,7 @@ class DocumentNotFound(StoreError):
 
     def __init__(self, *, acked: int, required: int) -> None:
         super().__init__("a majority of its replicas do not have it")
+        #: How many replicas responded, and how many responses the read required.
         self.acked, self.required = acked, required
 
 
@@ -136,8 +138,9 @@ class DocumentDeleted(StoreError):
     ) -> None:
         super().__init__(reason)
         self.acked, self.required = acked, required
-        #: The document before it was deleted, if it is known. It is never shown to clients.
+        #: The deleted document, if the record still contains it. It is never shown to clients.
         self.create = record.create if record is not None else None
+        #: Whether the delete also dropped the content, so that it cannot be recovered.
         self.erased = (
             record is not None and record.tombstone is not None and record.tombstone.erased
         )
@@ -182,7 +185,11 @@ class Created(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True, gc=False):
-    """The result of a successful read: the document (``create``) and the store's response."""
+    """The result of a successful read.
+
+    ``create`` is the document, in the form in which its create stored it. ``read_result`` is the
+    store's response, which includes the number of replicas that responded.
+    """
 
     create: Create
     read_result: Fetched
@@ -219,11 +226,12 @@ class DocumentService:
         self._entropy = entropy
         self._cluster_id = bytes.fromhex(settings.cluster_id)
         replication, lifecycle = settings.replication, settings.lifecycle
+        #: The number of partitions in the cluster.
         self.partitions = replication.partitions
         self.content_bytes_max = settings.documents.content_bytes_max
         self._tombstone_retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
-        #: The minimum time before a record can be purged, unless the document has a TTL.
+        #: The minimum time from a document's creation to its purge, unless it has a TTL.
         self.purge_delay_min_ms = max(self._tombstone_retention_ms, self._clock_skew_ms)
         #: The two-byte hash of this region's name.
         self.region_tag = region_tag(region)
@@ -238,6 +246,7 @@ class DocumentService:
         self._id_of_key = uuid8_of_key if native.core is None else native.core.id_of_key
         self._build_records = select_record_builder()
         self._local_replica = local_replica if native.core is not None else None
+        #: The latency histogram of reads with a quorum of 1, which ``read_local`` updates.
         self._local_read_histogram = (
             counts.local_quorum_histograms["read"][1] if counts is not None else None
         )
@@ -375,7 +384,7 @@ class DocumentService:
         if creations:
             flat, built = self._build_ids_and_records([*map(_get_document_from_item, creations)])
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
-            results = self._build_and_record_create_results(creations, built, stored)
+            results = self._finish_creates(creations, built, stored)
         for index, rejection in rejections.items():
             results.insert(index, rejection)
         return results
@@ -415,7 +424,7 @@ class DocumentService:
             self.id_mask,
         )
 
-    def _build_and_record_create_results(
+    def _finish_creates(
         self,
         creations: list[_CreateItem],
         built: list[tuple[DocumentId, Create]],
@@ -608,12 +617,13 @@ class DocumentService:
     ) -> bool:
         """Return whether an id has a future timestamp and no replica has a record for it.
 
-        The caller writes no tombstone for such an id. After each restart, a stored future id would
-        force creates to look up their ids on disk for a while (``kvnode.replica.presence``). The
-        timestamp alone is not enough, because a node with a wrong clock may have given the id to a
-        real document.
+        The caller writes no tombstone for such an id, because that would slow down creates. A
+        replica skips the disk lookup for a new id only if the id is later than all ids that it had
+        at start-up. After each restart, a stored future id would disable that shortcut for a while
+        (``kvnode.replica.presence``).
 
-        Raises StoreError if no record is found and a replica is unreachable.
+        The replicas must be checked too, because a node with a wrong clock may have given a future
+        id to a real document. Raises StoreError if no record is found and a replica is unreachable.
         """
         if creation_time_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False
@@ -649,7 +659,8 @@ class DocumentService:
             # Nothing is left of an erased document to compare, and nothing to protect.
             if not gone.erased and not condition(None) and not condition(gone.create):
                 raise ConditionFailed(
-                    "the document is already deleted, and its content did not match the condition"
+                    "the document is already deleted, and the condition does not match the deleted "
+                    "content"
                 ) from None
         else:
             if not condition(found.create):
@@ -658,6 +669,7 @@ class DocumentService:
     def _record_in_session(
         self, session: Session, document_id: DocumentId, create: Create, now_ms: int
     ) -> None:
+        """Record in the session that the client has seen this document as live."""
         if self._native_record_in_session is not None:
             added_rows = self._native_record_in_session(
                 document_id, create, session.added_rows, session.received_rows, now_ms

@@ -2,9 +2,9 @@
 
 Rules
 -----
-1. ``documents_per_s`` in the section ``[log]`` limits the lines per second, for creates and deletes
-   separately. The field ``unlogged`` of the next line reports how many lines were suppressed. The
-   metrics count every document.
+1. The setting ``log.documents_per_s`` limits the lines per second, for creates and deletes
+   separately. After lines were suppressed, the next line that is written reports their number in
+   its field ``unlogged``. The metrics still count every document.
 2. A line has the document's id, sizes and times, but never its content or an idempotency key. The
    protocol's adapter adds the ids of the request and of its trace.
 3. A line has the client-visible id, not the stored id. It names the tenant, except for the default
@@ -38,7 +38,8 @@ class DocumentEvents:
     def skip_if_rate_limited(self, count: int) -> bool:
         """Return whether the log rate limit prevents logging a batch of ``count`` creates.
 
-        If so, the next log line includes them in its field ``unlogged``.
+        If it does, the creates are counted as suppressed. The next line that is logged for a create
+        reports that count in its field ``unlogged``.
         """
         return self._create_log_sampler.suppress_if_over_limit(self._now_s(), count)
 

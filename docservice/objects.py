@@ -34,9 +34,9 @@ class Unchanged(msgspec.Struct, frozen=True, gc=False):
 def with_majority_writes(quorums: Quorums, copies: int) -> Quorums:
     """Return ``quorums`` with the write quorum raised to at least a majority of the replicas.
 
-    Then only one of two racing puts can win. Clients in the same region also read their own writes
-    without a session token, because a read reports "not found" only if a majority of the replicas
-    lack the document.
+    Any two majorities share a replica, so only one of two racing puts can win. For the same reason,
+    clients in the same region read their own writes without a session token: a read reports "not
+    found" only if a majority of the replicas lack the document.
     """
     quorum = max(quorums.write.quorum, copies // 2 + 1)
     return Quorums(quorums.read, msgspec.structs.replace(quorums.write, quorum=quorum))

@@ -71,11 +71,13 @@ class Process:
         open_files_max = raise_file_limit()
         self.log, self.events, self.signals = program
         self.settings = fit_to_file_limit(settings, open_files_max, self.log, tables=tables)
+        #: The cluster secret.
         self.secret = secret
         self.certificates = certificates
         #: The release version, which nodes exchange over TLS links (``kvnode.rpc.handshake``).
         self.release = version("stele") if certificates else ""
         self.clock, self.entropy = SystemClock(), SystemEntropy()
+        #: Enforces the limits on connections and memory that all clients share.
         self.capacity = Capacity(
             self.settings.http,
             self.clock.monotonic_s,
@@ -84,6 +86,7 @@ class Process:
                 self.settings, open_files_max, tables=tables
             ),
         )
+        #: The Prometheus registry of this process's metrics.
         self.registry = CollectorRegistry()
         self.metrics = HttpMetrics(self.registry, self.clock)
         self._redis_metrics = RedisMetrics()
@@ -118,7 +121,7 @@ class Process:
 
         Args:
             ports: The port of the document API, and the port of the admin API. The Redis port is
-                derived from the first.
+                derived from the document API's port.
             home: The directory of the cluster file, against which relative paths are resolved.
             drain: Called after SIGTERM, when the process starts to drain.
             stop: Called when draining ends. It must shut the process down.
@@ -205,8 +208,8 @@ class Process:
             return
         if not 1 <= port <= _PORT_MAX:
             raise CannotStart(
-                f"HTTP port {listener.port} plus redis.port_offset = {redis.port_offset} is not a "
-                f"port from 1 to {_PORT_MAX}; change one of them"
+                f"the Redis port would be {port}, but it must be from 1 to {_PORT_MAX}; change the "
+                f"HTTP port ({listener.port}) or redis.port_offset ({redis.port_offset})"
             )
         self.registry.register(self._redis_metrics)
         await serve_redis(

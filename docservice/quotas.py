@@ -20,6 +20,7 @@ from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
 from kvnode.views.nodes import Quota
 
+#: The maximum number of tenants that get their own metric label.
 TENANT_LABELS_MAX: Final = 50
 #: Labels for the default tenant, and for all tenants without a label of their own. No tenant can
 #: have these names.
@@ -84,7 +85,7 @@ class QuotaAccount:
         "__weakref__",
         "_byte_bucket",
         "_clock",
-        "_is_limited",
+        "_has_rate_limit",
         "_request_bucket",
         "_usage",
     )
@@ -94,11 +95,11 @@ class QuotaAccount:
         self._usage, self._clock = usage, clock
         self._request_bucket = _TokenBucket(quota.requests_per_s, "requests", now_s)
         self._byte_bucket = _TokenBucket(quota.bytes_per_s, "bytes", now_s)
-        self._is_limited = bool(quota.requests_per_s or quota.bytes_per_s)
+        self._has_rate_limit = bool(quota.requests_per_s or quota.bytes_per_s)
 
     def admit(self) -> None:
         """Count one request against the quota, or raise QuotaExceeded if the quota is used up."""
-        if self._is_limited:
+        if self._has_rate_limit:
             now_s = self._clock.monotonic_s()
             if (
                 self._request_bucket.seconds_until_token(now_s) > 0
@@ -140,7 +141,7 @@ class Quotas:
 
     def __init__(self, access: AccessRegistry, clock: Clock) -> None:
         self._access, self._clock = access, clock
-        #: An account lives as long as a token of its tenant is cached.
+        #: The accounts by tenant. An account is dropped once no cached ``Caller`` refers to it.
         self._accounts: WeakValueDictionary[str, QuotaAccount] = WeakValueDictionary()
         #: The usage of tenants, by metric label.
         self.usage = {DEFAULT_TENANT_LABEL: Usage(), OTHER_TENANTS_LABEL: Usage()}

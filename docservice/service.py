@@ -99,8 +99,8 @@ class Service:
         )
         if authenticator is not None:
             self.quotas = Quotas(authenticator.access, clock)
-            authenticator.access.change_callbacks.append(self._evict_callers)
-            authenticator.verifier.key_change_callbacks.append(self._evict_callers)
+            authenticator.access.change_callbacks.append(self._reset_callers_and_quotas)
+            authenticator.verifier.key_change_callbacks.append(self._reset_callers_and_quotas)
 
     def admit(self, token: str, scope: Scope | None, address: Callable[[], str]) -> Caller:
         """Authenticate a request, check its permissions and count it against the tenant's quota.
@@ -138,7 +138,7 @@ class Service:
         self._callers_by_token.put(token, cached, len(token) + _BYTES_PER_CACHED_CALLER)
         return cached
 
-    def _evict_callers(self) -> None:
+    def _reset_callers_and_quotas(self) -> None:
         assert self.quotas is not None
         self._callers_by_token = RecentCache(_CALLER_CACHE_BYTES_MAX)
         self.quotas.reset()

@@ -41,17 +41,21 @@ from kvnode import native
 from kvnode.record import NEVER_MS, Create, Record, SeenVersion
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
+#: The maximum number of documents that a session token lists.
 ENTRIES_MAX: Final = 32
 #: The limit on tokens in one request, which may combine those of several clients.
 TOKENS_MAX: Final = 32
+#: The first bytes of every session token, which identify its format.
 MAGIC: Final = b"\x5e\x01"
+#: The length of the truncated HMAC at the end of a token.
 TAG_BYTES: Final = 16
 _KEY_DERIVATION_LABEL: Final = b"stele session token"
 _SHA256_BLOCK_BYTES: Final = 64
 _UINT32_SECONDS_MAX: Final = 2**32 - 1
-#: The id, deleted, region, observed_at_s, until_ms, created_at_ms and the checksum prefix.
+#: The binary layout of one entry in a token: the document id, then the fields of ``SessionEntry``.
 _ENTRY_ROW: Final = Struct(">16s?2sIQQ3s")
 _ROWS_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_ROW.size
+#: How many bytes of older entries can be kept when a new entry is added.
 _ALL_BUT_ONE_ROW_BYTES: Final = _ROWS_BYTES_MAX - _ENTRY_ROW.size
 
 
@@ -63,29 +67,31 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Whether one document was live or deleted when the client last read or wrote it."""
 
     deleted: bool
-    #: The region in which it was seen, as ``kvnode.record.region_tag``.
+    #: The region in which the client saw the document, hashed by ``kvnode.record.region_tag``.
     region: bytes
-    #: When it was seen, in seconds since 1970.
+    #: When the client saw the document, in seconds since 1970.
     observed_at_s: int
-    #: For a live document, the time before which it can't be purged. For a deleted document, a
-    #: cutoff: only a document with the same id that was created later counts as new.
+    #: For a live document, the earliest time at which it can be purged. For a deleted document, a
+    #: cutoff: a document with the same id counts as a new one only if it was created after this
+    #: time.
     until_ms: int
-    #: This and the next field identify a live document; see ``kvnode.record.SeenVersion``.
+    #: The creation time and checksum prefix distinguish live documents that have the same id.
     created_at_ms: int = 0
     checksum_prefix: bytes = bytes(SeenVersion.CHECKSUM_PREFIX_BYTES)
 
     @property
     def seen_create(self) -> SeenVersion | None:
-        """Identifies the version of the document that the client has read or written.
-
-        It is None if the client saw the document as deleted.
-        """
+        """The version of the document that the client has seen, or None if it saw a deletion."""
         if self.deleted:
             return None
         return SeenVersion(self.created_at_ms, self.checksum_prefix, self.region)
 
     def is_newer_than(self, record: Record | None) -> bool:
-        """Whether the client has seen a live document that is newer than a replica's ``record``."""
+        """Return whether a replica's ``record`` is stale compared with what the client has seen.
+
+        That is the case if the client saw a live document, and the record is missing or holds a
+        superseded version of it.
+        """
         seen_create = self.seen_create
         return seen_create is not None and not seen_create.is_satisfied_by(record)
 
@@ -159,7 +165,8 @@ class Session(msgspec.Struct, gc=False, eq=False):
 
     #: The encoded entries from the client's token, newest first.
     received_rows: bytes = b""
-    #: The encoded entries for this request's results, newest first ("noted" in the native core).
+    #: The encoded entries that the current request has added, newest first. The native core calls
+    #: them "noted".
     added_rows: bytes = b""
 
     def entry_for(self, document_id: bytes) -> SessionEntry | None:
@@ -203,6 +210,7 @@ class SessionTokenCodec:
     """Encodes and decodes session tokens, with a key derived from the cluster's secret."""
 
     def __init__(self, secret: bytes) -> None:
+        #: The HMAC key that authenticates session tokens.
         self.key = key = hmac.digest(secret, _KEY_DERIVATION_LABEL, "sha256")
         # This is HMAC with the key hashed in advance. Copying an hmac object takes a third longer.
         block = key.ljust(_SHA256_BLOCK_BYTES, b"\0")

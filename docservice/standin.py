@@ -165,7 +165,8 @@ class MemoryStore:
 class _PurgingStore(MemoryStore):
     """An in-memory store that purges expired and deleted records, as a real cluster does.
 
-    A record is purged ``lifecycle.purge_bucket_s`` after its TTL or tombstone retention has ended.
+    A record becomes due when its TTL or its tombstone's retention period ends. It is purged
+    ``lifecycle.purge_bucket_s`` seconds later.
     """
 
     def __init__(self, settings: ClusterSettings, clock: _AdjustableClock) -> None:

@@ -56,6 +56,7 @@ class TenantStore:
         self._metrics = counts
         self._tenant = tenant
         self._id_mask = mask
+        #: These two methods of the store are exposed unchanged, without the tenant's mask.
         self.partition_for_new_id, self.batch = store.partition_for_new_id, store.batch
 
     def for_tenant(self, tenant: str, mask: int) -> "TenantStore":
@@ -77,7 +78,7 @@ class TenantStore:
             creating = self._await_with_spans("create", ids, options, creating)
         results = await creating
         if self._metrics is not None:
-            count, seconds = self._histogram("create", options), self._now_s() - started_s
+            count, seconds = self._latency_histogram("create", options), self._now_s() - started_s
             if isinstance(results, UniformWriteResults):
                 count.add_all([seconds] * len(results))
             else:
@@ -126,9 +127,11 @@ class TenantStore:
         self, name: str, options: _ReadOrWriteOptions, started_s: float, result: object
     ) -> None:
         if self._metrics is not None:
-            _record_call_duration(self._histogram(name, options), self._now_s() - started_s, result)
+            _record_call_duration(
+                self._latency_histogram(name, options), self._now_s() - started_s, result
+            )
 
-    def _histogram(self, name: str, options: _ReadOrWriteOptions) -> DurationHistogram:
+    def _latency_histogram(self, name: str, options: _ReadOrWriteOptions) -> DurationHistogram:
         counts = self._metrics
         assert counts is not None
         if options is None or options.each_region:

@@ -10,8 +10,8 @@ Rules
    500.
 3. A request's timeout starts when its body is complete. The deadline is passed to the store
    unchanged.
-4. In a secure cluster the token is checked first, and the body is read only if it is valid. From
-   then on, the request sees only the documents of the token's tenant.
+4. In a secure cluster the token is checked first, and the body is read only if the token is valid.
+   The request can access only the documents of the token's tenant.
 """
 
 from functools import lru_cache, partial
@@ -110,8 +110,8 @@ class DocumentApi:
         self._pages = DocsPages(
             replies, secure=service.anonymous_caller is None, content_bytes_max=content_bytes_max
         )
-        #: Parses a query string.
-        self.parse_quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_query)
+        #: Converts a query string to read and write quorums, and caches the result.
+        self.parse_quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_quorums_uncached)
         self._object_api = ObjectApi(service, replies, self.parse_quorums, clock)
         self.create_api = CreateApi(
             service, replies, self._routing_hints, self.parse_quorums, self.timeout_ms_max, clock
@@ -308,5 +308,5 @@ class DocumentApi:
         )
         return reply
 
-    def _parse_query(self, query: str) -> Quorums:
+    def _parse_quorums_uncached(self, query: str) -> Quorums:
         return self._service.documents.resolve_quorums(**parse_consistency(query) if query else {})

@@ -43,11 +43,13 @@ from kvnode.topology.ids import format_document_id
 T = TypeVar("T")
 _DocumentEncoder = Callable[[bytes, Create], bytes]
 
-#: The size limit of a create with the default ``documents.content_bytes_max``.
+#: The size limit of a create's body if ``documents.content_bytes_max`` has its default value.
 SMALL_CREATE_BODY_BYTES_MAX: Final = 16 * 1024
-#: The longest that one byte of content can be in JSON, as in ``\u0000``.
+#: The length of the longest JSON escape for one byte of content, such as ``\u0000``.
 _JSON_ESCAPE_SEQUENCE_BYTES: Final = 6
+#: The size limit of a bulk request's body.
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
+#: The maximum number of operations in one bulk request.
 OPERATIONS_MAX: Final = 1000
 #: The maximum nesting depth of objects and arrays.
 JSON_DEPTH_MAX: Final = 100
@@ -76,7 +78,8 @@ _TtlSeconds = Annotated[
     int,
     Meta(ge=1, le=TTL_SECONDS_MAX, description="TTL: seconds until the document expires."),
 ]
-# The schema is for clients. The limit is in bytes, which ``is_key`` checks.
+#: A key's length limits for the OpenAPI schema, which counts characters. The real limit is in
+#: bytes, and ``is_key`` enforces it.
 _KEY_SCHEMA: Final = {"minLength": 1, "maxLength": KEY_LENGTH_MAX}
 _Key = Annotated[
     str,
@@ -116,6 +119,8 @@ class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
 
 
 class _RawAttributes(msgspec.Struct):
+    """Extracts the field ``attributes`` of a create as undecoded JSON."""
+
     attributes: msgspec.Raw
 
 
@@ -204,24 +209,24 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
 
     #: The status that the same operation would have had as a separate request.
     status: int
-    # After a create, with status 201, and after a delete by key, with 204:
+    #: Set for a create (status 201) and for a delete by key (status 204).
     id: _Id | UnsetType = UNSET
-    # After a create:
+    #: This field and the next two are set for a create.
     created_at: _Time | UnsetType = UNSET
     delete_at: _ExpiryTime | UnsetType = UNSET
     checksum: _Checksum | UnsetType = UNSET
     #: True if an earlier request with the same key had created the document.
     replayed: Literal[True] | UnsetType = UNSET
-    # After a get, with status 200:
+    #: Set for a successful get (status 200).
     document: Document | UnsetType = UNSET
-    # After any operation that failed:
+    #: The error, if the operation failed.
     problem: Problem | UnsetType = UNSET
 
 
 class BulkResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The results of all operations, in the order of the request."""
 
-    #: Whether any result is a problem.
+    #: Whether any operation failed.
     errors: bool
     results: list[BulkResult]
 
@@ -355,8 +360,10 @@ class BodyReader:
             self._bulk_decoder, body, len(body), diagnostics.explain_invalid_bulk
         ).operations
         if len(given) > OPERATIONS_MAX:
-            count = f"The request has {len(given):,} operations"
-            raise RequestRefused("body-too-large", f"{count}; send at most {OPERATIONS_MAX:,}")
+            raise RequestRefused(
+                "body-too-large",
+                f"The request has {len(given):,} operations; send at most {OPERATIONS_MAX:,}",
+            )
         operations: list[Operation | RequestRefused] = []
         # The first string is the key "operations".
         strings = 1

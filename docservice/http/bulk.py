@@ -52,13 +52,15 @@ from kvnode.work import run_concurrently
 CONCURRENT_OPERATIONS_MAX: Final = 256
 #: The limit on content in flight, assuming that every document has the maximum size.
 IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
-#: Large enough for OPERATIONS_MAX documents of the default maximum size, even if fully escaped.
+#: The limit on the total size of the documents in one response. It fits OPERATIONS_MAX documents of
+#: the default maximum size, even if every byte is escaped in JSON.
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Results up to this size are covered by the memory reserved for the request. Only the content of
 #: documents makes them larger.
 SMALL_RESULT_BYTES_MAX: Final = 512
-#: The length of a short operation, and the memory needed to execute one.
+#: The JSON size of a short operation, used to estimate how many operations a body contains.
 _OPERATION_JSON_BYTES_MIN: Final = 50
+#: The estimated memory needed to execute one operation.
 _OPERATION_MEMORY_BYTES: Final = 2 * 1024
 
 _SCOPE_BY_OPERATION: Final = {
@@ -67,6 +69,7 @@ _SCOPE_BY_OPERATION: Final = {
     DeleteOperation: Scope.DELETE,
 }
 
+#: An operation's result: a struct, JSON that is already encoded, or an error.
 _OperationResult = BulkResult | bytes | Exception
 #: A placeholder for a result that is not known yet.
 _PENDING_RESULT: Final = b"pending"
@@ -81,12 +84,13 @@ class BulkRequest(msgspec.Struct):
     deadline_s: float
     headers: Headers
     get_log_fields: GetLogFields
-    #: Reserves memory. If that fails for a document, its result is an error.
+    #: Reserves memory for a document in the response. If it returns False, that get fails.
     reserve_memory: Callable[[int], bool]
     has_errors: bool = False
     #: The size of the documents in the results so far.
     document_bytes: int = 0
-    #: Whether any operation was neither a successful create nor a read of this node's database.
+    #: Whether any operation missed the fast paths, which are successful creates and reads from this
+    #: node's own database.
     used_python_path: bool = False
 
 
@@ -188,7 +192,7 @@ class BulkRunner:
         def encode_found(document_id: DocumentId, found: Found) -> bytes:
             result = b'{"status":200,"document":%b}' % encode(document_id, found.create)
             request.document_bytes += len(result)
-            _check_response_size(request)
+            _raise_if_response_full(request)
             return result
 
         async def read(document_id: DocumentId) -> _OperationResult:
@@ -201,15 +205,16 @@ class BulkRunner:
         results: list[_OperationResult] = []
 
         def read_locally_or_yield() -> Iterator[Coroutine[Any, Any, _OperationResult]]:
-            """Serve reads from the local database, and yield a coroutine for each remaining read.
+            """Try each get on the local database, and yield a read coroutine if that misses.
 
-            The caller starts each coroutine before it advances this generator. The session
-            therefore records the results in the same order with and without the native core.
+            The caller starts each coroutine before it advances this generator, so the gets start in
+            request order. The session therefore records the results in the same order whether or
+            not local reads, which need the native core, are available.
             """
             for operation in operations:
                 try:
                     document_id = _target_document_id(operation, documents)
-                    _check_response_size(request)
+                    _raise_if_response_full(request)
                     found = documents.read_local(document_id, options, session)
                     results.append(
                         _PENDING_RESULT if found is None else encode_found(document_id, found)
@@ -267,7 +272,7 @@ class BulkRunner:
         return encode_json(BulkResult(status=problem.status, problem=problem))
 
 
-def _check_response_size(request: BulkRequest) -> None:
+def _raise_if_response_full(request: BulkRequest) -> None:
     if request.document_bytes > RESPONSE_BYTES_MAX:
         raise RequestRefused("response-full")
 

@@ -34,14 +34,14 @@ from kvnode.record import Create
 #: Returns whether a request may proceed, given the document or None if there is none.
 Condition = Callable[[Create | None], bool]
 
-#: A request without any of these fields has no precondition.
+#: The names of the headers that make a request conditional.
 CONDITIONAL_HEADERS: Final = frozenset(
     {IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE}
 )
 
-_ENTITY_TAG = r'(?:W/)?"[\x21\x23-\x7e\x80-\uffff]*"'
+_ENTITY_TAG_REGEX = r'(?:W/)?"[\x21\x23-\x7e\x80-\uffff]*"'
 _ENTITY_TAG_LIST_PATTERN = re.compile(
-    rf"[ \t,]*{_ENTITY_TAG}(?:[ \t]*,[ \t,]*{_ENTITY_TAG})*[ \t,]*"
+    rf"[ \t,]*{_ENTITY_TAG_REGEX}(?:[ \t]*,[ \t,]*{_ENTITY_TAG_REGEX})*[ \t,]*"
 )
 _ENTITY_TAG_FINDER = re.compile(r'(?:W/)?"[^"]*"')
 _WILDCARD: Final = "*"

@@ -23,8 +23,9 @@ _EXPOSE_HEADERS_LINE: Final = (
     "Preference-Applied, Retry-After, Stele-Acks, Stele-Region, Stele-Routing, Stele-Session, "
     "traceparent, X-Request-Id\r\n"
 )
-#: ``*`` covers the headers that libraries add, but never Authorization. Chromium caches a preflight
-#: response for at most two hours, and for five seconds by default.
+#: The fixed headers of a preflight response. The wildcard allows extra headers that libraries add,
+#: but browsers never apply it to Authorization. Max-Age is two hours, the most that Chromium
+#: accepts; its default is five seconds.
 _PREFLIGHT_HEADER_LINES: Final = (
     "Access-Control-Allow-Methods: GET, HEAD, POST, PUT, DELETE\r\n"
     "Access-Control-Allow-Headers: Authorization, Content-Type, Idempotency-Key, If-Match, "

@@ -1,4 +1,4 @@
-"""Serves POST /documents, under the rules of ``docservice.http.api``.
+"""Serves POST /documents. The request-handling rules in ``docservice.http.api`` apply here too.
 
 A create passes through callbacks, which cost less CPU than a coroutine: ``CreateApi.respond``
 checks the headers, ``on_body`` passes the document to the service, and ``on_result`` responds.
@@ -134,7 +134,7 @@ class _CreateCall(msgspec.Struct):
         try:
             fields = api.body_reader.decode_create(body)
             if fields.idempotency_key:
-                key = _reconcile_idempotency_keys(key, fields.idempotency_key)
+                key = _require_matching_idempotency_keys(key, fields.idempotency_key)
             new = to_new_document(fields, key)
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
             self.on_result(error)
@@ -171,7 +171,7 @@ class _CreateCall(msgspec.Struct):
         return request_log_fields(self.request.headers, self.request_id)
 
 
-def _reconcile_idempotency_keys(in_header: str | None, in_body: str) -> str:
+def _require_matching_idempotency_keys(in_header: str | None, in_body: str) -> str:
     if in_header not in (None, in_body):
         raise RequestRefused(
             "invalid-header",

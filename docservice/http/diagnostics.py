@@ -24,9 +24,10 @@ from kvnode.attributes import Attributes
 #: Takes a field's value as JSON. Returns what is wrong with it, or an empty string.
 _FieldCheck = Callable[[bytes], str]
 
+#: The size limit of a JSON object whose fields are examined to explain a rejection.
 _DIAGNOSED_BODY_BYTES_MAX: Final = 16 * 1024
 _QUOTED_VALUE_BYTES_MAX: Final = 40
-_NULL: Final = b"null"
+_JSON_NULL: Final = b"null"
 #: JSON types by the first byte of a value. All other values are numbers.
 _JSON_TYPE_BY_FIRST_BYTE: Final = {
     b'"': "a string",
@@ -37,7 +38,8 @@ _JSON_TYPE_BY_FIRST_BYTE: Final = {
     b"n": "null",
 }
 _TTL_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,11}")
-#: Within a string, the quotation mark after the name would have a backslash before it.
+#: Finds the API's field names in raw JSON. It can't match text inside a string value, because the
+#: quotation mark after the name would be escaped there.
 _FIELD_NAME_PATTERN: Final = re.compile(
     rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase)"\s*:'
 )
@@ -102,7 +104,7 @@ def _explain_invalid_object(part: bytes, checks: Mapping[str, _FieldCheck], requ
     for name, value in fields.items():
         if name not in checks:
             return f"Unknown field {quote_safely(name)}. Allowed fields: {', '.join(checks)}."
-        is_omitted = value == _NULL and name != required
+        is_omitted = value == _JSON_NULL and name != required
         if not is_omitted and (problem := checks[name](value)):
             return f"{name} {problem}."
     return "" if required in fields else f"The field {required} is missing."

@@ -49,8 +49,8 @@ SESSION_HEADER: Final = "stele-session"
 TIMEOUT_HEADER: Final = "stele-timeout-ms"
 TRACEPARENT: Final = "traceparent"
 TTL_HEADER: Final = "stele-ttl"
-#: All fields that the API reads. The parser drops every other one, so a new field must be added
-#: here.
+#: All request headers that the API reads. The parser drops all others, so a new header must be
+#: added here.
 HEADER_NAMES: Final = (
     *(ACCEPT, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, FORWARDED_FOR, IDEMPOTENCY_KEY),
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
@@ -62,32 +62,34 @@ _COMMON_ACCEPT_VALUES: Final = ("*/*", _JSON)
 #: Media ranges that include JSON. A larger number means a more specific range.
 _JSON_RANGE_SPECIFICITY: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
 
-#: Parsing a browser's Accept header takes longer than a read, so results are cached. These are the
-#: number of entries, and the length limit of a cached value.
+#: How many parsed Accept headers are cached. Parsing a browser's Accept header takes longer than
+#: reading a document.
 _ACCEPT_CACHE_SIZE: Final = 64
 _CACHEABLE_ACCEPT_LENGTH_MAX: Final = 512
 
 _QUOTED_STRING_PATTERN = re.compile(r'"([ !#-\[\]-~]*(?:\\["\\][ !#-\[\]-~]*)*)"')
 _BACKSLASH_ESCAPE_PATTERN = re.compile(r"\\(.)")
 _DIGITS_PATTERN = re.compile(r"[0-9]+")
-#: A timeout or TTL with more digits exceeds every limit, so it is not converted.
+#: The most digits of a timeout or TTL that are parsed. A longer number exceeds every limit anyway.
 _DURATION_DIGITS_MAX: Final = 12
 _JSON_CONTENT_TYPE_PATTERN = re.compile(
     r'application/json[ \t]*(?:;[ \t]*charset=(?:utf-8|"utf-8")[ \t]*)?', re.IGNORECASE
 )
 _Q_VALUE_PATTERN = re.compile(r"q=(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
-#: Version 00 ends with the flags. Later versions may have more fields after them.
+#: Matches ``version-traceid-spanid-flags``. Only versions after 00 may have further fields.
 _TRACEPARENT_PATTERN = re.compile(
     r"(?!ff)(?:00|((?!00)[0-9a-f]{2}))-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})"
     r"(?(1)(?:-.*)?)"
 )
 _TRACE_FLAG_SAMPLED: Final = 0x01
-#: A query that starts with its only key, which needs no decoding.
+#: Matches the common case of a query string: ``key`` is the first parameter, appears only once, and
+#: needs no percent-decoding.
 _SIMPLE_KEY_QUERY_PATTERN = re.compile(
     rf"key=([\w.~:/-]{{1,{KEY_LENGTH_MAX}}})(?:&(?!.*key)(.*))?", re.ASCII
 )
 _INVALID_PERCENT_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2})")
-#: A cluster keeps at most nine copies, so a count has one digit.
+#: The accepted values of the parameters ``r`` and ``w``. One digit is enough, because the
+#: replication factor is at most nine.
 _QUORUM_VALUES: Final = {
     **{name: name for name in ("one", "quorum", "all")},
     **{str(count): count for count in range(10)},
@@ -167,7 +169,10 @@ def parse_ttl_s(headers: Headers, default_s: int) -> int | None:
 
 
 def parse_session(headers: Headers, tokens: SessionTokenCodec) -> Session:
-    """Decode the Stele-Session field, which must be present. Raises RequestRefused."""
+    """Decode the Stele-Session header. Raises RequestRefused if its token is invalid.
+
+    Call this only if the request has that header.
+    """
     value = joined_header_values(headers, SESSION_HEADER)
     try:
         return tokens.read(value)
@@ -193,7 +198,7 @@ def require_json_body(headers: Headers) -> None:
 
 
 def _require_single_header_value(headers: Headers, name: str) -> str:
-    """Return the value of a field that must not be repeated. Raises RequestRefused."""
+    """Return a header's value. Raises RequestRefused if the header was sent more than once."""
     value = headers[name]
     if REPEATED_HEADER_SEPARATOR in value:
         count = value.count(REPEATED_HEADER_SEPARATOR) + 1
@@ -342,9 +347,9 @@ def parse_consistency(query: str) -> dict[str, Any]:
         allowed = _CONSISTENCY_PARAMETERS.get(name, {})
         if name in given or value not in allowed:
             # The value of an unknown parameter may be a key, which must never be quoted.
-            wrong = quote_safely(item if allowed else name)
+            quoted_parameter = quote_safely(item if allowed else name)
             raise rejection_with_advice(
-                "invalid-query", f"The parameter {wrong} is unknown, invalid or repeated"
+                "invalid-query", f"The parameter {quoted_parameter} is unknown, invalid or repeated"
             )
         given[name] = allowed[value]
     level = given.get("consistency")

@@ -29,7 +29,7 @@ _BINARY_MEDIA_TYPE: Final = "application/octet-stream"
 _NULL_SCHEMA: Final = {"type": "null"}
 _JsonObject = dict[str, Any]
 
-# The codes of problems that several calls can have.
+#: The error codes that several endpoints share.
 _COMMON_ERROR_CODES: Final = (
     *("malformed-request", "invalid-session", "invalid-query", "invalid-consistency"),
     *("invalid-header", "method-not-allowed", "request-timeout", "target-too-long"),
@@ -188,7 +188,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
         **_build_take_endpoint_paths(common_codes),
         "/objects/{key}": {
             "parameters": [_KEY_PARAMETER | {"in": "path"}],
-            **_object_operations(common_codes),
+            **_build_object_endpoint_operations(common_codes),
         },
     }
 
@@ -220,7 +220,7 @@ def _build_take_endpoint_paths(common_codes: Sequence[str]) -> _JsonObject:
     }
 
 
-def _object_operations(common_codes: Sequence[str]) -> _JsonObject:
+def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObject:
     content = {"content": {"*/*": {"schema": {"type": "string", "format": "binary"}}}}
     put = _build_operation(
         "putObject",

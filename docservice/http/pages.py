@@ -28,7 +28,7 @@ from docservice.http.replies import DOCS_ROUTE, OPENAPI_ROUTE, ROOT_ROUTE, Reply
 from docservice.http.server.messages import Headers, RequestRefused
 
 _HTML_MEDIA_TYPE: Final = "text/html; charset=utf-8"
-#: The parts of a page that only a secure cluster shows, and the markers around them.
+#: Matches a section of a page that only a secure cluster shows, including its two markers.
 _SECURE_ONLY_SECTION = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
 _SECURE_ONLY_MARKER = re.compile(r"<!-- /?secure -->\n")
 _INLINE_SCRIPT_OR_STYLE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)

@@ -20,6 +20,7 @@ from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
 from docservice.http.server.messages import RequestRefused
 from kvnode.errors import Outcome, StoreError
 
+#: The Content-Type of error responses.
 MEDIA_TYPE: Final = "application/problem+json"
 _QUOTED_LENGTH_MAX: Final = 60
 #: The codes of problems that occur only in a secure cluster.
@@ -33,13 +34,14 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     type: str
     title: str
     status: int
-    #: What happened this time.
+    #: The message that explains this occurrence of the error.
     detail: str
     #: Identifies this response. Its last part is the X-Request-Id.
     instance: str
     code: str
     #: Whether the unchanged request may succeed later.
     retryable: bool
+    #: Whether the request took effect: ``not_applied``, ``unknown`` or ``applied``.
     outcome: Outcome
     #: How many replicas responded in time, and how many were required. Null if none was queried.
     acks: int | None

@@ -30,11 +30,12 @@ from kvnode.topology.settings import AuthSettings
 
 REFRESH_INTERVAL_S: Final = 300.0
 FETCH_INTERVAL_MIN_S: Final = 30.0
+#: The time between fetches while no keys are available at all.
 RETRY_INTERVAL_S: Final = 5.0
 FETCH_TIMEOUT_S: Final = 30.0
 FIRST_FETCH_TIMEOUT_S: Final = 5.0
 KEY_SET_BYTES_MAX: Final = 256 * 1024
-#: The file in a node's directory that caches the last keys.
+#: The file in a node's data directory that caches the most recently fetched signing keys.
 CACHE_FILE: Final = "provider-keys.json"
 _HTTP_OK: Final = 200
 _UNKNOWN_CA_MESSAGE: Final = (
@@ -107,8 +108,10 @@ def _read_key_file(path: Path) -> bytes:
 class _CachedKeys(msgspec.Struct):
     """The content of the cache file: the provider's settings, and its keys as published."""
 
+    #: The URL or path from which the key set (JWKS) was fetched.
     jwks: str
     issuer: str
+    #: The key set, exactly as it was fetched.
     published: bytes
 
 

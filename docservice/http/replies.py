@@ -43,10 +43,12 @@ ROOT_ROUTE: Final = "/"
 DOCS_ROUTE: Final = "/docs"
 OPENAPI_ROUTE: Final = "/openapi.json"
 PROBLEM_PAGE_ROUTE: Final = "/problems/{code}"
-#: Nothing is served at the path, or the request could not be parsed.
+#: The route label for an unknown path, or for a request that could not be parsed.
 UNMATCHED_ROUTE: Final = "unmatched"
-#: Stands for all other methods, because clients can send any word as a method.
+#: The metric label for all unlisted HTTP methods. It limits the number of labels, because clients
+#: can send any word as a method.
 OTHER_METHOD_LABEL: Final = "_OTHER"
+#: The HTTP methods that metrics and traces distinguish.
 METHODS: Final = (
     "GET",
     "HEAD",
@@ -63,14 +65,15 @@ TAKE_SUFFIX: Final = "/take"
 _REQUEST_URN_PREFIX: Final = "urn:stele:request:"
 _JSON_TYPE_HEADER: Final = "Content-Type: application/json\r\n"
 _NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
-#: For reads by key. At the same URL, other tenants and clusters have other documents, which have
-#: the same ETag if their content is the same.
+#: Forbids caching of reads by key. For another tenant or cluster, the same URL names a different
+#: document, and that document has the same ETag if its content is the same.
 _NO_STORE_HEADER: Final = "Cache-Control: no-store\r\n"
 _REQUEST_ID_HEADER_PREFIX: Final = "X-Request-Id: "
 _PAGE_ROUTES: Final = (ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE)
 _REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
 _PREFERENCE_APPLIED_HEADER: Final = "Preference-Applied: return=representation\r\n"
-#: An error body may quote the request, so browsers must not interpret it as a page.
+#: The headers of an error response. Its body may quote the request, so browsers must not interpret
+#: it as HTML.
 _PROBLEM_HEADERS: Final = (
     f"Content-Type: {MEDIA_TYPE}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
 )
@@ -92,14 +95,14 @@ _ACKS_HEADER_CACHE_SIZE: Final = 256
 class Reply(Response, gc=False):
     """A response, with the additional fields that metrics and traces need."""
 
-    #: Whether the native core has read or built the documents in it.
+    #: Whether the native core has read or built the documents in this response.
     used_native_core: bool = False
     #: The pattern of the path, for the metrics.
     route: str = ""
     #: For an error response, the problem's code and trace id.
     error_code: str = ""
     trace_id: str = ""
-    #: Whether the request has a span already.
+    #: Whether a trace span has already been recorded for the request.
     is_traced: bool = False
 
     def request_id(self) -> str:
@@ -119,7 +122,8 @@ class ReplyWriter:
         log: Log,
         cors: Cors | None = None,
     ) -> None:
-        #: ``error_response`` adds CORS headers to errors, and ``finalize`` to other responses.
+        #: Builds CORS headers. ``error_response`` adds them to errors, and ``finalize`` to all
+        #: other responses.
         self.cors = cors
         self._session_token_codec = tokens
         self._entropy = entropy
@@ -134,7 +138,8 @@ class ReplyWriter:
             status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{common_lines}"
             for status in HTTPStatus
         }
-        #: Returns the request id for a create. Its log line needs the id before the response.
+        #: Generates the request id for a create. It is called before the response is built, because
+        #: the create's log line includes the id.
         self.new_create_request_id: Callable[[], str] = self.new_request_id
         self._native_create_response = None
         if native.core is not None:
@@ -353,7 +358,8 @@ class ReplyWriter:
 def route_of(path: str) -> str:
     """Return the route pattern that matches a path, such as ``/documents/{id}``.
 
-    Callers may compare the result with this module's constants for document routes using ``is``.
+    For a path under /documents, the result is the very object that one of the ``*_ROUTE`` constants
+    holds, so callers may compare it with ``is``.
     """
     # In Python 3.11, comparing slices is faster than startswith and endswith.
     if path[:11] == "/documents/":

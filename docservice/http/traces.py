@@ -23,7 +23,8 @@ from docservice.http.server.messages import Headers, Request
 from kvnode.tracing import DOCUMENT_ID_ATTRIBUTE, AttributeValue, OpenSpan, Tracer, use_span
 
 _TRACEPARENT_VERSION: Final = "00"
-#: The traceparent flags of a response: sampled, plus "random id" if this server began the trace.
+#: The flags in a response's traceparent header. 01 means "sampled". 03 adds the flag "the trace id
+#: is random", which is set only if this server generated the id.
 _FLAGS_IF_CLIENT_STARTED_TRACE, _FLAGS_IF_SERVER_STARTED_TRACE = "01", "03"
 #: Common endings of a traceparent that is not sampled. Such a header need not be parsed.
 _UNSAMPLED_TRACEPARENT_SUFFIXES: Final = ("-00", "-02")

@@ -10,7 +10,7 @@ Rules for serving requests
    queued. Queued requests, unread bodies and unsent responses count towards the memory limit that
    all clients share (``kvnode.capacity.capacity``).
 2. A request has no timer of its own. The connection records when each phase started, and the
-   listener periodically calls ``check`` to detect timeouts.
+   listener periodically calls ``check_deadlines`` to detect timeouts.
 3. A request that can't be parsed or arrives too slowly gets an error response, after the responses
    to earlier requests. Then the connection is closed. If the application is reading that request's
    body, the read fails with the same error, so a partial request never has an effect.
@@ -22,8 +22,8 @@ Rules for closing a connection
 5. The server first half-closes a connection, and discards input for a moment (a lingering close).
    If it closed both directions at once, the kernel would reset the connection and the client could
    lose the response.
-6. HTTP/1.0 has no status 100 (Continue), and its clients must ask to keep a connection open (RFC
-   9110, section 10.1.1; RFC 9112, section 9.3).
+6. An HTTP/1.0 connection is closed after the response, unless the client has requested keep-alive
+   (RFC 9112, section 9.3). Such a client never gets status 100 (RFC 9110, section 10.1.1).
 7. A TLS connection can't be half-closed. A client that closes its side gets no further response,
    and the server always closes both directions.
 """
@@ -51,7 +51,7 @@ from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, Admission
 from kvnode.work import SuspendedCoroutine, start
 
 PIPELINED_REQUESTS_MAX: Final = 32
-#: How long input is discarded after the server has closed its side.
+#: How long the server discards input after a half-close, before it closes the socket completely.
 LINGER_S: Final = 1.0
 #: The memory that is reserved for each queued request.
 _BYTES_PER_QUEUED_REQUEST: Final = 16 * 1024
@@ -75,7 +75,8 @@ class Phase(Enum):
     LINGERING = auto()
 
 
-#: In Python 3.11, looking up an enum member takes ten times as long as reading a global.
+#: Aliases of the ``Phase`` members, for speed. In Python 3.11, looking up an enum member takes ten
+#: times as long as reading a global.
 _IDLE, _READING_HEADERS, _SERVING, _WRITING, _LINGERING = Phase
 
 
@@ -94,7 +95,7 @@ class Connection(FlowControl):
         #: The body that is still arriving, which belongs to the last parsed request.
         self._arriving_body: Body | None = None
         self._body_started_s = 0.0
-        #: The number of bytes of the headers that are still arriving.
+        #: How many bytes have been received so far of a request whose headers are incomplete.
         self._header_bytes = 0
         #: The error to send for a request that could not be parsed or was too slow.
         self._rejection: RequestRefused | None = None
@@ -385,9 +386,9 @@ class Connection(FlowControl):
             self._rejection = None
             self._close_gracefully()
         elif self._phase is _SERVING:
-            self._await_next_request()
+            self._prepare_for_next_request()
 
-    def _await_next_request(self) -> None:
+    def _prepare_for_next_request(self) -> None:
         self._phase = _READING_HEADERS if self._header_bytes else _IDLE
         if self._request_queue:
             # Pipelined requests can wait, so other connections come first.
@@ -403,7 +404,7 @@ class Connection(FlowControl):
         self._request_memory.resize(0)
         if self._phase is _WRITING:
             self._phase_started_s = self._listener.now_s
-            self._await_next_request()
+            self._prepare_for_next_request()
 
     def _close_gracefully(self) -> None:
         """Half-close the connection, and wait for the client to close its side.
@@ -429,6 +430,7 @@ class Connection(FlowControl):
             self._listener.remove_connection(self)
 
     def cancel_and_close(self) -> None:
+        """Cancel the request in flight, and abort the connection."""
         if self._suspended_handler is not None:
             self._suspended_handler.cancel()
         self._abort()

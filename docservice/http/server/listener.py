@@ -31,7 +31,8 @@ class Listener(ClientListener):
         super().__init__(http, capacity, clock, log)
         self.app = app
         self.parser_config = ParserConfig(app.header_names)
-        #: The end of the headers: Date, Connection where it is needed, and the empty line.
+        #: The last lines of a response's headers, in three variants: Date, a Connection header if
+        #: one is needed, and the blank line.
         self.keep_alive_header_suffix = b""
         self.http10_keep_alive_header_suffix = b""
         self.close_header_suffix = b""

@@ -36,7 +36,7 @@ OnBody = Callable[[bytes | Exception], None]
 class ArrivingBody(Protocol):
     """The interface of a request body that is still being received after the headers."""
 
-    #: None if the body is sent in chunks.
+    #: The Content-Length, or None if the body uses chunked encoding.
     length: int | None
     #: Whether the client waits for ``100 Continue`` before it sends the body.
     expects_100_continue: bool
@@ -57,7 +57,8 @@ class Request(msgspec.Struct):
     headers: Headers
     #: Whether the client wants the connection closed after the response.
     should_close: bool
-    #: The bytes, if they arrived with the head. ``Exchange.read_body`` handles both cases.
+    #: The body as bytes if it arrived together with the headers, or else an ``ArrivingBody``.
+    #: ``Exchange.read_body`` handles both cases.
     body: bytes | ArrivingBody
 
 

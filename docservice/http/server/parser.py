@@ -46,13 +46,14 @@ from docservice.http.server.messages import (
 )
 from kvnode import native
 
+#: The length limit of the request target, which is the path and the query.
 TARGET_BYTES_MAX: Final = 2 * 1024
-#: Enough for a token of ``TOKEN_LENGTH_MAX``.
+#: The length limit of one header line. It fits a bearer token of ``TOKEN_LENGTH_MAX``.
 HEADER_LINE_BYTES_MAX: Final = 16 * 1024
 HEADER_LINES_MAX: Final = 64
-#: The size limit of a head that is still arriving.
+#: The limit on the total size of a request line and its headers, checked while they arrive.
 HEADER_BYTES_MAX: Final = 24 * 1024
-#: Ends a head, and a chunked body.
+#: Marks the end of the headers, and also the end of a chunked body.
 _BLANK_LINE: Final = b"\r\n\r\n"
 #: Longer numbers are rejected. llhttp treats a length of 2**64-1 as "no length", and would then
 #: read everything that follows as the body.
@@ -71,6 +72,7 @@ _NON_REPEATABLE_HEADERS: Final = (
 #: Fields that the parser itself reads.
 _HEADERS_USED_BY_PARSER: Final = frozenset({*_NON_REPEATABLE_HEADERS, "expect"})
 _METHODS: Final = frozenset(method.value.encode() for method in HTTPMethod)
+#: Extracts the method, known or not, from the start of a request.
 _METHOD_TOKEN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})(?: |$)")
 
 #: A request that the native core has parsed, the number of input bytes after it, and the number of
@@ -87,7 +89,8 @@ class ParserConfig:
 
     def __init__(self, header_names: tuple[str, ...]) -> None:
         self.header_names = frozenset(header_names)
-        #: Parses input from an offset. None means that httptools must parse the request.
+        #: The native parser of a request line and headers. It takes the input and an offset, and
+        #: returns None if httptools must parse the request instead.
         self.parse_head: Callable[[bytes, int], ParsedHead | None] = lambda _data, _at: None
         if native.core is not None:
             limits = TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
@@ -113,18 +116,20 @@ class Parser:
         self.is_between_requests = True
         #: The body that is arriving. It belongs to the last request.
         self.body: Body | None = None
-        #: The fields of the head that is arriving.
+        #: The headers parsed so far of the request that is arriving.
         self.headers: Headers = {}
         #: Input that waits until the queue has free space.
         self._unparsed_input = b""
-        #: How many bytes the body lacks, if the native core has parsed its head; otherwise 0.
+        #: How many body bytes have yet to arrive. Always 0 unless the native core parsed the
+        #: headers.
         self.missing_body_bytes = 0
         self._target = b""
         self._header_line_count = 0
         self._headers_used_by_parser: Headers = {}
-        #: The head that llhttp parses in place of one with an upgrade offer.
+        #: A substitute request line and headers, which llhttp parses if a request has an Upgrade
+        #: header.
         self._head_without_upgrade = b""
-        #: How many bytes have arrived without adding to the body, such as those of a trailer.
+        #: How many bytes have arrived since the last body data. This limits the size of trailers.
         self._bytes_since_body_data = 0
         #: The error with which a callback has rejected the request.
         self._rejection: RequestRefused | None = None
@@ -197,8 +202,9 @@ class Parser:
     def _feed_llhttp(self, data: bytes, at: int) -> tuple[bytes, int]:
         """Pass ``data`` to the httptools parser, from offset ``at`` up to the next blank line.
 
-        Returns the buffer and the offset at which parsing continues. The buffer is ``data``, unless
-        the request has an Upgrade header (rule 4).
+        Returns the buffer and the offset at which parsing continues. The buffer is normally
+        ``data``. If the request has an Upgrade header, it is a new buffer that starts with
+        substitute headers, so that llhttp parses the body as ordinary HTTP (rule 4).
         """
         assert self._llhttp is not None, "input arrived after the parser was closed"
         end = data.find(_BLANK_LINE, at) + len(_BLANK_LINE)

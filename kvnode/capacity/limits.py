@@ -37,12 +37,13 @@ _UNRECLAIMABLE_STATS_V2: Final = ("anon", "shmem", "slab_unreclaimable", "sock")
 _UNRECLAIMABLE_STATS_V1: Final = ("total_rss",)
 #: In cgroup v1, a limit of at least this size means unlimited.
 _CGROUP_UNLIMITED_BYTES: Final = 1 << 60
-#: LevelDB may use the file limit divided by this for its tables.
+#: LevelDB may use a fifth of the process's limit on open files for its table files.
 _LEVELDB_FILE_LIMIT_DIVISOR: Final = 5
 #: The descriptors reserved for logs, the manifest, a compaction, operators, document services, and
 #: REJECTION_SLOTS_MIN rejected clients.
 _RESERVED_FILE_DESCRIPTORS: Final = 192
-#: If descriptors allow, a full accept backlog of clients can be rejected at once.
+#: The limit on rejected connections that stay open to receive an error. It equals the listen
+#: backlog, so that all waiting clients can be rejected at once.
 _REJECTION_SLOTS_MAX: Final = 1024
 #: A node that cannot serve this many concurrent clients does not start.
 _CONNECTIONS_REQUIRED_TO_START: Final = 16
@@ -193,16 +194,18 @@ def fit_to_file_limit(
             )
             + 1
         )
-    remedy = (
+    how_to_raise_limit = (
         f"http.connections_max = {wanted} needs {needed} files: run `ulimit -n {needed}` as root "
         f"in the shell that starts the process, or set LimitNOFILE={needed} in its systemd unit"
     )
     if available < min(wanted, _CONNECTIONS_REQUIRED_TO_START):
         raise CannotStart(
-            f"this process may open {limit} files, which is too few to serve clients; {remedy}"
+            f"this process may open {limit} files, which is too few to serve clients; "
+            f"{how_to_raise_limit}"
         )
     detail = (
-        f"this process may open {limit} files, so {available} clients can be connected; {remedy}"
+        f"this process may open {limit} files, so {available} clients can be connected; "
+        f"{how_to_raise_limit}"
     )
     log.warning("connections.bounded", limit=limit, connections_max=available, detail=detail)
     http = msgspec.structs.replace(settings.http, connections_max=available)

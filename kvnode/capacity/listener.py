@@ -31,12 +31,14 @@ from kvnode.topology.settings import HttpSettings
 DEADLINE_CHECK_INTERVAL_S: Final = 0.25
 #: The interval between measurements of available memory.
 MEMORY_CHECK_INTERVAL_S: Final = 1.0
-#: The number of checks within the shortest timeout, which is thus exceeded by at most a quarter.
+#: Deadlines are checked at least this many times during the shortest timeout. A connection
+#: therefore exceeds its timeout by at most a quarter.
 _DEADLINE_CHECKS_PER_TIMEOUT: Final = 4
 _LISTEN_BACKLOG: Final = 1024
 #: The limit on tracked clients that keep sending requests while the node drains.
 _LINGERING_CLIENTS_MAX: Final = 8
-#: The fraction of ``rejection_slots_max`` at which the oldest rejected connection is closed.
+#: When rejected and closing connections fill this fraction of ``rejection_slots_max``, the oldest
+#: of them is closed immediately.
 _CLOSING_CONNECTIONS_FRACTION_MAX: Final = 0.75
 #: A connection may be evicted after this idle time. Shorter pauses are normal in active use.
 EVICT_AFTER_IDLE_S: Final = 2.0
@@ -46,12 +48,19 @@ class Client(Protocol):
     """The interface that a listener requires of a connection, whatever its protocol."""
 
     @property
-    def idle_since_s(self) -> float | None: ...
+    def idle_since_s(self) -> float | None:
+        """The monotonic time at which the connection became idle, or None if it is not idle."""
+
     def check_deadlines(self) -> None: ...
-    def evict(self) -> None: ...
+    def evict(self) -> None:
+        """Close this idle connection to make room for a new one."""
+
     def close_now(self) -> None: ...
-    def drain(self) -> None: ...
-    def cancel_and_close(self) -> None: ...
+    def drain(self) -> None:
+        """Close the connection once its current request has been served."""
+
+    def cancel_and_close(self) -> None:
+        """Cancel the request in flight, and close the connection immediately."""
 
 
 class Admission(Enum):

@@ -3,8 +3,9 @@
 import asyncio
 from typing import Final, cast
 
-#: A TLS transport does not count data that it has passed to the socket. A large response is
-#: therefore written in chunks of this size, so that most of it is counted for a slow reader.
+#: A TLS transport's write buffer size omits the data that it has already encrypted and passed on. A
+#: large response is therefore written in chunks of this size. If the client reads slowly, most
+#: chunks then stay in the buffer that is measured.
 _TLS_WRITE_CHUNK_BYTES: Final = 64 * 1024
 
 

@@ -39,7 +39,8 @@ def read_credentials(
 
     Args:
         name: The node whose credentials to use, if the file has several.
-        secret_file: The secret of a cluster without TLS. A node file includes the secret.
+        secret_file: The file with the cluster secret. Only a cluster without TLS needs it, because
+            the node files of a secure cluster include the secret.
     """
     settings, bundle = read_cluster_file(path), read_trust_bundle(path)
     if secret_file is None and bundle is None:

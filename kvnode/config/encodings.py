@@ -57,9 +57,9 @@ def detect_encoding(head: bytes, requested: str | None = None) -> tuple[str, int
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if head.startswith(mark):
             return encoding, len(mark)
-    for signature, description in _MAGIC_NUMBERS.items():
+    for signature, file_type_and_fix in _MAGIC_NUMBERS.items():
         if head.startswith(signature):
-            raise Unreadable(f"the file is {description}")
+            raise Unreadable(f"the file is {file_type_and_fix}")
     # The names utf-16 and utf-32 leave the byte order open.
     if requested is not None and requested not in ("utf-16", "utf-32"):
         return requested, 0

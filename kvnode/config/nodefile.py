@@ -67,8 +67,10 @@ def read_tables_and_bundle(path: Path) -> tuple[dict[str, object], TrustBundle |
     table, credentials = (raw.pop(name, None) for name in CREDENTIALS_TABLES)
     if table is credentials is None:
         return raw, None
-    if problem := permission_problem(path, path.stat()):
-        raise ConfigError(f"{path}: other users can read the private key in this file {problem}.")
+    if mode_and_fix := permission_problem(path, path.stat()):
+        raise ConfigError(
+            f"{path}: other users can read the private key in this file {mode_and_fix}."
+        )
     merged = {**(table if isinstance(table, dict) else {}), "credentials": credentials}
     try:
         return raw, msgspec.convert(merged, TrustBundle)

@@ -26,8 +26,8 @@ def permission_problem(path: Path, file_stat: os.stat_result) -> str:
     Returns "" if they cannot. Otherwise returns text for an error message, with the file's mode and
     the fix.
 
-    A read-only file that belongs to root may be world-readable. Kubernetes, Docker and Podman mount
-    secrets that way, and the container cannot change the mode.
+    As an exception, a world-readable file is accepted if it is read-only and belongs to root.
+    Kubernetes, Docker and Podman mount secrets that way, and the container cannot change the mode.
     """
     is_read_only = bool(os.statvfs(path).f_flag & os.ST_RDONLY)
     is_mounted = file_stat.st_uid == 0 and (is_read_only or not file_stat.st_mode & 0o222)
@@ -59,15 +59,15 @@ def read_secret(path: Path) -> bytes:
     """
     try:
         with path.open("rb") as file:
-            problem = permission_problem(path, os.fstat(file.fileno()))
+            mode_and_fix = permission_problem(path, os.fstat(file.fileno()))
             text = file.read()
     except OSError as error:
         raise ConfigError(
             f"{path}: cannot read the cluster secret ({error.strerror}). Restore the file that "
             "the cluster was created with."
         ) from error
-    if problem:
-        raise ConfigError(f"{path}: other users can read the cluster secret {problem}.")
+    if mode_and_fix:
+        raise ConfigError(f"{path}: other users can read the cluster secret {mode_and_fix}.")
     return decode_secret(text.decode("latin-1"), f"{path}: the cluster secret")
 
 

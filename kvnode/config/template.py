@@ -43,8 +43,9 @@ _INITIAL_FORMAT_SETTING_TEXT: Final = """
 initial_format = {}
 """
 
-#: Nodes of earlier releases reject these keys. While a key has its default it is written as a
-#: comment, and so is a table with no other keys, which allows a rolling upgrade and a rollback.
+#: Nodes of earlier releases reject these keys. So a key that has its default value is commented
+#: out, as is a table in which all keys are. Those nodes can then still read the file during a
+#: rolling upgrade or after a rollback.
 _KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
     {
         "documents.content_bytes_max",

@@ -21,8 +21,10 @@ CODEC_ZLIB: Final = 1
 RECORDS_MAX: Final = 1024
 #: The limit on a batch's decompressed size.
 UNPACKED_BYTES_MAX: Final = 1024 * 1024
-#: Bucket numbers take six bytes in the database (``kvnode.storage.keys``), and times take eight.
+#: The exclusive upper limit of a time bucket's number, which takes six bytes in a database key
+#: (``kvnode.storage.keys``).
 BUCKET_NUMBER_LIMIT: Final = 1 << 48
+#: The exclusive upper limit of a time in milliseconds, which takes eight bytes in the database.
 _TIMESTAMP_LIMIT: Final = 1 << 64
 #: Compression is worthwhile only if a batch shrinks to at most this fraction of its size.
 _COMPRESSED_RATIO_MAX: Final = 0.8
@@ -71,7 +73,8 @@ def unpack(codec: object, batch: object) -> list[object]:
     except (ValueError, msgpack.UnpackException) as error:
         raise ValueError(f"the batch of records is malformed: {error}") from error
     if not isinstance(flat, list):
-        raise ValueError("the batch is not a list")  # noqa: TRY004 (bad input, not a caller's bug)
+        problem = f"a batch of records must be a list, but has the type {type(flat).__name__}"
+        raise ValueError(problem)  # noqa: TRY004 (bad input, not a caller's bug)
     return flat
 
 
@@ -109,7 +112,7 @@ def check_bucket(number: object) -> None:
 def check_time(unix_ms: object) -> None:
     if not (isinstance(unix_ms, int) and 0 <= unix_ms < _TIMESTAMP_LIMIT):
         raise ValueError(
-            "the value is not a time in Unix milliseconds (an unsigned 64-bit integer)"
+            "a time in a message must be in Unix milliseconds, as an unsigned 64-bit integer"
         )
 
 

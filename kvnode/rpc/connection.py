@@ -48,18 +48,20 @@ from kvnode.rpc.timers import DeadlineSweep, TimerCoalescer
 from kvnode.security.listener import TLS_FIRST_BYTE, TLS_MISMATCH_REASON
 from kvnode.views.rejections import Rejection, classify_rejection
 
-#: A frame is sent before the end of the tick once this many bytes are queued. This is well below
-#: the frame size limit.
+#: Once this many bytes are queued, they are sent without waiting for the end of the event loop
+#: iteration. This is well below the frame size limit.
 FLUSH_THRESHOLD_BYTES: Final = 256 * 1024
 #: New requests are rejected while more bytes than this are unsent.
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
 #: Replies larger than _SMALL_REPLY_BYTES are dropped while more bytes than this are unsent.
 UNSENT_REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
 _SMALL_REPLY_BYTES: Final = 4096
-#: The error codes for a request that does not fit in a frame, and for a dropped reply.
+#: The error code for a request that does not fit in a frame.
 TOO_LARGE_CODE: Final = "too-large"
+#: The error code that is sent instead of a reply that is too large to send or to queue.
 REPLY_DROPPED_CODE: Final = "reply-dropped"
 HANDSHAKE_TIMEOUT_S: Final = 3.0
+#: The minimum interval between checks of the deadlines of requests in flight.
 _SWEEP_TICK_S: Final = 0.05
 _MESSAGE_OVERHEAD_BYTES: Final = 64
 #: A peer's rejection message is truncated to this many characters.

@@ -34,7 +34,8 @@ _OPS_THAT_NEED_SENDER_NAME: Final = (
     *(Op.FOLLOW, Op.SEEN, Op.FORMAT),
 )
 
-#: Operations that contact further nodes, whose spans join the trace.
+#: The operations whose handlers send requests to other nodes. If such an operation is traced, the
+#: spans of those requests are added to its trace.
 _COORDINATOR_OPS: Final = (Op.CREATE, Op.READ, Op.READ_HERE, Op.DELETE, Op.WRITE_HERE, Op.TAKE)
 #: Operations that can be traced: those that clients wait for, and SHIP, which replicates writes to
 #: other regions.
@@ -107,7 +108,10 @@ class Dispatch:
             message = [*message[:3], peer, *message[3:]]
         handler = self._handlers.get(message[0])
         if handler is None or len(message) < 3:
-            raise ProtocolError(f"{peer} sent an unknown or incomplete operation {message[0]}")
+            raise ProtocolError(
+                f"{peer} sent operation {message[0]}, which is unknown or lacks a request id "
+                "or timeout"
+            )
         request_id, timeout_ms = message[1], message[2]
         if not (isinstance(request_id, int) and isinstance(timeout_ms, int)):
             raise ProtocolError(f"the request id or timeout from {peer} is not an integer")

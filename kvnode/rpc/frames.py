@@ -23,13 +23,15 @@ import msgpack
 FRAME_BYTES_MAX: Final = 1024 * 1024
 #: The payload size limit during the handshake.
 HELLO_BYTES_MAX: Final = 1024
+#: The limit on the messages in a frame, and on the elements of any array in a message.
 MESSAGES_MAX: Final = 65_536
 
-_HEADER: Final = struct.Struct(">II")
+_LENGTH_AND_CRC_HEADER: Final = struct.Struct(">II")
 
 Message = list[Any]
 
-#: A shared packer. ``packb`` creates one per call, which costs as much as encoding a request.
+#: Encodes msgpack with one shared ``Packer``. ``msgpack.packb`` would create a ``Packer`` for each
+#: call, which costs as much as encoding a request.
 _pack: Final = msgpack.Packer().pack
 
 
@@ -49,8 +51,10 @@ def encode_frame(messages: list[Any]) -> bytes:
     """Encode messages as one frame. Raises FrameTooLarge."""
     payload: bytes = _pack(messages)
     if len(payload) > FRAME_BYTES_MAX:
-        raise FrameTooLarge(f"{len(payload)} bytes exceed the frame limit of {FRAME_BYTES_MAX}")
-    return _HEADER.pack(len(payload), crc32c.crc32c(payload)) + payload
+        raise FrameTooLarge(
+            f"the RPC payload has {len(payload)} bytes, but the frame limit is {FRAME_BYTES_MAX}"
+        )
+    return _LENGTH_AND_CRC_HEADER.pack(len(payload), crc32c.crc32c(payload)) + payload
 
 
 class FrameDecoder:
@@ -91,10 +95,10 @@ class FrameDecoder:
             ProtocolError: The frame is too long, its CRC is wrong, or its payload is not an array
                 of arrays that each start with an integer.
         """
-        start = self._offset + _HEADER.size
+        start = self._offset + _LENGTH_AND_CRC_HEADER.size
         if len(self._buffer) < start:
             return None
-        size, crc = _HEADER.unpack_from(self._buffer, self._offset)
+        size, crc = _LENGTH_AND_CRC_HEADER.unpack_from(self._buffer, self._offset)
         if size > self.payload_bytes_max:
             raise ProtocolError(
                 f"a frame of {size} bytes exceeds the limit of {self.payload_bytes_max}"

@@ -35,10 +35,11 @@ from kvnode.topology.rings import LayoutVersion
 from kvnode.views.rejections import Rejection
 
 PROTOCOL_VERSION: Final = 2
-#: The features that all nodes support and document services do not: liveness probes, closing idle
-#: links, and watermark reports. They keep an idle node's cost independent of the cluster size.
+#: The protocol features that all nodes support and document services do not: liveness probes
+#: ("quiet"), closing idle links ("rest"), and combined reports of cross-region replication progress
+#: ("reports"). They keep an idle node's cost independent of the cluster size.
 NODE_FEATURES: Final = ("quiet", "rest", "reports")
-#: The features that advertise support for cluster formats after the oldest one.
+#: Maps a feature such as "format5" to the cluster format that it advertises support for.
 _FORMAT_BY_FEATURE: Final = {
     f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
 }
@@ -52,7 +53,8 @@ CLIENT_NAME_PREFIX: Final = "client/"
 #: The prefix of a nonce that carries feature flags, which are in the following byte. Enough random
 #: bytes remain, because a nonce only needs to be unique.
 FEATURE_NONCE_PREFIX: Final = b"stele+"
-#: Each feature's bit in the flag byte. Features that require TLS have none.
+#: Each feature's bit in the nonce's byte of feature flags. Features that require TLS have no bit,
+#: because with TLS the features are listed in HELLO.
 _FEATURE_BITS: Final = {
     feature: 1 << index
     for index, feature in enumerate((*NODE_FEATURES, "format5", VOTE_MERGE_FEATURE))

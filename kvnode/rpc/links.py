@@ -10,8 +10,8 @@ Dialling
 2. The node with the larger id waits to be dialled. If it waits too long, it sends a *dial-back
    request*: it opens a connection only to ask the peer to dial. The peer then probes its existing
    link, which may be dead, and opens a new one.
-3. If a peer may become idle (rule 5), its link may be unnecessary. Such a peer is dialled after a
-   delay and with a longer backoff, unless a request is waiting for it.
+3. Some peers need no link as long as other nodes report that they are up (rule 5). Such a peer is
+   dialled after a delay and with a longer backoff, unless a request is waiting for it.
 4. All delays have jitter, so that nodes that lost the same peer do not redial it simultaneously.
 
 Idle peers
@@ -50,24 +50,28 @@ from kvnode.tracing import CURRENT_SPAN
 
 DIAL_BACKOFF_MIN_S: Final = 0.05
 DIAL_BACKOFF_MAX_S: Final = 2.0
-#: How long a node waits to be dialled before it sends a dial-back request (rule 2), and the maximum
-#: delay between such requests.
+#: How long a node waits to be dialled before it asks the peer to dial (rule 2).
 DIAL_BACK_WAIT_S: Final = 2.0
+#: The maximum delay between two requests that ask a peer to dial this node.
 DIAL_BACK_BACKOFF_MAX_S: Final = 8.0
-#: How long a node waits for reports that a peer is up before it dials, and the maximum backoff for
-#: such a peer.
+#: The delay before dialling a peer whose link may be unnecessary. If other nodes report the peer as
+#: up in this time, it is not dialled.
 OPTIONAL_LINK_DIAL_DELAY_S: Final = 5.0
+#: The maximum delay between attempts to dial a peer whose link may be unnecessary.
 IDLE_PEER_BACKOFF_MAX_S: Final = 30.0
 #: The time limit for reconnecting to an idle peer.
 RECONNECT_TIMEOUT_S: Final = 3.0
 QUEUED_REQUESTS_MAX: Final = 1024
-#: A link may be closed after this long without a message. Leases are renewed more often.
+#: A link may be closed after this long without a message. Leases are renewed more often than this,
+#: so the links that carry the renewals stay open.
 IDLE_CLOSE_AFTER_S: Final = 90.0
-#: The interval between checks for idle links, and the timeout of a proposal to close one.
+#: The interval between checks for idle links.
 IDLE_CHECK_INTERVAL_S: Final = 15.0
+#: How long a peer has to respond to a proposal to close an idle link.
 _IDLE_CLOSE_TIMEOUT_S: Final = 5.0
 #: The delay between dials when connecting to all idle peers.
 _DIAL_SPACING_S: Final = 0.01
+#: The minimum interval between checks of the deadlines of queued requests.
 _SWEEP_TICK_S: Final = 0.05
 
 
@@ -210,8 +214,7 @@ class IdlePeers:
     def __init__(self, transport: LinkTransport) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport, self._links = transport, transport.links
-        #: The idle peers, the peers that other nodes report as up, and the peers whose links must
-        #: stay open.
+        #: The peers that count as connected although they have no usable link.
         self._idle_peers: dict[NodeId, None] = {}
         self._peers_reported_up: frozenset[NodeId] = frozenset()
         self._persistent_peers: frozenset[NodeId] = frozenset()
@@ -346,6 +349,7 @@ class IdlePeers:
         return node not in self._peers_reported_up or node in self._persistent_peers
 
     def _may_close(self, node: NodeId, link: Connection) -> bool:
+        """Return whether a link has no requests in flight, and is not required to stay open."""
         return not (self.is_persistent(node) or link.in_flight_count)
 
     def _close_idle_links(self) -> None:

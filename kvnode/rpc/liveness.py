@@ -76,8 +76,8 @@ class LivenessMonitor:
     """The base class of the monitors that detect an unresponsive peer on a connection.
 
     Args:
-        probes_first: If false, this end waits slightly longer before it sends a probe. So only one
-            end sends probes when both ends monitor each other.
+        probes_first: Whether this end sends the probes if both ends monitor each other. The other
+            end waits slightly longer, so it receives a probe before its own is due.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class LivenessMonitor:
         self._clock = clock
         self._connection = connection
         self._coalescing = coalescing
-        self._probe_after_s = (
+        self._silence_before_probe_s = (
             HEARTBEAT_INTERVAL_S if probes_first else HEARTBEAT_INTERVAL_S + _ACCEPTOR_PROBE_DELAY_S
         )
         self._timer: asyncio.TimerHandle | None = None
@@ -110,7 +110,7 @@ class LivenessMonitor:
         """
 
     def on_partial_frame(self) -> None:
-        """Handle the arrival of a further part of an incomplete frame."""
+        """Called when data has arrived but its frame is still incomplete."""
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -173,13 +173,15 @@ class ProbeMonitor(LivenessMonitor):
     """Detects an unresponsive peer by sending probes on demand, without periodic heartbeats."""
 
     _is_watched = False
-    #: Silence before this time is ignored.
+    #: When monitoring started or restarted. The peer's silence is measured from no earlier than
+    #: this.
     _monitoring_since_s = 0.0
     #: When the last routine probe was sent.
     _last_probe_at_s = 0.0
     #: When the peer became suspect and was probed; None if it is not suspect.
     _suspected_since_s: float | None = None
-    #: Whether other nodes must be notified, because this watcher raised the suspicion itself.
+    #: Whether to notify other nodes if the suspect peer does not respond. This is set by
+    #: ``suspect(report=True)``, which a connection calls when its own requests are late.
     _must_report_suspicion = False
     _timer_due_s = 0.0
 
@@ -262,7 +264,7 @@ class ProbeMonitor(LivenessMonitor):
         from_s = self._silence_start_s()
         if self._last_probe_at_s >= from_s:
             return self._last_probe_at_s + PROBE_TIMEOUT_S
-        return self._coalesced_due_s(from_s + self._probe_after_s)
+        return self._coalesced_due_s(from_s + self._silence_before_probe_s)
 
     def _schedule_check(self) -> None:
         due_times_s = []

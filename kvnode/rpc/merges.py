@@ -31,15 +31,18 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import OpenSpan
 
-#: How long a batch waits for more records. The event loop's timers resolve milliseconds.
+#: How long a batch waits for more records if a sender is waiting for the response. The event loop's
+#: timers have a resolution of one millisecond.
 BATCH_DELAY_S: Final = 0.001
+#: How long a batch waits for more records if no sender is waiting for the response.
 DEFERRED_BATCH_DELAY_S: Final = 0.004
-#: A batch of this size is sent before the tick ends.
+#: The size limit of a batch. A full batch is sent without waiting for the scheduled flush.
 BATCH_BYTES_MAX: Final = 192 * 1024
 _RECORD_OVERHEAD_BYTES: Final = 32
 
 
-#: Records share a batch if they have the same recipient, hint target, ``sender_purged`` and
+#: Records share a batch if these values are equal: the recipient, the replica for which the
+#: recipient stores hints, the argument ``sender_purged`` of ``MergeBatcher.send``, and the
 #: operation.
 _BatchKey = tuple[NodeId, NodeId | None, int | None, Op]
 
@@ -82,6 +85,7 @@ class _Batch:
         self.senders: list[tuple[MergeResponseHandler, ReplicaTarget, int]] = []
         self.size_bytes = 0
         self.deadline_s = 0.0
+        #: Whether the replica may delay its commit, because no sender is waiting for the response.
         self.deferrable = True
         #: The spans that wait for the response.
         self.spans: list[OpenSpan] = []
@@ -133,8 +137,9 @@ class MergeBatcher:
         self._transport = transport
         self._batches: dict[_BatchKey, _Batch] = {}
         self._last_flush_s = -inf
-        #: The next flush, if it is scheduled, and whether an urgent sender waits for it.
+        #: The next flush, or None if none is scheduled.
         self._flush_handle: asyncio.Handle | None = None
+        #: Whether a sender is waiting for the response to a batch of the next flush.
         self._is_response_awaited = False
 
     def send(
@@ -158,8 +163,8 @@ class MergeBatcher:
 
         Args:
             flat: Alternating ids and encoded records, at most MERGE_RECORDS_MAX of each.
-            awaited: How many of the first targets the sender waits for. The other targets may delay
-                their commit.
+            awaited: The sender waits for the responses of the first ``awaited`` targets. The other
+                targets may delay their commit.
             sender_purged: How far this node has purged the partition's tombstones. Passing it
                 asserts that this node has just compared the partition with the target, as in an
                 anti-entropy repair (see PROTOCOL.md).

@@ -45,6 +45,7 @@ class Op(IntEnum):
     # Between replicas.
     #: Stores records on a replica.
     MERGE = 16
+    #: Reads one record from a replica.
     FETCH = 17
     #: Asks a replica to vote on which content is stored for an idempotency key.
     VOTE = 20
@@ -53,8 +54,11 @@ class Op(IntEnum):
     VOTE_MERGE = 64
 
     # Read-once (kvnode.replica.reservations). Only in cluster format 5, as is TAKE.
+    #: Reserves a document on a replica, so that only one TAKE can return it.
     RESERVE = 60
+    #: Replaces a reserved document with a tombstone, which erases its content.
     CONSUME = 61
+    #: Cancels a reservation, and leaves the document unchanged.
     RELEASE = 62
 
     # Membership and failure detection (kvnode.services.membership.gossip).
@@ -71,47 +75,58 @@ class Op(IntEnum):
     REST = 44
     #: Subscribes to the list of live nodes in the receiver's region.
     FOLLOW = 45
-    #: Sends that list to a subscriber when it changes.
+    #: Sends the list of a region's live nodes to a FOLLOW subscriber when the list changes.
     SEEN = 46
     #: Reports that a node of another region has become unresponsive.
     SILENT = 50
 
     # Anti-entropy (kvnode.services.repair.exchange).
+    #: Compares the Merkle tree roots of partitions, and returns the roots that differ.
     COMPARE = 21
+    #: Fetches the digests of the children of some branches of a Merkle tree.
     TREE = 22
+    #: Fetches the digests of a partition's time buckets of expiring and deleted records.
     BUCKETS = 23
     #: Lists the ids and digests of the records in a range.
     PAGE = 24
 
     # Purging tombstones (kvnode.services.removal.purge).
-    #: Proposes a purge, which the receiver may veto.
+    #: Proposes a tombstone purge. The receiver vetoes it, or durably records its agreement.
     PROMISE = 25
+    #: Announces a tombstone purge to which the nodes have agreed.
     PURGED = 26
 
     # Detecting an old or empty disk (kvnode.services.membership.checkin).
+    #: Compares the sender's history of starts with the history that the receiver has stored.
     CHECKIN = 27
 
     # Between regions (kvnode.services.regions).
     #: Replicates a batch of records to another region.
     SHIP = 28
+    #: Reports a watermark: a time before which all writes that the sender coordinated have been
+    #: stored in the receiver's region.
     WATERMARK = 29
     #: Sends the watermarks of many nodes at once, in a large cluster.
     REPORT = 47
     #: Asks whether anti-entropy repair of partitions has run since an earlier such request.
     COMPARED_SINCE = 30
-    #: Announces which regions are declared gone.
+    #: Announces which regions are active, and which an operator has declared permanently lost.
     STANDING = 36
 
     # Client requests that involve other regions (kvnode.coordinator.regions).
-    #: A read and a write that the receiver coordinates in its own region only.
+    #: A read that the receiver coordinates in its own region only.
     READ_HERE = 31
+    #: A write that the receiver coordinates in its own region only.
     WRITE_HERE = 35
 
     # The access registry (kvnode.services.access). Only over TLS.
+    #: Pushes registry entries: issued and revoked tokens, quotas and node addresses.
     ACCESS = 39
+    #: Fetches one page of the receiver's access registry.
     ACCESS_PAGE = 40
 
     # Layout changes (kvnode.services.layout.phases).
+    #: Exchanges the regions' layouts, and each member's progress in rebalancing.
     LAYOUT = 38
 
     # The cluster's format (kvnode.services.membership.upgrade). Only to nodes with format 5.
@@ -124,14 +139,17 @@ class Op(IntEnum):
     CREATE = 32
     READ = 33
     DELETE = 34
+    #: Reads a document and erases it, so that it is returned at most once.
     TAKE = 63
 
     # For operators (kvnode.replica.handlers and kvnode.admin.traces).
+    #: Fetches the state of one document on the receiver's disk, without its content.
     INSPECT = 48
     #: Fetches recorded spans.
     TRACES = 49
 
     # For ``stele erase`` (kvnode.services.removal.receipts).
+    #: Removes a document's content from all of the receiver's database files.
     ERASE = 70
 
 
@@ -140,7 +158,7 @@ class FetchResult(IntEnum):
     """The status in a replica's response to FETCH, which reads one record."""
 
     FOUND = 0
-    #: The stored record has exactly the header that was in the request.
+    #: The stored record has the same header as the record that the requester already has.
     SAME = 1
     #: The node is an authoritative replica, and has no record.
     ABSENT = 2
@@ -153,7 +171,7 @@ class ReserveResult(IntEnum):
     """The status in a replica's response to RESERVE, the first step of a read-and-erase."""
 
     GRANTED = 0
-    #: Try again: another take has the reservation, or the request names an outdated layout.
+    #: Retry: another TAKE request has reserved the document, or the sender's layout is outdated.
     BUSY = 1
     #: The replica has a tombstone, or may not take part in the quorum.
     REFUSED = 2
@@ -217,7 +235,7 @@ RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
 
 
 def validate_response(op: Op, fields: Fields) -> str:
-    """Validate a response, and return a description of the problem or an empty string."""
+    """Return a description of what is wrong with a response, or "" if it is valid."""
     expected = RESPONSE_TYPES.get(op)
     if expected is None:
         return ""

@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 from kvnode.log import Sampler
 from kvnode.views.rejections import Rejection
 
-#: How long a rejection stays current. A rejected peer redials and is rejected again sooner.
+#: How long a rejection is shown to operators. If the problem persists, the peer redials and is
+#: rejected again within this time.
 REJECTION_TTL_S: Final = 10.0
 #: The minimum interval between log lines for the same rejection.
 REPEAT_LOG_INTERVAL_S: Final = 60.0
@@ -43,7 +44,7 @@ def outdated_release_refusal(peer: str, supported: int, required: int) -> Refusa
     return Refusal(reason, Rejection.CLUSTER_FORMAT)
 
 
-class _Entry(NamedTuple):
+class _PeerRejection(NamedTuple):
     refusal: Refusal
     recorded_at_s: float = -inf
     #: The reason that was last logged, and when.
@@ -55,7 +56,7 @@ class RecentRejections:
     """The latest handshake failure of each peer, with rate-limited logging."""
 
     def __init__(self) -> None:
-        self._entries_by_peer: dict[str, _Entry] = {}
+        self._entries_by_peer: dict[str, _PeerRejection] = {}
         self._log_sampler = Sampler(per_s=1)
 
     def record_and_should_log(self, peer: str, refusal: Refusal, now_s: float) -> bool:
@@ -65,7 +66,7 @@ class RecentRejections:
             peer: The node that was dialled, or the name that the peer claims; empty if neither is
                 known.
         """
-        before, reason = self._entries_by_peer.pop(peer, _Entry(refusal)), refusal.reason
+        before, reason = self._entries_by_peer.pop(peer, _PeerRejection(refusal)), refusal.reason
         is_new = (
             reason != before.last_logged_reason
             or now_s - before.last_logged_at_s >= REPEAT_LOG_INTERVAL_S
@@ -74,7 +75,7 @@ class RecentRejections:
         logged, last_logged_at_s = (
             (reason, now_s) if is_logged else (before.last_logged_reason, before.last_logged_at_s)
         )
-        self._entries_by_peer[peer] = _Entry(refusal, now_s, logged, last_logged_at_s)
+        self._entries_by_peer[peer] = _PeerRejection(refusal, now_s, logged, last_logged_at_s)
         if len(self._entries_by_peer) > _PEERS_MAX:
             del self._entries_by_peer[next(iter(self._entries_by_peer))]
         return is_logged

@@ -86,7 +86,7 @@ class FailoverResult(NamedTuple):
 
     #: The first response, or else the last node's failure.
     outcome: ResponseOrFailure
-    #: Whether a skipped node may have executed the request.
+    #: Whether a node whose attempt failed may have executed the request anyway.
     maybe_applied: bool
 
     @property

@@ -100,6 +100,7 @@ class DeadlineSweep:
         return self._entries.pop(number, None)
 
     def drain(self) -> list[DeadlineEntry]:
+        """Remove and return all entries, without expiring them."""
         entries, self._entries = self._entries, {}
         self._cancel_timer()
         return list(entries.values())

@@ -84,11 +84,12 @@ UNAUTHENTICATED_CONNECTIONS_MAX: Final = 32
 
 #: Handles a request, given its connection and peer. The response must use the same connection.
 OnRequest = Callable[[Connection, str, Message], None]
+#: Called with a peer, whether it is now connected, and the reason for the change.
 OnPeerChange = Callable[[NodeId, bool, str], None]
-#: These requests are accepted from every linked peer. Two of them can change the result of
-#: ``may_communicate``, and the others carry state that applies in every region.
+#: These requests are accepted even from a peer that ``may_communicate`` bans. STANDING and LAYOUT
+#: can lift the ban, and ACCESS and FORMAT carry state that applies in every region.
 _ALWAYS_ACCEPTED_OPS: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS, Op.FORMAT)
-#: The number of header fields in a request.
+#: A request starts with its operation, request id and timeout.
 _REQUEST_HEADER_FIELD_COUNT: Final = 3
 
 
@@ -164,9 +165,9 @@ class Transport:
         self._rejections = RecentRejections()
         #: The intended peer of each outgoing connection.
         self._dialled_peers: dict[Connection, NodeId] = {}
-        #: The connection of each linked peer.
+        #: The authenticated connection to each peer, even if it is banned or about to close.
         self.links: dict[NodeId, Connection] = {}
-        #: The connection of each connected peer, a subset of ``links``. Requests use these.
+        #: The subset of ``links`` on which requests may be sent.
         self.usable_links: dict[NodeId, Connection] = {}
         #: The peers whose liveness is monitored continuously.
         self._watched_peers: frozenset[NodeId] = frozenset()
@@ -224,7 +225,7 @@ class Transport:
         await self._server.start(host, port)
 
     def dial_all(self) -> None:
-        """Start dialling all peers (rule 1)."""
+        """Enable dialling, and start establishing a link to every peer that needs one."""
         self.dialer.is_enabled = True
         for node in self._addresses:
             self.dialer.schedule_dial(node)
@@ -321,8 +322,8 @@ class Transport:
     def is_secure(self) -> bool:
         """Whether this process belongs to a secure cluster, which uses TLS between nodes.
 
-        This checks for a release string, which is passed only in a secure cluster. It does not
-        check for TLS contexts, because simulated secure clusters have none.
+        The constructor's ``release`` argument is non-empty only in a secure cluster, so it serves
+        as the indicator. The ``tls`` argument cannot, because simulated secure clusters omit it.
         """
         return bool(self._release)
 
@@ -373,8 +374,8 @@ class Transport:
     ) -> None:
         """Send a request on every link, or only to the peer ``only``.
 
-        If the request fails, its connection is closed, so that the peer cannot receive later
-        messages without this one.
+        If the request to a peer fails, the link to that peer is closed. Otherwise the peer could
+        receive later messages although it has missed this request.
 
         Args:
             size_bytes: The approximate size of the fields.
@@ -384,7 +385,9 @@ class Transport:
             list(links.values()) if only is None else [links[only]] if only in links else []
         )
         for link in recipients:
-            link.request(op, deadline_s, fields, size_bytes, partial(_close_on_failure, link))
+            link.request(
+                op, deadline_s, fields, size_bytes, partial(_close_link_if_request_failed, link)
+            )
 
     def apply_communication_policy(self) -> None:
         """Disconnect the peers that ``may_communicate`` now bans, and connect those it allows."""
@@ -673,6 +676,6 @@ def _enable_tcp_keepalive(link_socket: TransportSocket) -> None:
     link_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, TCP_KEEPALIVE_IDLE_S)
 
 
-def _close_on_failure(link: Connection, outcome: ResponseOrFailure) -> None:
+def _close_link_if_request_failed(link: Connection, outcome: ResponseOrFailure) -> None:
     if isinstance(outcome, RpcFailure):
         link.close(f"a required message to the peer failed: {outcome.code}")

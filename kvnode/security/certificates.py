@@ -40,7 +40,8 @@ class PresentedCertificates(NamedTuple):
     """The TLS certificates that a process presents to its peers and clients."""
 
     cluster_credentials: Credentials
-    #: A separate certificate and key for the HTTP API. If empty, ``own`` is used there too.
+    #: An optional separate certificate and key for the HTTP API. If they are empty, the HTTP API
+    #: uses ``cluster_credentials``.
     certificate: str = ""
     key: str = ""
 
@@ -188,9 +189,9 @@ class Certificates:
             raise ValueError("the certificate was not issued by this cluster's CA") from error
         subject = certificate_subject(own.certificate)
         if subject is None or subject != self._subject:
-            whose = f"{subject.kind} {subject.name}" if subject else "an unknown subject"
+            actual_subject = f"{subject.kind} {subject.name}" if subject else "an unknown subject"
             raise ValueError(
-                f"the certificate was issued to {whose}, "
+                f"the certificate was issued to {actual_subject}, "
                 f"but this process is {self._subject.kind} {self._subject.name}"
             )
 

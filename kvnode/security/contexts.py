@@ -44,8 +44,9 @@ class NodeContexts:
         *self._newest_contexts, self.rpc_client_context = self._build_contexts(
             own, certificate, key
         )
-        #: The contexts to give to the listeners, once. Nodes must present a certificate, operators
-        #: may present one or send a token, and clients of the HTTP API send tokens.
+        #: The contexts with which the listeners are created. They stay valid after a renewal. The
+        #: RPC port requires a client certificate, the operations port accepts a certificate or a
+        #: token, and the HTTP API uses only tokens.
         self.rpc_server_context, self.ops_server_context, self.http_server_context = (
             self._newest_contexts
         )

@@ -15,12 +15,12 @@ import msgspec
 Kind = Literal["node", "service", "operator"]
 #: A DNS name in every node's certificate, for load balancers that cannot verify the URI.
 SHARED_NODE_DNS_NAME: Final = "node.stele.internal"
-#: The listen address of a node that has a host name. The name may also resolve to IPv6, so this
-#: then means all addresses of both families.
+#: The listen address of a node that is configured with a host name instead of an IP address. The
+#: name may also resolve to IPv6, so such a node listens on all IPv4 and IPv6 addresses.
 ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes authenticate every peer)
 #: Certificates are backdated by this much, to tolerate clock skew.
 CERTIFICATE_BACKDATING_S: Final = 86_400
-_SCHEME: Final = "stele"
+_SUBJECT_URI_SCHEME: Final = "stele"
 _NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 #: The advice in an error message about a name that fails ``is_valid_name``.
 NAME_RULE: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
@@ -55,7 +55,7 @@ class Subject(NamedTuple):
 
 
 def subject_uri(subject: Subject) -> str:
-    return f"{_SCHEME}://{subject.cluster_id}/{subject.kind}/{subject.name}"
+    return f"{_SUBJECT_URI_SCHEME}://{subject.cluster_id}/{subject.kind}/{subject.name}"
 
 
 def is_valid_name(text: str) -> bool:
@@ -74,7 +74,7 @@ def operator_revocation_name(name: str) -> str:
 def parse_subject(uri: str) -> Subject | None:
     scheme, _, rest = uri.partition("://")
     parts = rest.split("/")
-    if scheme != _SCHEME or len(parts) != 3:
+    if scheme != _SUBJECT_URI_SCHEME or len(parts) != 3:
         return None
     cluster_id, kind, name = parts
     return Subject(kind, cluster_id, name)

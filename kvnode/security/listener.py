@@ -81,6 +81,7 @@ class SecureServer(msgspec.Struct, eq=False):
     context: ssl.SSLContext
     #: The response to a client that does not use TLS.
     plaintext_response: bytes = b""
+    #: Called with the client's address and the reason after a failed TLS handshake.
     on_refused: Callable[[str, str], None] = lambda *_: None
     #: The limit on concurrent handshakes (rule 2).
     handshakes_max: int = HANDSHAKES_MAX

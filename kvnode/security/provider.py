@@ -45,6 +45,7 @@ class UnusableKeySet(Exception):
 
 
 class _Key(msgspec.Struct, frozen=True):
+    #: The key id, which a token gives in its ``kid`` header.
     name: str | None
     algorithm: str
     key: PublicKey
@@ -126,7 +127,9 @@ def _parse_key_set(published: bytes) -> tuple[_Key, ...]:
             and not (isinstance(key.key, RSAPublicKey) and key.key.key_size < _RSA_BITS_MIN)
         )
     except (jwt.PyJWTError, *_MALFORMED_KEY_ERRORS) as error:
-        raise UnusableKeySet("This is not a JSON Web Key Set (RFC 7517).") from error
+        raise UnusableKeySet(
+            "The identity provider's response or key file is not a JSON Web Key Set (RFC 7517)."
+        ) from error
     if not keys:
         raise UnusableKeySet(f"The key set has no signing key for {', '.join(ALGORITHMS)}.")
     if len(keys) > KEYS_MAX:

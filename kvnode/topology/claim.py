@@ -76,12 +76,13 @@ HoldersByPartition = tuple[tuple[int, ...], ...]
 
 #: A set of nodes, as a bit mask.
 _NodeMask = int
-#: The node that gives up a slot; ``_EMPTY_SLOT`` if the slot is vacant.
+#: The node that gives up a replica slot in a move, or ``_EMPTY_SLOT`` if no node held the slot.
 _SourceNode = int
 _EMPTY_SLOT: Final = -1
-#: The possible costs of a single step.
+#: A move costs 1 if it copies a replica to a new node, -1 if it undoes such a move, and otherwise
+#: 0.
 _POSSIBLE_MOVE_COSTS: Final = (-1, 0, 1)
-#: For each cost, the nodes that may take a slot.
+#: The nodes that may take a replica slot at a cost of -1, 0 and 1, in that order.
 _CandidatesByCost = tuple[_NodeMask, _NodeMask, _NodeMask]
 
 
@@ -311,20 +312,22 @@ class _Assignment:
                 if fits and self.partition_count_by_node[node] < quotas[node]:
                     holders.append(node)
                     self.partition_count_by_node[node] += 1
-        #: All partitions in the order of rule 6, with the cached results of
-        #: ``_candidates_by_cost``.
+        #: The cached results of ``_candidates_by_cost`` for every partition. The partition whose
+        #: holders changed least recently comes first, so that it wins ties (rule 6).
         self._candidate_cache_by_partition: dict[int, dict[_SourceNode, _CandidatesByCost]] = {
             partition: {} for partition in range(len(before))
         }
-        #: The partitions with an empty slot, in the same order, with the nodes that may take it.
+        #: Maps each partition with an empty replica slot to the nodes that may take the slot. The
+        #: least recently changed partition comes first.
         self._unfilled_partitions = {
             partition: self._candidates_by_cost(partition, _EMPTY_SLOT)
             for partition, holders in enumerate(self.holders)
             if len(holders) < slots_per_partition
         }
-        #: The cache of ``_direct_candidates`` for the current cost: the nodes that can join a
-        #: partition, keyed by the first such partition, and the nodes that can join none.
+        #: The move cost for which ``_direct_candidates`` has cached the next three attributes.
         self._cost_of_cached_candidates = 0
+        #: The nodes that can fill an empty slot directly, by the first partition that they can
+        #: join.
         self._cached_direct_candidates: dict[int, _NodeMask] = {}
         self._nodes_with_direct_move: _NodeMask = 0
         self._nodes_without_direct_move: _NodeMask = 0

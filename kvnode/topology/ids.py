@@ -15,9 +15,9 @@ Rules: tenant isolation
 4. Each tenant has a secret bit mask, and a document is stored under its id XOR that mask. If a
    tenant requests another tenant's id, it therefore finds nothing. The default tenant's mask is 0.
 5. A mask changes only 58 bits of an id, and keeps the timestamp, version, variant and tail. The
-   timestamp is kept because replicas use it to recognise a new id without a disk read. The 58 bits
-   also suffice for an id that is derived from an idempotency key, because that id is a hash that
-   includes the tenant's name.
+   timestamp is kept because replicas use it to recognise a new id without a disk read. An id that
+   is derived from an idempotency key gets the same mask. That is enough to isolate tenants, because
+   such an id is a hash that already includes the tenant's name.
 6. Anyone who knows an id both masked and unmasked can compute the mask, and can address other
    tenants' documents. So clients must never see stored ids.
 
@@ -39,7 +39,8 @@ DOCUMENT_ID_BYTES: Final = 16
 #: Random bytes that ``uuid7`` consumes.
 UUID7_RANDOM_BYTES: Final = 10
 _UUID7_RANDOM_BITS: Final = 8 * UUID7_RANDOM_BYTES
-#: The bits between time and tail that are random in a UUIDv7, and may be masked (rule 5).
+#: The bits of an id that a tenant's mask may change: the random bits of a UUIDv7, except for the
+#: last 16, which select the partition (rule 5).
 _MASKABLE_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
 #: The version and the variant of a UUIDv7.
 _UUID7_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000

@@ -89,13 +89,15 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     phase: Phase
     copies: Annotated[int, Meta(ge=1)]
     members: Annotated[tuple[NodeSettings, ...], Meta(min_length=1, max_length=NODES_MAX)]
-    #: Owners before this step and after it; equal when the phase is STABLE.
+    #: The owners of each partition before the current rebalancing step.
     old: Owners
+    #: The owners after the current rebalancing step. Equal to ``old`` when the phase is STABLE.
     new: Owners
     #: The owners at the end of the whole change, which may take further steps.
     target: Owners
-    #: The nodes that this change adds to the region, and the nodes that it removes.
+    #: The nodes that the current layout change adds to the region.
     joining: tuple[NodeId, ...] = ()
+    #: The nodes that the current layout change removes from the region.
     leaving: tuple[NodeId, ...] = ()
 
     def __post_init__(self) -> None:
@@ -204,6 +206,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
 def _partitions_owned_only_in_first(
     here: Owners, there: Owners, node: NodeId
 ) -> tuple[PartitionId, ...]:
+    """Return the partitions that ``node`` owns in ``here`` but not in ``there``."""
     return tuple(
         PartitionId(partition)
         for partition, (replicas, others) in enumerate(zip(here, there, strict=True))
@@ -319,6 +322,7 @@ def next_phase_layout(layout: Layout, done: Container[NodeId]) -> Layout | None:
 
 
 def _next_step_layout(layout: Layout) -> Layout:
+    """Return the layout that starts the next rebalancing step, or a stable one after the last."""
     if layout.is_last_step:
         staying = tuple(member for member in layout.members if member.node_id not in layout.leaving)
         return msgspec.structs.replace(

@@ -50,17 +50,19 @@ from msgspec import Meta
 
 from kvnode.topology.ids import NodeId
 
-#: The limit on rows per message.
+#: The limit on the member states or liveness queries in one gossip message.
 MEMBERS_PER_MESSAGE_MAX: Final = 1024
-#: After this many intervals without contact, a member is queried, then suspected, then declared
-#: dead. A process has time to restart before it is suspected.
+#: After this many gossip intervals without contact, other nodes are asked if a member is alive.
 INTERVALS_UNTIL_LIVENESS_QUERY: Final = 2.0
+#: After this many gossip intervals without contact, a member becomes suspect. This leaves a process
+#: enough time to restart.
 INTERVALS_UNTIL_SUSPECT: Final = 4.0
 INTERVALS_UNTIL_DEAD: Final = 30.0
 #: After a member has responded to a liveness query, it is not queried again for this many
 #: intervals.
 QUERY_COOLDOWN_INTERVALS: Final = 10.0
-#: A longer gap between checks means that this process was paused.
+#: If the gap between two timeout checks exceeds both this many gossip intervals and
+#: PROCESS_PAUSE_THRESHOLD_MIN_S, this process is assumed to have been paused.
 PROCESS_PAUSE_THRESHOLD_INTERVALS: Final = 5.0
 PROCESS_PAUSE_THRESHOLD_MIN_S: Final = 0.5
 
@@ -123,7 +125,7 @@ LivenessQueries = Annotated[tuple[LivenessQuery, ...], Meta(max_length=MEMBERS_P
 
 
 class MemberChanged(msgspec.Struct, frozen=True, gc=False):
-    """A change of a member's status. ``inactive_for_s`` is its time without activity."""
+    """A change of a member's status, and how long the member had been inactive by then."""
 
     node: NodeId
     before: Status
@@ -134,7 +136,7 @@ class MemberChanged(msgspec.Struct, frozen=True, gc=False):
 class Membership:
     """One node's view of all members, including itself.
 
-    ``now_s`` is a reading of a monotonic clock in every method that takes it.
+    In all methods, the argument ``now_s`` is the current time of a monotonic clock.
     """
 
     def __init__(
@@ -161,15 +163,16 @@ class Membership:
             name: Member(name, incarnation if name == node else 0, 0, Status.ALIVE, 0)
             for name in sorted({*peers, node})
         }
-        #: When each disconnected member last showed activity. After a refutation this may be in the
-        #: future, which postpones the next liveness query.
+        #: When each disconnected member last showed activity. After a member has responded to a
+        #: liveness query, the time may be in the future, which postpones the next query.
         self._inactive_since_s = {peer: now_s for peer in self._members if peer != node}
         #: By node, the (incarnation, heartbeat) in the latest liveness query.
         self._queried_heartbeats: dict[NodeId, tuple[int, int]] = {}
         #: The updates to push to the neighbours immediately.
         self._urgent_updates: dict[NodeId, Member] = {}
         self._cached_state_hash = b""
-        #: The members that are alive, including this node. Use it only for membership tests.
+        #: The members that are alive, including this node. Use it only with ``in``, because its
+        #: iteration order is not deterministic.
         self.up = frozenset(self._members)
 
     def members(self) -> tuple[Member, ...]:

@@ -30,7 +30,7 @@ import msgspec
 
 from kvnode.topology.ids import NodeId, PartitionId
 
-#: A partition tolerates this many failed fallback nodes. A longer list would only cost memory.
+#: The limit on a partition's list of fallback nodes. A longer list would only waste memory.
 FALLBACK_NODES_MAX: Final = 99
 
 #: The primaries of each partition, in preference order.
@@ -113,8 +113,8 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
     ) -> float:
         """Return the fraction of partitions in which at least ``required`` replicas are up.
 
-        Only replicas that serve reads count. A partition with fewer such replicas than ``required``
-        needs all of them.
+        Only replicas that serve reads count. If a partition has fewer than ``required`` such
+        replicas, it counts only if all of them are up.
         """
         served = 0
         for partition, primaries in enumerate(self.owners):

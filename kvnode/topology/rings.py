@@ -40,6 +40,7 @@ class Rings:
         return Rings(self.layouts.values(), self.region_of)
 
     def adopt(self, layout: Layout) -> None:
+        """Replace a region's layout and ring, without checking that ``layout`` is newer."""
         self.layouts[layout.region] = layout
         self._versions[layout.region] = (layout.region, layout.epoch, layout.digest())
         self.by_region[layout.region] = layout.ring()

@@ -52,6 +52,7 @@ class ReplicationSettings(_SettingsTable, frozen=True, kw_only=True):
     copies: Annotated[int, Meta(ge=1, le=9)] = 3
     read_quorum: Quorum = "one"
     write_quorum: Quorum = "one"
+    #: Whether hints on fallback nodes count towards the write quorum (a sloppy quorum).
     sloppy: bool = True
     partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)] = 256
 
@@ -59,8 +60,10 @@ class ReplicationSettings(_SettingsTable, frozen=True, kw_only=True):
 class DocumentSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[documents]``: the content size limit, and the default TTL of objects."""
 
-    #: The limits are V1_CONTENT_BYTES_MAX and CONTENT_BYTES_MAX of ``kvnode.record``.
+    #: The allowed range is from ``kvnode.record.V1_CONTENT_BYTES_MAX`` to
+    #: ``kvnode.record.CONTENT_BYTES_MAX``.
     content_bytes_max: Annotated[int, Meta(ge=2048, le=1_000_000)] = 2048
+    #: The default TTL of a document that is stored with ``PUT /objects/KEY``; 0 means no expiry.
     object_ttl_s: Annotated[int, Meta(ge=0, le=100 * 366 * 24 * 3600)] = 0
 
 
@@ -71,13 +74,16 @@ class StorageSettings(_SettingsTable, frozen=True, kw_only=True):
     #: The ballast is reserved disk space. It must cover two write buffers of 64 MiB: LevelDB
     #: flushes one when it reopens after a full disk, and the deletes that follow need another.
     ballast_bytes: _Bytes = 160 * 1024 * 1024
+    #: A node with less free disk space than this rejects new documents.
     disk_low_bytes: _Bytes = 256 * 1024 * 1024
 
 
 class HintSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[hints]``: the limits of hinted handoff."""
 
+    #: Hints that are older than this are dropped.
     window_s: _PositiveSeconds = 10_800.0
+    #: The size limit of the hints that a node holds for one other node.
     target_bytes_max: _Bytes = 256 * 1024 * 1024
     total_bytes_max: _Bytes = 1024 * 1024 * 1024
     rate_bytes_per_s: Annotated[int, Meta(ge=1024)] = 8 * 1024 * 1024
@@ -87,9 +93,11 @@ class LifecycleSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[lifecycle]``: tombstone retention, erasure, purging and the allowed clock skew."""
 
     tombstone_retention_s: _PositiveSeconds = 2_592_000.0
-    #: None keeps the content for as long as the tombstone.
+    #: How long a deleted document can be recovered. None means for as long as its tombstone is
+    #: kept.
     recovery_window_s: Annotated[float, Meta(ge=0)] | None = None
     erasure_deadline_s: _PositiveSeconds = 86_400.0
+    #: Expired documents and old tombstones are purged in time buckets of this length.
     purge_bucket_s: Annotated[float, Meta(ge=0.001)] = 3_600.0
     sweep_interval_s: _PositiveSeconds = 60.0
     clock_skew_max_s: Annotated[float, Meta(ge=0)] = 5.0
@@ -113,7 +121,9 @@ class RegionSettings(_SettingsTable, frozen=True, kw_only=True):
     outbox_bytes_max: _Bytes = 1024 * 1024 * 1024
     #: The maximum is below the RPC frame size limit.
     batch_bytes_max: Annotated[int, Meta(ge=4096, le=512 * 1024)] = 192 * 1024
+    #: How often a node sends new writes to the other regions.
     ship_interval_s: _PositiveSeconds = 0.2
+    #: The interval of anti-entropy repair between regions.
     compare_interval_s: _PositiveSeconds = 3_600.0
 
 
@@ -154,6 +164,7 @@ class TraceSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[trace]``: trace sampling and export."""
 
     sample_ratio: Annotated[float, Meta(ge=0, le=1)] = 0.001
+    #: The limit on the traces that a node starts per second.
     per_s_max: Annotated[int, Meta(ge=0)] = 50
     slow_ms: Annotated[int, Meta(ge=1)] = 250
     otlp_endpoint: Annotated[str, Meta(pattern=r"^(https?://\S+)?\Z")] = ""
@@ -181,6 +192,7 @@ class AuthSettings(_SettingsTable, frozen=True, kw_only=True):
     audience: str = ""
     scope_claim: str | tuple[str, ...] = "scope"
     tenant_claim: str = "tenant"
+    #: Whether ``/metrics`` is served without a token.
     metrics_open: bool = False
 
 
@@ -238,8 +250,9 @@ class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
     secure: bool = False
     #: Whether nodes without ``secure`` may listen on addresses other than loopback.
     insecure: bool = False
-    #: The format of a newly created database, until its peers report a later one. Cluster files of
-    #: earlier releases lack the key, so an empty disk can't finalize their upgrade.
+    #: The cluster format that a node with a new database uses until its peers report a later one.
+    #: Cluster files of earlier releases lack this key and get the oldest format. Otherwise a node
+    #: that starts with an empty disk would finalize the cluster's upgrade by accident.
     initial_format: Annotated[int, Meta(ge=OLDEST_FORMAT, le=NEWEST_FORMAT)] = OLDEST_FORMAT
     replication: ReplicationSettings = ReplicationSettings()
     documents: DocumentSettings = DocumentSettings()

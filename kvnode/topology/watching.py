@@ -26,11 +26,13 @@ from kvnode.topology.ids import NodeId
 
 #: Up to this cluster size, every node can send a message to every other node each second.
 SMALL_CLUSTER_NODES_MAX: Final = 16
-#: In a larger cluster, idle links between regions may be closed (``kvnode.rpc.links``).
+#: Up to this cluster size, every node keeps a link to every other node. In a larger cluster, idle
+#: links between regions may be closed (``kvnode.rpc.links``).
 FULL_MESH_NODES_MAX: Final = 33
-#: How many of a region's nodes monitor each remote region (rule 5).
+#: In a very large cluster, how many of a region's nodes monitor each remote region (rule 5).
 MONITORS_PER_REMOTE_REGION: Final = 3
-#: With two circles a node has at most four neighbours, and is cut off only if all of them fail.
+#: The number of hash orders (circles) in which a node monitors its predecessor and successor. With
+#: two, a node has at most four neighbours, and is cut off only if all of them fail.
 NEIGHBOUR_HASH_CIRCLE_COUNT: Final = 2
 
 

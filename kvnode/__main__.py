@@ -202,7 +202,8 @@ async def _start_node(node: Node, directory: Path, log: Log) -> None:
                 f"{error}, and the database can't be marked as corrupt: {reason}"
             ) from error
         raise CannotStart(
-            f"{error}; this node's database has been corrupt before, so check the disk"
+            f"{error}; this node's database has been corrupt before, so the disk may be failing: "
+            "check the disk"
         ) from error
 
 

@@ -44,10 +44,11 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
 
     #: Whether the content is not valid UTF-8.
     binary: bool = False
-    #: The document's key, for export. It is stored only if the document needs record version 2 for
-    #: another reason.
+    #: The document's idempotency key, which ``stele export`` outputs. The key is stored only if the
+    #: record needs format version 2 anyway, for example because it has a media type.
     key: str | None = None
-    #: Random bytes that distinguish two creates with the same content, so that only one succeeds.
+    #: Random bytes, set only by a create-only write. They make two such writes differ even if their
+    #: content is equal, so that only one of them succeeds.
     nonce: bytes = b""
 
     @classmethod

@@ -16,11 +16,12 @@ Rules for the encoding
 
 Rules for removing old records
 ------------------------------
-4. EXPIRING and DELETED records are grouped into time buckets by their expiry or purge time. An
-   obsolete bucket is removed from disk as a whole, and anti-entropy repair skips it. So if one
-   replica removes a bucket earlier than another, repair does not copy the records back.
-5. An EXPIRING bucket is obsolete once its end has passed on every node's clock. No coordination is
-   needed, because any stale copy expires by itself.
+4. EXPIRING and DELETED records are grouped into time buckets by their expiry or purge time. Once a
+   bucket is *obsolete* (rules 5 and 6), all its records are removed from disk together, and
+   anti-entropy repair skips it. So if one replica removes a bucket earlier than another, repair
+   does not copy the records back.
+5. An EXPIRING bucket is obsolete once its time interval has ended according to every node's clock.
+   No coordination is needed, because any stale copy expires by itself.
 6. A DELETED bucket is obsolete only once the replicas have agreed to purge the partition's
    tombstones up to that bucket (``kvnode.replica.lifecycle``).
 
@@ -71,7 +72,9 @@ _ATTRIBUTES_LENGTH_STRUCT: Final = struct.Struct(">H")
 _ATTRIBUTES_OFFSET: Final = HEADER_BYTES + _ATTRIBUTES_LENGTH_STRUCT.size
 V1_RECORD_BYTES_MAX: Final = HEADER_BYTES + V1_CONTENT_BYTES_MAX
 RECORD_BYTES_MAX: Final = _ATTRIBUTES_OFFSET + ATTRIBUTES_BYTES_MAX + CONTENT_BYTES_MAX
+#: The all-zero header fields that are encoded for a record that has no create.
 _NO_CREATE: Final = Create(b"", 0, 0, bytes(CHECKSUM_BYTES))
+#: The all-zero header fields that are encoded for a record that has no tombstone.
 _NO_TOMBSTONE: Final = Tombstone(0, 0)
 
 _crc32c = crc32c.crc32c
@@ -128,10 +131,13 @@ def verify(document_id: bytes, encoded: bytes) -> None:
     if version != 1:
         _verify_newer_version(version, flags, encoded)
     elif not HEADER_BYTES <= size <= V1_RECORD_BYTES_MAX:
-        msg = f"the record has {size} bytes, but must have {HEADER_BYTES} to {V1_RECORD_BYTES_MAX}"
+        msg = (
+            f"the record has {size} bytes, but a version 1 record must have between "
+            f"{HEADER_BYTES} and {V1_RECORD_BYTES_MAX} bytes"
+        )
         raise CorruptRecord(msg)
     elif not _FLAG_CREATE <= flags <= _FLAG_CREATE | _FLAG_TOMBSTONE:
-        msg = f"the record's flags {flags:#x} mark neither a document nor a tombstone"
+        msg = f"the record's flags ({flags:#x}) are invalid for record version 1"
         raise CorruptRecord(msg)
 
 
@@ -235,6 +241,7 @@ assert _FLAGS_OFFSET + _FLAGS_AND_TIMESTAMPS.size == HEADER_BYTES
 class Family(IntEnum):
     """Whether a record is permanent, has a TTL, or is deleted. The numbers are stored on disk."""
 
+    #: A document that has no TTL and has not been deleted.
     LASTING = 0
     EXPIRING = 1
     DELETED = 2

@@ -8,6 +8,7 @@ taken effect, or may do so later).
 
 from typing import ClassVar, Literal
 
+#: Whether a write that raised an error took effect.
 Outcome = Literal["not_applied", "unknown", "applied"]
 
 
@@ -55,6 +56,7 @@ class Unavailable(StoreError):
 
     def __init__(self, detail: str, *, acked: int = 0, required: int = 0) -> None:
         super().__init__(detail)
+        #: The message, the number of replicas that responded, and the number that were needed.
         self.detail, self.acked, self.required = detail, acked, required
 
 
@@ -107,9 +109,10 @@ class KeyReused(StoreError):
 
 
 class VoteNotGranted(StoreError):
-    """A replica did not vote for this request's body.
+    """A replica did not vote for this request, which creates a document with an idempotency key.
 
-    The replicas vote on which request body to store for each idempotency key.
+    Requests with different bodies may use the same key, so the replicas vote on which body to store
+    (``kvnode.coordinator.idempotency``).
     """
 
     code = "contested"

@@ -85,6 +85,8 @@ PEER_CONNECT_GRACE_S: Final = 2.0
 #: How long a stopping node keeps delivering hints.
 HINT_FLUSH_TIMEOUT_S: Final = 2.0
 DISK_CHECK_INTERVAL_S: Final = 1.0
+#: How often the node checks whether it must exit, because another host has replaced it or its peers
+#: reject its id.
 DISMISSAL_CHECK_INTERVAL_S: Final = 0.5
 #: How often the read order of replicas is updated from the measured latencies.
 PLACEMENT_REFRESH_INTERVAL_S: Final = 5.0
@@ -127,8 +129,10 @@ class Node:
         self.entropy = entropy
         self.log = log
         self.jobs = Jobs(clock)
+        #: Limits the connections and memory that clients use.
         self.capacity = capacity or Capacity(settings.http, clock.monotonic_s)
         self.tracer = Tracer(own.id, settings.trace, clock, entropy)
+        #: This node's copy of the revoked tokens, quotas and node addresses.
         self.access = AccessRegistry(engine)
         self.rings = rings.copy()
         self._secret = secret
@@ -257,6 +261,7 @@ class Node:
         self.log.info("node.stopped")
 
     async def _begin_incarnation(self, incarnation_id: bytes) -> Identity:
+        """Verify that the database belongs to this node, and durably record this start in it."""
         durable = asyncio.get_running_loop().create_future()
         expected = Identity(
             self.settings.cluster_id, self.own_settings.id, self.settings.replication.partitions
@@ -268,6 +273,7 @@ class Node:
         return identity
 
     async def _fence_if_database_replaced(self) -> None:
+        """If the database is an empty replacement, serve no partition until it is rebuilt."""
         replaced = pop_replacement_marker(self._engine)
         if replaced is None:
             return
@@ -306,6 +312,7 @@ class Node:
         self.reachability = Reachability(
             self.rings, self.own_settings.node_id, self.clock.wall_ms()
         )
+        #: For each other region, the time up to which its writes have arrived here.
         self.watermarks = Watermarks(self.rings, self.own_settings.node_id)
         slack_ms = round(settings.lifecycle.clock_skew_max_s * 1000)
         self.other_regions = OtherRegions(
@@ -322,6 +329,7 @@ class Node:
     def _build_services(
         self, context: ServiceContext, increase_incarnation: Callable[[int], None]
     ) -> None:
+        #: Compares this node's clock with its peers' clocks.
         self.clocks = ClockWatch(context, self.watermarks)
         self.access.certainly_passed_s = lambda: (
             self.replica.clock_guard.certainly_passed_ms() / 1000
@@ -331,16 +339,20 @@ class Node:
         self.access.change_callbacks.append(self._apply_address_overrides)
         self.upgrade = Upgrade(context)
         ledger = RepairLedger(context)
+        #: Blocks communication with regions that an operator has declared permanently lost.
         self.region_links = RegionLinks(context, fence_all=ledger.fence_all)
+        #: Stops this node if another host has replaced it, or if its peers reject its id.
         self.dismissal = Dismissal(
             context, self.access, self.certificates, fence_all=ledger.fence_all
         )
+        #: Has other replicas confirm that this node's disk is not an old copy.
         self.checkin = CheckIn(
             context,
             increase_incarnation=increase_incarnation,
             lease_s=LEASE_FRACTION_OF_RETENTION * self.settings.lifecycle.tombstone_retention_s,
             grace_s=PEER_CONNECT_GRACE_S,
         )
+        #: Exchanges layouts with peers, and advances a layout change through its phases.
         self.layouts = LayoutProtocol(
             context,
             adopted=self._on_layout_adopted,
@@ -358,6 +370,7 @@ class Node:
             region_links=self.region_links,
             layouts=self.layouts,
         )
+        #: Handles operators' requests to change the layout or to rebuild a node.
         self.layout_changes = LayoutChanges(
             context, self.layouts, self.background.transfer, ledger, self._connect_to_new_node
         )
@@ -537,6 +550,7 @@ class Node:
         self.background.layout_changed()
 
     def _on_own_layout_adopted(self, before: Layout, layout: Layout) -> None:
+        """Apply a new layout of this node's region, and fence partitions that may be stale."""
         owned_before = before.ring().partitions_of(self.own_settings.node_id)
         owned_now = layout.ring().partitions_of(self.own_settings.node_id)
         lost = [partition for partition in owned_before if partition not in owned_now]

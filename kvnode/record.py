@@ -35,6 +35,7 @@ V1_CONTENT_BYTES_MAX: Final = 2048
 ATTRIBUTES_BYTES_MAX: Final = 4096
 CHECKSUM_BYTES: Final = 32
 FINGERPRINT_BYTES: Final = 16
+#: The length of the hash of a region's name (``region_tag``).
 REGION_TAG_BYTES: Final = 2
 #: ``expires_at_ms`` of a document that never expires.
 NEVER_MS: Final = 0
@@ -57,8 +58,8 @@ class Create(msgspec.Struct, frozen=True, gc=False):
     #: BLAKE2b of the checksum, the TTL and the attributes. All zero if the document has neither a
     #: key nor attributes.
     fingerprint: bytes = bytes(FINGERPRINT_BYTES)
-    #: Encoded ``kvnode.attributes.Attributes``, which replication never interprets. Without any,
-    #: the content is UTF-8.
+    #: The encoded ``kvnode.attributes.Attributes``, which replication never interprets. If this
+    #: field is empty, the content is UTF-8 text.
     attributes: bytes = b""
 
     def conflict_sort_key(self) -> tuple[int, bytes, int, bytes, bytes, bytes]:
@@ -107,7 +108,7 @@ class SeenVersion(msgspec.Struct, frozen=True, gc=False):
     #: A prefix of the checksum. It matters only if an idempotency key was used with two bodies in
     #: the same millisecond.
     checksum_prefix: bytes
-    #: The tag of the region where the client saw it (``region_tag``).
+    #: The hash of the name of the region in which the client read this version (``region_tag``).
     region: bytes = b""
 
     @property

@@ -39,8 +39,8 @@ class ReadOptions(msgspec.Struct, frozen=True):
     sloppy: bool
     #: Whether the quorum is required in every region, not only in this one.
     each_region: bool = False
-    #: The create that the caller has already seen. An older state is returned only if all replicas
-    #: agree on it.
+    #: The version of the document that the client has already read. The read returns an older
+    #: version only if all replicas have responded and none has a newer one.
     seen_by_client: SeenVersion | None = None
     #: The peer request that a failed ``LocalReplica.confirm_with_peer`` has already sent. This
     #: read reuses it.
@@ -68,12 +68,14 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     record: Record
     #: The number of distinct nodes that had the record on disk at response time, including hints.
     acked: int
+    #: The size of the quorum.
     required: int
+    #: The number of replicas of the document.
     copies: int
     #: How many of ``acked`` hold the record as a hint for a replica that was down.
     hints: int
-    #: Whether an earlier create is known to have stored the document. The timestamp may not reveal
-    #: that.
+    #: Whether this create is known to repeat an earlier create with the same idempotency key.
+    #: Comparing creation times is not enough to detect that, because they may be equal.
     replayed: bool = False
 
 
@@ -83,7 +85,9 @@ class Fetched(msgspec.Struct, frozen=True, gc=False):
     record: Record | None
     #: The number of distinct replicas whose responses counted.
     response_count: int
+    #: The size of the quorum.
     required: int
+    #: The number of replicas of the document.
     copies: int
 
 
@@ -97,7 +101,9 @@ class Taken(msgspec.Struct, frozen=True, gc=False):
     record: Record | None
     #: Distinct replicas whose responses decided the result.
     acked: int
+    #: The size of the quorum.
     required: int
+    #: The number of replicas of the document.
     copies: int
 
 
@@ -202,11 +208,13 @@ class CoordinatorCounts(msgspec.Struct):
 
     #: Reads that sent a second request because the first one was slow.
     hedged_reads: int = 0
-    #: Reads that found a stale replica, and the replicas that such reads repaired.
+    #: Reads that found at least one stale replica.
     stale_reads: int = 0
+    #: Read repairs that were sent, one for each stale replica.
     read_repairs: int = 0
-    #: Repeated idempotency keys, with the same body (replays) or a different one (conflicts).
+    #: Creates that repeated an idempotency key with the same body.
     key_replays: int = 0
+    #: Creates that reused an idempotency key with a different body.
     key_conflicts: int = 0
 
 
@@ -245,7 +253,8 @@ def check_repeated_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:
     return held.create
 
 
-#: Gets None if a peer has the same record. Otherwise it gets options for ``DocumentStore.read``.
+#: Receives the result of ``LocalReplica.confirm_with_peer``: None if the peer has the same record,
+#: or else the options with which the caller must fall back to ``DocumentStore.read``.
 PeerConfirmationCallback = Callable[[ReadOptions | None], None]
 
 

@@ -11,9 +11,10 @@ Rules
 2. A batch has at most BATCH_RECORDS_MAX items, all with different document ids. A repeated id
    starts the next batch.
 3. A batch normally starts in the next iteration of the event loop. If a recent batch had several
-   items, the next batch waits BATCH_DELAY_S for more. Clients that got their responses together
-   tend to send their next requests together. The delay is made up later, because the group commit
-   on disk then need not wait for further writes (``kvnode.storage.commit``).
+   items, the next batch waits BATCH_DELAY_S for more. More items are likely to arrive, because
+   clients that got their responses together tend to send their next requests together. The delay
+   adds little latency overall, because the group commit on disk then skips its own wait for further
+   writes (``kvnode.storage.commit``).
 4. A batch is split into one write per replica set, so a slow node delays only the documents that it
    stores. These writes start together, so they still share RPC messages and disk commits.
 """
@@ -34,15 +35,17 @@ from kvnode.store import (
 T = TypeVar("T")
 R = TypeVar("R")
 
-#: The event loop's timers have a resolution of one millisecond.
+#: How long a batch waits for more items under concurrent load. The event loop's timers have a
+#: resolution of one millisecond.
 BATCH_DELAY_S: Final = 0.002
 #: A batch of this size indicates concurrent load, which is then expected to last for
 #: _CONCURRENT_LOAD_WINDOW_S.
 _CONCURRENT_LOAD_BATCH_SIZE: Final = 3
 _CONCURRENT_LOAD_WINDOW_S: Final = 0.02
-#: Timeouts are compared in steps of 10 ms.
+#: Items share a batch only if their timeouts fall into the same 10 ms bucket.
 _TIMEOUT_BUCKETS_PER_S: Final = 100
-#: Beyond this many kinds of batches, all queues are evicted. Their items are still written.
+#: The limit on queues. There is one queue per combination of write function, options and timeout.
+#: Beyond the limit, all queues are evicted, but their items are still written.
 _QUEUES_MAX: Final = 256
 
 
@@ -64,7 +67,8 @@ class _BatchQueue:
         self.write_function, self.options = write, options
         self.items: list[Any] = []
         self.callbacks: list[ResultCallback[Any]] = []
-        #: The group of each item by its id, in the items' order. Empty if the items have no ids.
+        #: The replica set of each item, by document id and in the items' order. Empty if the items
+        #: have no ids.
         self.group_by_document_id: dict[bytes, Hashable] = {}
         self.deadline_s = 0.0
         self.under_load_until_s = 0.0

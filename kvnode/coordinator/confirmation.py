@@ -26,7 +26,7 @@ from kvnode.rpc.operations import FetchResult, Op
 from kvnode.store import PeerConfirmationCallback, ReadOptions
 from kvnode.topology.ids import PartitionId
 
-#: Looked up once, because that takes Python 3.11 ten times as long as reading a global.
+#: An alias, because looking up an enum member is ten times slower in Python 3.11.
 _FETCH: Final = Op.FETCH
 _SAME_RECORD_RESPONSE: Final = [FetchResult.SAME.value, None]
 
@@ -78,13 +78,15 @@ class PeerConfirmation:
         if len(targets) == 1:
             context.loop.call_soon(done, options)
             return
+        #: The peer that is asked to confirm the record.
         self.target = targets[1]
         node = self.target.node
         self._sent_at_s = context.clock.monotonic_s()
         context.peers.request(
             node, _FETCH, deadline_s, [document_id, header], 0, self._on_peer_outcome
         )
-        #: When to hedge (``kvnode.rpc.timers.DeadlineEntry``).
+        #: When to stop waiting for the peer and fall back to a full quorum read
+        #: (``kvnode.rpc.timers.DeadlineEntry``).
         self.deadline_s = self._sent_at_s + context.latencies.hedge_delay_s(node)
         self._hedge_timer_handle = context.hedge_timers.add(self)
 

@@ -53,6 +53,7 @@ class RequestContext:
         self.rings = rings
         self.placement = placement
         self.replica = replica
+        #: The documents that the local replica has reserved for read-once requests.
         self.reservations = Reservations(replica, clock, lambda: placement.ring.epoch)
         self.latencies = latencies
         self.clock = clock
@@ -62,11 +63,13 @@ class RequestContext:
         self.write_timers = DeadlineSweep(self.loop, clock, _WRITE_TIMER_RESOLUTION_S)
         #: Wakes reads when it is time to query one more replica.
         self.hedge_timers = DeadlineSweep(self.loop, clock, _HEDGE_TIMER_RESOLUTION_S)
+        #: Sends records to other replicas, in one batch per peer.
         self.merges = MergeBatcher(self.loop, transport)
+        #: The RPC connections to other nodes.
         self.peers = transport
         self.counts = CoordinatorCounts()
-        #: Until this time, elections assume that some replica can't vote
-        #: (``kvnode.coordinator.idempotency``).
+        #: Until this time, a vote on an idempotency key assumes that some replica is down, and
+        #: queries one replica before the others (``kvnode.coordinator.idempotency``, rule 5).
         self.assume_voter_down_until_s = -inf
 
     def straggler_deadline_s(self, deadline_s: float) -> float:

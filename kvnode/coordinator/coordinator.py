@@ -67,8 +67,10 @@ class Coordinator:
         self.context = context
         self.clock, self.copies, self.counts = context.clock, context.copies, context.counts
         self.other_regions = other_regions
-        #: See ``kvnode.store.LocalReplica``.
+        #: A function that returns the database handle for the C++ extension, or None
+        #: (``kvnode.store.LocalReplica``).
         self.database = context.replica.get_native_database
+        #: Serves requests at the consistency level ``each_quorum``.
         self.each_region = EachRegion(context)
         self._entropy = entropy
         self.writes = WriteStarter(context, self.each_region)

@@ -79,12 +79,14 @@ class FastElection:
         self._options = options
         self._write_deadline_s = deadline_s
         self._may_continue = may_continue
-        #: When to give up. A full election can succeed without this node's disk, which may be slow.
+        #: When to fall back to separate voting and writing. That slower path can succeed even if
+        #: this node's disk is stalled.
         self.deadline_s = context.straggler_deadline_s(deadline_s)
         self._timeout_handle = context.write_timers.add(self)
         self._is_finished = False
         self._write: Write | None = None
-        #: Whether peers may have stored the records; see rule 4.
+        #: Whether peers may have stored the records. If so, a later failure has an unknown outcome
+        #: (rule 4).
         self.were_records_sent = False
         #: The future results of the write, or None if a full election is needed.
         self.write_results_or_none: asyncio.Future[PendingResults | None] = (

@@ -18,10 +18,10 @@ Rules
    moving between nodes, because a new replica has missed the earlier voting.
 4. In any other case the election is undecided. The response is "unavailable", nothing is stored,
    and the client may retry.
-5. While a replica is unavailable, rule 3 can't apply, so concurrent coordinators must avoid a split
-   vote. They all query the same replica first, and the others only afterwards. If that replica has
-   voted for another body, the coordinator waits for that body to be stored. The wait is short,
-   because the other coordinator may have failed.
+5. The tie-break of rule 3 needs the votes of all replicas. So while a replica is unavailable,
+   concurrent coordinators must avoid a split vote. They all query the same replica first, and the
+   others only afterwards. If that replica has voted for another body, the coordinator waits for
+   that body to be stored. The wait is short, because the other coordinator may have failed.
 
 So at most one body is elected and stored for a key until its document is removed.
 
@@ -50,11 +50,12 @@ from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT_SPAN
 
-#: How long a primary that has failed to vote is expected to keep failing.
+#: How long a replica that has failed to vote is assumed to be down.
 _VOTER_ASSUMED_DOWN_S: Final = 10.0
-#: The first polling delay while waiting for the winning body. It doubles with each poll.
+#: If a replica has voted for another request's body, the coordinator polls it until that body is
+#: stored. This is the first delay between polls. It doubles with each poll.
 _INITIAL_POLL_DELAY_S: Final = 0.005
-#: The longest total wait for the winning body.
+#: How long the coordinator waits for another request's body to be stored under the same key.
 _WAIT_FOR_WINNER_TIMEOUT_S: Final = 1.5
 
 

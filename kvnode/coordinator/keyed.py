@@ -46,7 +46,8 @@ from kvnode.tracing import CURRENT_SPAN
 #: Any replica, or a fallback node, is enough to recognise a repeated key.
 _READ_FROM_ANY_REPLICA: Final = ReadOptions(1, sloppy=True)
 
-#: Returns whether this node is authoritative for a document, and its record, decoded and encoded.
+#: Looks up a document id on this node's disk, and returns ``(is_authoritative, found)``. See
+#: ``Coordinator._look_up_locally``.
 LocalLookupFunction = Callable[[bytes], tuple[bool, tuple[Record, bytes] | None]]
 
 

@@ -6,9 +6,10 @@ partition, so a request only needs a lookup. The cache is cleared whenever a pee
 disconnects.
 
 ``Latencies`` estimates the 95th percentile of each peer's response times without storing samples. A
-slower response raises the estimate by 0.95 steps, and a faster one lowers it by 0.05 steps. The
-estimate therefore converges to the value that 95 % of the responses stay below. The step is
-proportional to the estimate, so it adapts over orders of magnitude.
+response that is slower than the estimate raises it by 95 % of a step, and a faster response lowers
+it by 5 % of a step. These changes cancel out when 5 % of the responses are slower, so the estimate
+converges to the 95th percentile. The step size is proportional to the estimate, so the method works
+for both microseconds and seconds.
 
 Source: stochastic approximation (Robbins and Monro, 1951); hedged requests: Dean and Barroso, "The
 Tail at Scale", CACM 2013.
@@ -23,13 +24,14 @@ import msgspec
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.ring import ReplicaTarget, Ring, fallback_nodes, preference_list, read_order
 
+#: A read queries another replica once a peer is slower than this quantile of its response times.
 HEDGE_QUANTILE: Final = 0.95
 #: The estimate for a peer that was never measured.
 INITIAL_LATENCY_ESTIMATE_S: Final = 0.02
 #: The shortest wait before a hedged request. A response that is late by less than this may have
 #: been delayed by this process itself.
 HEDGE_DELAY_MIN_S: Final = 0.005
-#: A step, as a share of the estimate.
+#: The step size for adjusting a latency estimate, as a fraction of the estimate.
 _ESTIMATE_STEP_FRACTION: Final = 0.05
 _ESTIMATE_MIN_S: Final = 1e-5
 
@@ -62,21 +64,23 @@ class Latencies:
 class WritePlan(msgspec.Struct, frozen=True):
     """The nodes that a write is sent to."""
 
-    #: Primaries that are up and, for a sloppy quorum, fallback nodes for those that are down.
+    #: The replicas that are up. For a sloppy quorum, also a fallback node for each replica that is
+    #: down.
     targets: tuple[ReplicaTarget, ...]
-    #: Primaries that are down and have no fallback node. The coordinator keeps their hints.
+    #: Replicas that are down and have no fallback node. The coordinator stores their hints.
     down_replicas_without_fallback: tuple[NodeId, ...]
     #: Fallback nodes that are up and not yet targets. They replace targets that fail.
     fallbacks: tuple[NodeId, ...]
     #: How many acknowledgements are required beyond W while the partition is moving
     #: (``kvnode.topology.layout``).
     extra_acks: int = 0
-    #: New primaries that are still receiving the partition. Their acknowledgements don't count.
+    #: New replicas that are still receiving the partition. Their acknowledgements don't count.
     bootstrapping_nodes: tuple[NodeId, ...] = ()
-    #: Whether all primaries are up and the partition is not moving, so that no hints are needed.
+    #: Whether all replicas are up and the partition is not moving, so that no hints are needed.
     all_replicas_healthy: bool = False
-    #: In a healthy plan, this node if it is a target, and the other targets.
+    #: This node, if it is one of the targets. Set only if ``all_replicas_healthy`` is true.
     local_target: ReplicaTarget | None = None
+    #: The targets other than this node. Set only if ``all_replicas_healthy`` is true.
     peer_targets: tuple[ReplicaTarget, ...] = ()
     #: Plans with the same value here have the same targets, so their documents can share a write.
     replica_set_key: Hashable = None

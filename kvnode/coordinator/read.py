@@ -15,7 +15,8 @@ Rules
    afterwards (read repair).
 4. With R > 1, the read returns only once R of the responding replicas have the merged record on
    disk. Otherwise a later quorum read could miss that record. Usually the replicas already have it.
-   For a deleted document, the replicas may have different tombstones.
+   For a deleted document, it is enough that R replicas have any tombstone, even if the tombstones
+   differ.
 5. If the client's session has seen a newer state than the merged record, the read queries further
    replicas. It returns the older state only if all replicas have responded.
 
@@ -67,26 +68,29 @@ class Read:
         self._deadline_s = deadline_s
         self._span = CURRENT_SPAN.get()
         self._merged_record: Record | None = None
-        #: The first record found, and its header. Requests carry the header, so that a replica with
-        #: an equal copy need not send it. The merged record may be newer by then.
+        #: The first record that any replica returned. Later requests carry its header, so that a
+        #: replica with an equal record need not send it back.
         self._first_record: Record | None = None
         self._first_record_header: bytes | None = None
         #: The record of each replica that has responded; None if the replica has none.
         self._replica_records: list[tuple[NodeId, Record | None]] = []
         self._replica_response_count = 0
         self._seen_by_client = seen
-        #: Records of fallback nodes. They count, but fallback nodes are not repaired.
+        #: The records that fallback nodes returned. They count toward the read quorum, but fallback
+        #: nodes get no read repair.
         self._fallback_records: list[Record] = []
-        #: The merged record while the result waits for repairs; see rule 4.
+        #: The merged record, while the client's response waits for read repair to store that record
+        #: on R replicas (rule 4).
         self._record_being_repaired: Record | None = None
-        #: How many replicas have that record on disk.
+        #: How many replicas have the merged record on disk.
         self._up_to_date_replica_count = 0
         #: How many repairs have neither succeeded nor failed yet.
         self._repairs_in_flight = 0
         self._queried_count = 0
         self._requests_in_flight = 0
         self._has_request_timed_out = False
-        #: When to hedge, or to give up the repairs (``kvnode.rpc.timers.DeadlineEntry``).
+        #: When ``expire`` is called, to query another replica or to stop waiting
+        #: (``kvnode.rpc.timers.DeadlineEntry``).
         self.deadline_s = 0.0
         self._hedge_timer_handle = 0
         self.result: asyncio.Future[Fetched] = context.loop.create_future()

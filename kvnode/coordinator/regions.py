@@ -9,8 +9,8 @@ Rules for all cross-region requests
 1. A region is queried through one of its nodes. Replicas are tried first, because they can read
    their own disk. If a node does not respond, the next one is tried.
 2. If an operator has declared a region *gone* (permanently lost), it is not queried and needs no
-   quorum. Documents that existed only in that region are lost. If a client has already seen such a
-   document, it still never gets an older state (``docservice.documents``).
+   quorum. Documents that existed only in that region are lost. Even so, a client that has already
+   read such a document is never served an older state of it (``docservice.documents``).
 
 Rules for reads from other regions
 ----------------------------------
@@ -46,8 +46,8 @@ Rules for ``each_quorum``
     region stores it. The regions vote one after the other, in the order of the cluster file. A body
     that loses in the first region therefore gets no votes in the others. So at most one body per
     key is ever acknowledged at this level.
-12. Quorums within one region overlap. So a quorum read in any region sees an ``each_quorum`` write,
-    and an ``each_quorum`` read sees the quorum writes of every region.
+12. Any two quorums within one region share a replica. So a quorum read in any region sees an
+    ``each_quorum`` write, and an ``each_quorum`` read sees the quorum writes of every region.
 13. Fallback nodes do not count toward a quorum. A replica also does not count if it has quarantined
     the record as possibly deleted.
 """
@@ -145,8 +145,8 @@ class OtherRegions:
         self._tag_by_region = {region: region_tag(region) for region in watermarks.regions}
         self._watermarks = watermarks
         self._id_age_margin_ms = slack_ms
-        #: The number of reads that queried other regions, and of those that found the document
-        #: there.
+        #: ``read_count`` is the number of reads that queried other regions. ``found_count`` is how
+        #: many of those reads found the document there.
         self.read_count = self.found_count = 0
 
     @property
@@ -336,7 +336,8 @@ class EachRegion:
         if any(result.failure for result in others):
             counts = {"acked": found.response_count, "required": found.required}
             raise WriteTimeout(
-                f"too few replicas stored the write in some region: {_format_results(results)}",
+                f"too few replicas stored the write in at least one region: "
+                f"{_format_results(results)}",
                 **counts,
             )
         assert found.record is not None
@@ -375,7 +376,8 @@ class EachRegion:
             kind = ReadTimeout if any(code in _TIMEOUT_CODES for code in lost) else Unavailable
             counts = {"acked": found.response_count, "required": found.required}
             raise kind(
-                f"too few replicas responded in some region: {_format_results(results)}", **counts
+                f"too few replicas responded in at least one region: {_format_results(results)}",
+                **counts,
             )
         return found
 

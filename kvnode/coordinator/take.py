@@ -32,8 +32,8 @@ Rules for finishing
 6. The second phase also runs an ordinary delete. The delete sends the tombstone to the other
    replicas, stores hints, and queues the tombstone for other regions. Its result does not affect
    which take wins.
-7. A take finishes within TAKE_TIMEOUT_MAX_S. Rebuilt replicas and rebalancing rely on that limit
-   when they wait for earlier takes to finish.
+7. A take finishes within TAKE_TIMEOUT_MAX_S. A rebuilt replica or a rebalancing step that must wait
+   for all earlier takes to finish relies on that limit.
 """
 
 import asyncio
@@ -115,7 +115,9 @@ async def take(
         if taken is not None:
             return taken
         if now_s() + pause_s >= reserve_until_s:
-            raise Unavailable("another request is taking this document right now: try again")
+            raise Unavailable(
+                "another read-once request (take) has reserved this document: try again"
+            )
         await asyncio.sleep(entropy.uniform(pause_s / 2, pause_s))
         pause_s = min(2 * pause_s, _RETRY_DELAY_MAX_S)
 
@@ -148,7 +150,7 @@ class _TakeAttempt:
         #: Whether a replica has reported that the document is reserved for another take.
         self._is_reserved_by_other_take = False
         self._is_erasing = False
-        #: The merge of the replicas' records, and the header of the first record received.
+        #: The result of merging the records that the replicas have returned so far.
         self._merged_record: Record | None = None
         self._first_record_header: bytes | None = None
         self._state_changed: asyncio.Future[None] | None = None
@@ -178,7 +180,7 @@ class _TakeAttempt:
             raise self._build_error(
                 Unavailable,
                 self._nodes_that_granted_reservation,
-                "too few replicas are available to take the document",
+                "too few replicas are available for a read-once request (take)",
             )
         return self._build_result(found, self._nodes_that_granted_reservation)
 
@@ -299,7 +301,9 @@ class _TakeAttempt:
         if context.clock_guard.is_wrong_or_jumped_back:
             records = with_safe_timestamps(records, context.clock_guard, -1)
         if self._remaining_s() <= 0:
-            raise Unavailable("the request timed out before the document was taken: try again")
+            raise Unavailable(
+                "the read-once request (take) timed out before it erased the document: try again"
+            )
         self._is_erasing, self._nodes_yet_to_respond = (
             True,
             list(self._possible_reservation_holders),
@@ -310,7 +314,10 @@ class _TakeAttempt:
         await self._wait_until(self._is_vote_decided, self._deadline_s)
         if not self._is_majority(self._nodes_that_voted) or self._remaining_s() < 0:
             raise self._build_error(
-                WriteTimeout, self._nodes_that_voted, "too few replicas confirmed the take"
+                WriteTimeout,
+                self._nodes_that_voted,
+                "the document may have been erased, but too few replicas confirmed the read-once "
+                "request (take)",
             )
         deleted.add_done_callback(lambda _: self._wake_waiter())
         await self._wait_until(
@@ -322,13 +329,15 @@ class _TakeAttempt:
     def _remaining_s(self) -> float:
         """Return the seconds left until the deadline.
 
-        The limit TAKE_TIMEOUT_MAX_S keeps running while the machine is suspended (rule 7).
+        Time during which this machine was suspended counts toward TAKE_TIMEOUT_MAX_S, because other
+        nodes assume that no read-once request runs longer than that (rule 7).
         """
         clock = self._context.clock
         suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.elapsed_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)
 
     def _is_vote_decided(self) -> bool:
+        """Return whether this attempt has won a majority of the votes, or can no longer win."""
         can_win = self._is_majority([*self._nodes_that_voted, *self._nodes_yet_to_respond])
         return self._is_majority(self._nodes_that_voted) or not can_win
 
@@ -367,6 +376,7 @@ class _TakeAttempt:
         request_with_tracing(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
 
     def _is_majority(self, nodes: Sequence[NodeId]) -> bool:
+        """Return whether ``nodes`` include a majority of the replicas in every active region."""
         return all(
             group.count_voters_among(nodes) >= group.required for group in self._voters_by_region
         )

@@ -39,9 +39,10 @@ def require_clock_independent_result(
 def with_safe_timestamps(
     records: EncodedRecords, guard: ClockGuard, maybe_purged_before_ms: int
 ) -> EncodedRecords:
-    """Prepare a write's records after the clocks have jumped back (rule 2).
+    """Make a write's timestamps safe after the clocks have jumped back, or reject the write.
 
-    Each tombstone gets the latest time that may be correct. Documents are returned unchanged.
+    Either the time before the jump or the time after it may be correct, so each tombstone gets the
+    later of the two (rule 2). Documents are returned unchanged.
 
     Args:
         maybe_purged_before_ms: Tombstones up to this time may have been purged. A document created

@@ -25,11 +25,12 @@ Rules for acknowledging a write
 5. A new replica counts toward W only once it is known to have the partition's earlier records.
    Until then, a hint for it does not count either (``kvnode.topology.layout``).
 6. If there are other regions, a client's write is acknowledged only once it is in this node's
-   *outbox*, the queue for those regions (``kvnode.replica.outbox``). Records that are copied from a
-   replica need no outbox entry. They come from another region, or are written back by a read or a
-   take. For records from another region's outbox, a replica counts toward W even if it
-   *quarantines* the record (stores it separately as possibly deleted). That copy is durable, and
-   will be resolved later.
+   *outbox*, the queue for those regions (``kvnode.replica.outbox``). A record that is copied from a
+   replica needs no outbox entry. Such a record either comes from another region, or is written back
+   by a read or a take (read-once request). A replica may *quarantine* a record, which means storing
+   it separately because the document may have been deleted. If the record came from another
+   region's outbox, that replica still counts toward W, because the quarantined copy is durable and
+   is checked later.
 7. A client's delete that has reached W still waits for all other healthy replicas
    (``RequestContext.straggler_deadline_s``), so that no later read finds the document on one of
    them. A create need not wait, because a read queries all replicas before it returns "absent".
@@ -58,7 +59,7 @@ from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
 
-#: Python 3.11 takes ten times as long to look up an enum member in its class.
+#: An alias, because looking up an enum member is ten times slower in Python 3.11.
 _REACHED: Final = Verdict.REACHED
 
 
@@ -91,10 +92,12 @@ class Write:
         self.request_deadline_s = request_deadline_s
         self.from_replica = from_replica
         self.count_quarantined = count_quarantined
-        #: Whether the timestamps are known to be safe even if the clock is suspect; see rule 8.
+        #: Whether the records' timestamps need no further check after a clock jump, because they
+        #: were already checked or came from a replica (rule 8).
         self._timestamps_checked = from_replica
         self.span = CURRENT_SPAN.get()
-        #: Whether the response waits for more than W; see rule 7.
+        #: Whether the response waits for every healthy replica even after the quorum is reached, as
+        #: a client's delete does (rule 7).
         self.waits_for_all_replicas = not from_replica and any(
             map(has_tombstone, records.flat[1::2])
         )
@@ -105,11 +108,13 @@ class Write:
             else request_deadline_s
         )
         self._timeout_handle = context.write_timers.add(self)
-        #: Whether the outbox has the documents on disk, or need not have them; see rule 6.
+        #: Whether the documents are durable in the outbox (the queue for other regions). It is true
+        #: from the start if they need no outbox entry (rule 6).
         self.is_outbox_durable = from_replica or not context.replica.outbox.regions
-        #: Whether the outbox has them, on disk or not.
+        #: Whether the documents have been appended to the outbox, even if they are not durable yet.
         self.is_in_outbox = False
-        #: The shared tally of the documents that are not tracked individually.
+        #: Counts the acknowledgements for all documents that have no ``DocumentWrite`` of their
+        #: own.
         self._tally = WriteTally(options.quorum, len(plan.targets))
         self._is_quorum_reached = False
         #: The documents that are tracked individually, by position.
@@ -305,9 +310,10 @@ class DocumentWrite:
         self._last_response_record: bytes | None = None
         #: The fallback nodes not used yet; None until the first one is needed.
         self._unused_fallbacks: list[NodeId] | None = None
-        #: Hints on their way to the disk that don't count toward W, and so are not in the tally.
+        #: The number of hints that are still being written to disk and do not count toward the
+        #: write quorum. The tally does not include them.
         self._pending_non_quorum_hints = 0
-        #: Whether there is such a hint on disk.
+        #: Whether a hint that does not count toward the write quorum has been stored on disk.
         self._has_non_quorum_hint = False
         #: Whether this node puts the record on its own disk.
         self.is_stored_locally = False

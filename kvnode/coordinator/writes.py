@@ -29,7 +29,8 @@ class WriteStarter:
         self._context = context
         self._each_region = each_region
         self._partition_count = context.placement.ring.partitions
-        #: Whether this node may coordinate writes (``kvnode.services.layout.phases``, rule 5).
+        #: Whether this node may coordinate writes. It may not while it is joining or leaving its
+        #: region (``kvnode.services.layout.phases``, rule 5).
         self.may_coordinate = True
 
     def plan_for_document(self, document_id: bytes, *, sloppy: bool) -> WritePlan:

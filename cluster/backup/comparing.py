@@ -16,20 +16,22 @@ Rules for reading the cluster
 1. Every reachable replica is queried, so a write is found if any replica has it. The time to read
    the first replica is proportional to the number of changes. The other replicas usually have the
    same digests, and so cost little.
-2. Hints are read before the Merkle trees. A hint that is delivered in between is then still found,
-   because its record is in the trees.
+2. Hints (writes that a node stores for an unreachable replica) are read before the Merkle trees. If
+   a hint is delivered between the two reads, its record is then in the replica's tree. In the
+   opposite order, both reads could miss the record.
 3. A partition that the backup does not have yet is downloaded from one replica, page by page. For
    other partitions, ids and digests are compared. For each id that differs, one node merges the
-   records of all replicas. So a stale replica or region never undoes a delete or an erasure that
-   the backup already has.
+   records of all replicas, and the backup stores the result. The result is ignored if it would undo
+   a delete or an erasure that the backup already has, as a stale replica's or region's record
+   could.
 
 Rules for records that have left the cluster
 --------------------------------------------
-4. A record may be in the backup, although a majority of the replicas in every region reports it
-   absent. Such a record is either lost or purged. It is *lost* if it is a live document and the
-   replicas have purged no tombstone since the backup, as happens when disks are restored from old
-   copies. A lost document stays in the backup. Any other absent record was purged, which the backup
-   notes with a ``purged`` line.
+4. The backup may have a record that a majority of the replicas in every region lacks. Either the
+   cluster lost the record, for example because disks were restored from old copies, or the record
+   was deleted and its tombstone purged. A live document counts as *lost* if the replicas have
+   purged no tombstone since the backup, because a purge then cannot explain its absence. A lost
+   document stays in the backup. For a purged document, the backup gets a line marked ``purged``.
 5. A bucket that has ended is removed from the backup's index. No line is written for its records,
    because each record states its own expiry or purge time. An expired document is never added to
    the backup, even if its bucket has not ended yet.
@@ -81,10 +83,11 @@ _DIGEST_BYTES: Final = 8
 _RANGES_PER_REQUEST_MAX: Final = 1024
 #: The allowance for clock error in the timestamps of records, which nodes assign.
 CLOCK_SKEW_MS: Final = 10_000
-#: If the backup has no complete layer, its documents are assumed to have been alive at this time.
-#: It is earlier than any deletion, but later than 1970 by more than any request timeout.
+#: The time at which backed-up documents are assumed to have been live if no run has read their
+#: partition completely. It is one day after the Unix epoch: earlier than any delete, but still
+#: positive after a request timeout is subtracted.
 _TIME_BEFORE_ANY_DELETE_MS: Final = 86_400_000
-#: The number of partitions that ``compare`` processes at a time.
+#: The number of partitions that ``compare_with_cluster`` processes at a time.
 _PARTITIONS_PER_GROUP: Final = 16
 #: The limit on missing documents that are listed by id.
 _LISTED_MISSING_IDS_MAX: Final = 10
@@ -115,13 +118,14 @@ class Comparison:
         #: The subset of ``_deleted_ids`` that was erased.
         self._erased_ids: set[bytes] = set()
         self._changed_ranges: set[TreeRange] = set()
-        #: By partition and family, the first bucket that has not ended.
+        #: The number of the oldest time bucket that no replica has dropped, by partition and kind
+        #: of bucket (EXPIRING or DELETED).
         self._oldest_retained_time_bucket: Counter[tuple[int, int]] = Counter()
         #: By partition, the nodes that were read completely.
         self.nodes_read_by_partition: dict[int, list[str]] = {}
         #: The nodes that could not be read completely, each with the reason.
         self.errors_by_node: dict[str, str] = {}
-        #: By tree range, the ids that the backup has and nodes lack, with a count of those nodes.
+        #: For each tree range and backed-up document id, the number of nodes that lack the record.
         self._nodes_lacking_record_counts: defaultdict[TreeRange, Counter[bytes]] = defaultdict(
             Counter
         )
@@ -156,7 +160,7 @@ class Comparison:
                 await self._compare_with_node(node, node_trees)
                 for tree in node_trees:
                     self.nodes_read_by_partition[tree.partition].append(node)
-        await self._resolve_absent_records()
+        await self._classify_records_missing_from_nodes()
         for node, rows in hinted.items():
             with self._catch_node_failure(node):
                 await self._fetch_merged_records(
@@ -278,7 +282,7 @@ class Comparison:
                 self._changed_ranges.add(tree_range)
                 del digests[tree_range]
                 if tree_range.family == DELETED and self.index.record_count(
-                    erased_range := _index_key_for_erased_ids(tree_range)
+                    erased_range := _erased_ids_range_for(tree_range)
                 ):
                     self._records_by_range[erased_range] = {}
                     self._changed_ranges.add(erased_range)
@@ -351,7 +355,7 @@ class Comparison:
                 ]
             await self._fetch_merged_records(node, differing_ids)
 
-    async def _resolve_absent_records(self) -> None:
+    async def _classify_records_missing_from_nodes(self) -> None:
         """Find out why some backed-up records are on no node, and update the backup's index.
 
         A record is removed from its Merkle tree range in the index if it was purged, or if it now
@@ -466,7 +470,7 @@ class Comparison:
             if tree_range.family == DELETED:
                 self._deleted_ids.update(self._records_by_range[tree_range])
                 self._erased_ids.update(
-                    self._load_backup_records(_index_key_for_erased_ids(tree_range))
+                    self._load_backup_records(_erased_ids_range_for(tree_range))
                 )
         return self._records_by_range[tree_range]
 
@@ -495,8 +499,8 @@ class Comparison:
             self._set_record_digest(tree_range, row.id, row.digest)
             if is_erased:
                 self._erased_ids.add(row.id)
-                self._load_backup_records(_index_key_for_erased_ids(tree_range))[row.id] = 0
-                self._changed_ranges.add(_index_key_for_erased_ids(tree_range))
+                self._load_backup_records(_erased_ids_range_for(tree_range))[row.id] = 0
+                self._changed_ranges.add(_erased_ids_range_for(tree_range))
 
     def _is_expired_and_not_in_backup(self, row: Row) -> bool:
         """Return whether a document has expired and is not in the backup yet."""
@@ -530,25 +534,27 @@ class Comparison:
             self._changed_ranges.add(tree_range)
 
 
-def _index_key_for_erased_ids(bucket: TreeRange) -> TreeRange:
-    """Return the index key that lists the erased documents among a bucket of tombstones."""
+def _erased_ids_range_for(bucket: TreeRange) -> TreeRange:
+    """Return the index range that lists which tombstones in ``bucket`` are of erased documents."""
     return replace(bucket, family=ERASED_IDS_FAMILY)
 
 
 class Differences(msgspec.Struct):
     """The differences between a backup and the live cluster."""
 
-    #: The numbers of documents that were created or deleted, and purged, since the backup.
+    #: The number of documents that were created or deleted since the backup.
     changed: int = 0
+    #: The number of backed-up documents that the cluster has since deleted and purged.
     purged: int = 0
     #: Documents that are gone from the cluster although they were not deleted.
     lost: int = 0
     #: Documents that predate the backup, but are missing from it or differ there.
     missing: int = 0
-    #: The ids of the first missing documents.
+    #: The ids of the first few documents that are counted in ``missing``.
     first: list[str] = []
-    #: The number of partitions with too few replicas read, and the error of each unread node.
+    #: The number of partitions that could not be compared completely.
     doubtful: int = 0
+    #: The error of each node that could not be read, by node id.
     unread: dict[str, str] = {}
 
 
@@ -564,9 +570,9 @@ async def compare_with_cluster(
         report: The progress callback. It receives the number of partitions just compared.
     """
     manifest, differences = backup.manifest, Differences()
-    if reason := describe_cluster_mismatch(backup.storage, manifest, nodes.cluster_info):
+    if mismatch := describe_cluster_mismatch(backup.storage, manifest, nodes.cluster_info):
         raise BackupError(
-            f"{reason}. Use --cluster to select the cluster that this backup was taken from."
+            f"{mismatch}. Use --cluster to select the cluster that this backup was taken from."
         )
     index = Index(backup.storage, manifest.layers)
     known_to_ms = manifest.complete_to_ms - CLOCK_SKEW_MS

@@ -2,7 +2,7 @@
 
 Content is *obsolete* when the cluster no longer stores it: the document was erased, has expired,
 was purged after a delete, or was replaced by a new document with the same key. Hashes of the
-content are removed too, because short content could be brute-forced from them. These are the
+content are removed too, because short content could be brute-forced from them. The hashes are the
 SHA-256 and fingerprint in the data file, and the record's digest in the index.
 
 Rules
@@ -14,12 +14,14 @@ Rules
    (``cluster.backup.comparing``, rule 4).
 3. Tombstones stay, without content. A restore needs them if the cluster's disks are old copies that
    still have the deleted documents.
-4. Removal is crash-safe, because it depends only on the backup's files, and a single write of the
-   manifest switches to the rewritten files. A run examines each layer whose ``erasure_applied``
-   flag is not set. It also examines each part whose ``review_at_ms`` has passed, because content in
-   it may have expired or been purged.
-5. Only the parts that hold obsolete content are read and rewritten. Content with an expiry or purge
-   time is found through ``review_at_ms``. All other content is listed in the part's index.
+4. Removal is crash-safe. A single write of the manifest switches to the rewritten files, and after
+   a crash the next run finds the remaining work in the manifest. A run examines each layer (the
+   files of one run) whose ``erasure_applied`` flag is not set. It also examines each part (a data
+   file and its index file) whose ``review_at_ms`` has passed, because documents in that part may
+   have expired or been purged.
+5. A run avoids reading data files that hold no obsolete content. A part's ``review_at_ms`` shows
+   whether any of its documents may have expired or been purged. Its index file shows whether it has
+   an old version of any other document.
 """
 
 import re
@@ -48,7 +50,7 @@ _NO_DIGESTS: Final[frozenset[int]] = frozenset()
 def remove_obsolete_content(
     storage: Storage, manifest: Manifest, now_ms: int
 ) -> tuple[list[Layer], int]:
-    """Rewrite the backup files with erased, expired or purged documents, omitting that content.
+    """Remove the content of erased, expired and purged documents from a backup's files.
 
     Returns the updated layers for the manifest, and the number of records whose content was
     removed.
@@ -76,15 +78,18 @@ class _ObsoleteContentRemover:
         self._layers = [layer for layer in manifest.layers if layer.kind == "records"]
         self._index = Index(storage, self._layers)
         self._current_bucket = now_ms // manifest.bucket_ms
-        #: For documents with obsolete records, the digests of the records to keep.
+        #: The digests of the versions to keep, for each document that also has obsolete versions.
         self._digests_to_keep_by_id: dict[bytes, frozenset[int]] = {}
-        #: The expired documents of the current time bucket. Earlier buckets are cleared as a whole.
+        #: The ids of the documents that have expired in the current time bucket. Earlier buckets
+        #: need no such list, because all their documents have expired.
         self._expired_ids: set[bytes] = set()
-        #: The names of files to rewrite. An outdated index file lists a superseded record, so its
-        #: part may hold the content.
+        #: The index files that list an obsolete version of a document. They are rewritten, and
+        #: their data files are searched for that version's content.
         self._outdated_index_files: set[str] = set()
+        #: The data files and index files that hold expired or purged records.
         self._files_to_rewrite: set[str] = set()
-        #: By data file, its next ``review_at_ms``.
+        #: For each data file that was read, the next time at which a document in it may expire or
+        #: be purged. This time becomes ``Part.review_at_ms``.
         self._next_expiry_check_ms_by_data_file: dict[str, int] = {}
         self.removed_content_count = 0
 
@@ -117,8 +122,8 @@ class _ObsoleteContentRemover:
         """Find the index files that list an outdated version of a document, to rewrite them later.
 
         Args:
-            keep: Maps the id of each document to check to the digests of its versions that are not
-                outdated.
+            keep: The documents to check. Each key is a document id, and its value is the set of
+                digests of the versions that may stay in the backup.
             buckets: The time buckets to search. The documents' Merkle tree leaves are always
                 searched.
         """
@@ -159,7 +164,7 @@ class _ObsoleteContentRemover:
         self._next_expiry_check_ms_by_data_file[part.data.name] = review_at_ms
 
     def _mark_versions_of_purged_documents(self, partition: int, purged: set[bytes]) -> None:
-        """Schedule the removal of all earlier versions of the ``purged`` documents."""
+        """Mark for removal all backed-up versions of documents whose tombstones were purged."""
         buckets = self._index.time_buckets(partition)
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in purged}
         for tree_range in [*leaves, *buckets]:
@@ -187,6 +192,7 @@ class _ObsoleteContentRemover:
         )
 
     def _is_obsolete_bucket(self, tree_range: TreeRange) -> bool:
+        """Return whether a range is a past time bucket whose records all expired or were purged."""
         if (
             tree_range.family not in (EXPIRING, DELETED)
             or tree_range.number >= self._current_bucket
@@ -273,19 +279,20 @@ class _ObsoleteContentRemover:
 
         Rewriting the file would give it a valid checksum, and so hide the corruption.
         """
-        if fault := check_file(self._storage, file):
+        if corruption_found := check_file(self._storage, file):
             raise BackupError(
-                f"{self._storage}/{file.name} {fault}, so erased and expired content can't be "
-                "removed from it. Restore that file from a copy, or start a new backup and "
-                "delete this one."
+                f"{self._storage}/{file.name} {corruption_found}, so erased and expired content "
+                "can't be removed from it. Restore that file from a copy, or start a new backup "
+                "and delete this one."
             )
 
 
 def _digests_to_keep(newest: Line) -> frozenset[int] | None:
-    """Return the digests that identify which versions of a document may stay in the backup.
+    """Return the digests of the versions of a document that may stay in the backup.
 
-    ``newest`` is the document's latest backed-up state. Returns None if all versions may stay, as
-    after a delete without erasure (rule 1).
+    ``newest`` is the document's latest backed-up state. Returns None, meaning all versions, if that
+    state is a tombstone without content and the document was not erased: a deleted document stays
+    recoverable (rule 1).
     """
     if newest.purged:
         return _NO_DIGESTS

@@ -6,8 +6,8 @@ Rules
    represent a document exactly, the document is skipped and counted.
 2. Each document is exported with an idempotency key, so two documents with the same content stay
    separate. If the original key is not stored, a key is derived from the document's id.
-3. With ``--with-ids``, the backup's lines are exported unchanged, and ``stele load --with-ids``
-   recreates the same records.
+3. With ``--with-ids``, each document is exported exactly as the backup stores it, as a JSON line
+   that includes its id. ``stele load --with-ids`` then recreates the same records.
 """
 
 import csv

@@ -7,14 +7,17 @@ earlier runs. Only ``stele backup`` needs the index; all documents can be read w
 
 Rules
 -----
-1. Each data file has an index file. The index file has one entry for each range that the data file
-   changed. An entry lists all records of its range. A range's newest entry supersedes its older
-   ones.
+1. Each data file has an index file, with one entry for each tree range in which records were added,
+   changed or removed. An entry lists all records of its range, not only the changed ones. So a
+   range's newest entry supersedes its older entries.
 2. The digest of a range is the XOR of the digests of its records (``kvnode.replica.hashtree``).
 3. An entry without records means that the range has become empty.
 4. A range's *family* is its kind, such as DELETED for a time bucket of tombstones. Backups have one
    extra family, ERASED_IDS_FAMILY. Range N of that family lists which tombstones in DELETED bucket
-   N belong to erased documents. This keeps a stale replica from bringing their content back.
+   N belong to erased documents. A backup run checks this list, so that it never copies erased
+   content from a replica that missed the erasure.
+
+The format of an index file, with sizes in bytes:
 
     file    := count(4) range*count record*
     range   := family(1) partition(2) number(8) digest(8) records(4)
@@ -31,7 +34,8 @@ from cluster.backup.manifest import File, Layer, make_deletions_complete_to_look
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, TreeRange
 
-#: The family of ranges that list erased documents (rule 4).
+#: The ``TreeRange.family`` (kind of range) of the index entries that list the ids of erased
+#: documents. It exists only in backups, not in the nodes' Merkle trees (rule 4).
 ERASED_IDS_FAMILY: Final = 3
 _RANGE_COUNT_STRUCT: Final = struct.Struct(">I")
 _RANGE_STRUCT: Final = struct.Struct(">BHQQI")
@@ -58,6 +62,8 @@ class Index:
     def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
         self._storage = storage
         self._entries_by_partition: dict[int, dict[TreeRange, _RangeEntry]] = {}
+        #: A function that takes a partition, and returns the time up to which the backup has every
+        #: delete in that partition.
         self.deletions_complete_to_ms = make_deletions_complete_to_lookup(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
             for tree_range, entry in _read_entries(storage, part.index):
@@ -129,8 +135,9 @@ class Index:
         """Return the numbers of documents and of tombstones in the backup.
 
         Args:
-            first_expiring: Documents with a TTL are grouped into numbered buckets by expiry time.
-                Those in buckets before this number have expired, and are not counted.
+            first_expiring: The number of the current time bucket. Documents with a TTL are grouped
+                into buckets by expiry time. Documents in earlier buckets have expired, and are not
+                counted.
         """
         documents = deletions = 0
         for ranges in self._entries_by_partition.values():

@@ -6,6 +6,7 @@ from typing import Final
 
 from cluster.backup.storage import BackupError, Directory, Storage
 
+#: Where a backup is: a storage backend, a directory, or a string with a path or an S3 URL.
 Location = Storage | Path | str
 
 _URL_PATTERN: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/]*)/?(.*)", re.DOTALL)

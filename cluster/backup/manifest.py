@@ -17,8 +17,8 @@ from cluster.backup.storage import Storage
 from kvnode.views.backup import BackupInfo, Entry
 
 MANIFEST_FILE: Final = "manifest.json"
-#: The newest format version that this release reads. A backup has the lowest version that holds its
-#: lines, so older releases can use it until it has a record of version 2.
+#: The newest format version that this release reads. A backup is written with the lowest version
+#: that supports all its records, so older releases can use it until it has a version 2 record.
 MANIFEST_VERSION_MAX: Final = 2
 
 
@@ -37,6 +37,7 @@ class Part(msgspec.Struct, frozen=True):
 
     first_partition: int
     last_partition: int
+    #: The number of JSON lines in the data file.
     lines: int
     #: JSON lines, compressed with zstd.
     data: File
@@ -52,7 +53,8 @@ class Part(msgspec.Struct, frozen=True):
 class Layer(msgspec.Struct, frozen=True):
     """One increment of a backup: the changes that one run added, or several runs if merged."""
 
-    #: Up to this layer, the backup has every write that was acknowledged before this time.
+    #: The start time of the run. This layer and the earlier layers together have every write that
+    #: was acknowledged before this time, except in the ``doubtful`` partitions.
     complete_to_ms: int
     finished_ms: int
     #: Older releases also wrote "deletions" layers, which have only tombstones without content.
@@ -86,7 +88,7 @@ class Manifest(msgspec.Struct, frozen=True):
     #: The cluster's number of partitions, which determines the order of lines
     #: (``kvnode.topology.ids``).
     partitions: int
-    #: The duration of an expiry or purge bucket.
+    #: The length of a time bucket, the interval by which nodes group expiry and purge times.
     bucket_ms: int
     #: A fingerprint of the cluster secret, on which the ids of tenants' documents depend.
     secret_id: str
@@ -108,9 +110,9 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def newest_layers(self) -> list[Layer]:
-        """The newest layer of each kind, which together determine whether the backup is complete.
+        """The layers that show whether the backup is complete: the newest layer of each kind.
 
-        The kinds are "records" and, in backups of older releases, "deletions".
+        This release writes only the kind "records". Older releases also wrote "deletions".
         """
         return list({layer.kind: layer for layer in self.layers}.values())
 
@@ -146,11 +148,9 @@ def checksum_file(name: str, file: IO[bytes]) -> File:
 
 
 def make_deletions_complete_to_lookup(layers: Sequence[Layer]) -> Callable[[int], int]:
-    """Return a function that reports how current a partition's backed-up deletes are.
+    """Return a function that maps a partition to the time up to which its deletes are backed up.
 
-    Given a partition, the function returns a time in Unix milliseconds. The backup has every delete
-    in that partition before this time. The time is 0 if no backup run has read the partition
-    completely.
+    The time is in Unix milliseconds. It is 0 if no backup run has read the partition completely.
     """
     complete = [
         (layer.complete_to_ms, frozenset(layer.doubtful))
@@ -172,7 +172,9 @@ def read_manifest(location: Location) -> Manifest | None:
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BackupError(f"{path} is not a valid backup manifest: {error}.") from error
+        raise BackupError(
+            f"{path} is not a valid backup manifest: {error}. Use another copy of the backup."
+        ) from error
     if not 1 <= manifest.version <= MANIFEST_VERSION_MAX:
         raise BackupError(
             f"{path} has format version {manifest.version}, but this release reads only up to "

@@ -60,8 +60,8 @@ class Nodes(AbstractContextManager["Nodes"]):
             *(info.access_entries for info in responses.received.values())
         )
         reports = responses.received.values()
-        #: The cluster's description. Its clock decides what has expired and is removed from the
-        #: backup, so one node's wrong clock must not count.
+        #: The cluster's identity, limits and time. The time is the median of the nodes' clocks, so
+        #: that one wrong clock cannot cause unexpired documents to be removed from the backup.
         self.cluster_info = replace(
             next(iter(reports)),
             access_entries=access,

@@ -7,8 +7,8 @@ Rules
    of its content in memory, and spools the remaining content to disk.
 2. If several JSON lines have the same document id, the last line wins. A line marked ``purged``
    removes the document.
-3. Readers take no lock, and a backup run deletes the files that it has replaced. A reader that
-   finds a file missing continues with the new manifest.
+3. Readers take no lock, so a concurrent backup run may replace and delete a file that a reader
+   still needs. The reader then rereads the manifest, and continues with the files listed there.
 """
 
 import heapq
@@ -49,7 +49,7 @@ class Backup:
 
     storage: Storage
     manifest: Manifest
-    #: Whether a backup run may replace files meanwhile (rule 3).
+    #: Whether a backup run may replace files while this backup is being read (rule 3).
     may_change_concurrently: bool = False
 
     def newest_lines(self) -> Iterator[Line]:
@@ -205,7 +205,8 @@ def unpack_tar_backup(stream: BufferedReader, directory: Path) -> Backup:
                 _extract_member(members, member, directory)
     except (tarfile.TarError, EOFError, zlib.error, LZMAError, zstd.ZstdError) as error:
         raise BackupError(
-            f"the input is not a complete tar archive of a backup: {error}."
+            f"the input is not a complete tar archive of a backup: {error}. Check whether it was "
+            "truncated, or use another copy."
         ) from error
     directories = [path.parent for path in directory.rglob(MANIFEST_FILE)]
     if not directories:

@@ -5,8 +5,9 @@ Rules
 1. All documents in a batch have the same replicas. The batch is sent to one of them, which forwards
    it to the others (``kvnode.services.backup.restoring``).
 2. Live documents are sent first, and tombstones last. The order matters because an old tombstone is
-   purged as soon as every replica has it. After a purge, nodes reject older documents, because they
-   cannot tell whether those were deleted.
+   purged as soon as every replica has it. After a purge, nodes reject documents that are older than
+   the purged tombstone, because such a document may have been deleted. If tombstones were sent
+   first, live documents could therefore be rejected.
 3. A batch that fails is retried on another replica, as long as the restore makes progress. Only a
    full disk stops the restore at once, because every replica needs space.
 4. A restore is idempotent and keeps no state. After an interruption it is simply run again.
@@ -26,7 +27,8 @@ from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
 from kvnode.views.backup import LINES_PER_BATCH_MAX, Line, RestoreBatch, RestoreResult
 
-#: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
+#: The size limit for a batch's JSON. A larger document is sent in a batch of its own. Nodes of
+#: older releases accept requests of up to 1 MiB.
 _BATCH_BYTES_MAX: Final = 256 * 1024
 #: Batches in flight per node. The next batch is read while the previous one is being synced.
 _BATCHES_IN_FLIGHT_PER_NODE: Final = 2
@@ -35,7 +37,8 @@ _CONCURRENCY_MAX: Final = 16
 _AVOID_FAILED_NODE_S: Final = 2.0
 _RETRY_DELAY_S: Final = 0.5
 
-#: Sends a batch to a node. If there is no response, all its lines count as missed.
+#: A function that sends a batch to the named node. If the node does not respond, the result counts
+#: all documents of the batch as failed.
 BatchSender = Callable[[str, RestoreBatch], Awaitable[RestoreResult]]
 
 
@@ -46,8 +49,7 @@ class RestoreError(Exception):
 class RestoreItem(msgspec.Struct, frozen=True):
     """A document or tombstone to restore.
 
-    ``complete_to_ms`` states how current the backup is for the document's partition: every delete
-    before that time was backed up.
+    The backup has every delete that happened in the document's partition before ``complete_to_ms``.
     """
 
     line: Line
@@ -120,6 +122,7 @@ class Restorer:
     retry_for_s: float
     #: The fraction of the time for which a node is kept busy (1 = no throttling).
     duty_cycle: float = 1.0
+    #: The sum of the results of all delivered batches.
     total: RestoreResult = field(default_factory=RestoreResult)
     #: By node, the time until which it is avoided after a failed batch.
     _avoid_node_until_s: dict[str, float] = field(default_factory=dict)

@@ -58,8 +58,8 @@ class S3(RemoteStorage):
         super().__init__()
         self._bucket = bucket
         self._prefix = f"{prefix.strip('/')}/".lstrip("/")
-        #: When the last successful renewal of the lock started. The wall clock, because it keeps
-        #: running while a machine is suspended.
+        #: When the last successful renewal of the lock started. This is wall-clock time, because
+        #: the monotonic clock stops while a machine is suspended.
         self._lock_renewed_at_s = 0.0
         try:
             self._client = boto3.session.Session().client("s3", config=_CLIENT_CONFIG)
@@ -75,7 +75,7 @@ class S3(RemoteStorage):
         file = TemporaryFile()  # noqa: SIM115 (the caller closes it)
         try:
             with self._translate_errors(name):
-                body = self._client.get_object(**self._object_arguments(name))["Body"]
+                body = self._client.get_object(**self._bucket_and_key_arguments(name))["Body"]
                 with body:
                     file.writelines(iter(lambda: body.read(1024 * 1024), b""))
             file.seek(0)
@@ -87,7 +87,7 @@ class S3(RemoteStorage):
     def replace(self, name: str, content: bytes) -> None:
         self._require_lock()
         with self._translate_errors(name):
-            self._client.put_object(**self._object_arguments(name), Body=content)
+            self._client.put_object(**self._bucket_and_key_arguments(name), Body=content)
 
     def top_level_names(self) -> set[str]:
         # Web consoles create an empty object for a "folder", whose name here is "".
@@ -107,7 +107,7 @@ class S3(RemoteStorage):
                     if _is_layer_file(name):
                         self._require_lock()
                         abort = self._client.abort_multipart_upload
-                        abort(**self._object_arguments(name), UploadId=upload["UploadId"])
+                        abort(**self._bucket_and_key_arguments(name), UploadId=upload["UploadId"])
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -146,14 +146,14 @@ class S3(RemoteStorage):
         self._require_lock()
         with self._translate_errors(name):
             self._client.upload_fileobj(
-                file, **self._object_arguments(name), Config=_TRANSFER_CONFIG
+                file, **self._bucket_and_key_arguments(name), Config=_TRANSFER_CONFIG
             )
 
     def _put_lock(self, name: str) -> float:
         """Create or renew a lock object, and return the time at which the request started."""
         started_s = time.time()
         with self._translate_errors(name):
-            self._client.put_object(**self._object_arguments(name), Body=b"")
+            self._client.put_object(**self._bucket_and_key_arguments(name), Body=b"")
         return started_s
 
     def _check_other_locks(self, own_lock: str) -> None:
@@ -196,9 +196,9 @@ class S3(RemoteStorage):
 
     def _delete(self, name: str) -> None:
         with self._translate_errors(name):
-            self._client.delete_object(**self._object_arguments(name))
+            self._client.delete_object(**self._bucket_and_key_arguments(name))
 
-    def _object_arguments(self, name: str) -> dict[str, Any]:
+    def _bucket_and_key_arguments(self, name: str) -> dict[str, Any]:
         return {"Bucket": self._bucket, "Key": self._prefix + name}
 
     @contextmanager

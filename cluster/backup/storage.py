@@ -29,7 +29,8 @@ from kvnode.storage.disk import FILESYSTEM_METADATA_ENTRIES, replace_file, sync_
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
 LAYER_SUFFIX: Final = ".records"
-#: The endings of layer directories. Older releases also wrote journals of deletions.
+#: The suffixes of layer directories. Only older releases wrote ".deletions" layers, which hold
+#: nothing but tombstones.
 LAYER_SUFFIXES: Final = (LAYER_SUFFIX, ".deletions")
 _LOCK_FILE: Final = ".records.lock"
 

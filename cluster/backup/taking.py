@@ -4,11 +4,11 @@ Partitions are read in *groups* of consecutive partitions, which limits memory u
 
 Rules
 -----
-1. A run records its start time before it reads anything. It finds every write that was acknowledged
-   earlier, because such a write is on a replica or in a hint. If a document is deleted during the
-   run, both the document and its tombstone may be missing. The nodes timestamp the deletes, and
-   this host's clock may be ahead of theirs. So the start time is read from whichever clock is
-   behind.
+1. A run backs up every write that was acknowledged before its start time, because such a write is
+   on a replica or in a hint. The start time is recorded before any record is read. A document that
+   is deleted during the run may be missed, along with its tombstone. So the start time must not be
+   later than the timestamp of such a delete, which a node assigns. The run therefore uses the
+   earlier of this host's time and the nodes' time.
 2. Several groups are read concurrently, from different nodes. They are written in order.
 3. The layer lists the partitions that may be incomplete (``cluster.backup.comparing``).
 4. Each part (a data file and its index) is added to the manifest as soon as it is durable. The
@@ -53,7 +53,7 @@ from kvnode.views.backup import (
     merge_access_entries,
 )
 
-#: The number of groups that are read concurrently.
+#: The number of groups of consecutive partitions that are read concurrently.
 _CONCURRENT_PARTITION_GROUPS: Final = 4
 #: The approximate number of records per group, which limits memory use.
 _RECORDS_PER_PARTITION_GROUP: Final = 40_000
@@ -72,7 +72,7 @@ class RunResult(msgspec.Struct, frozen=True):
 
     layer: Layer
     manifest: Manifest
-    #: The size of the new layer.
+    #: The number of JSON lines in the new layer, and the total size of its files.
     line_count: int
     size_bytes: int
     #: The number of lines whose content was removed from the backup.
@@ -202,16 +202,16 @@ def _read_or_create_manifest(storage: Storage, cluster_info: BackupInfo) -> Mani
             cluster_info.bucket_ms,
             cluster_info.secret_id,
         )
-    if reason := describe_cluster_mismatch(storage, manifest, cluster_info):
-        raise BackupError(f"{reason}; choose another location.")
+    if mismatch := describe_cluster_mismatch(storage, manifest, cluster_info):
+        raise BackupError(f"{mismatch}; choose another location.")
     return manifest
 
 
 def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
     """Add a layer (the result of a backup run) to the manifest, and write the manifest.
 
-    If the run read the whole cluster, redundant earlier layers are dropped. These are the empty
-    layers, and the tombstone-only layers that older releases wrote.
+    If the run read the whole cluster, two kinds of earlier layers become redundant and are dropped:
+    empty layers, and the tombstone-only layers that older releases wrote.
     """
     # A complete layer covers everything that empty layers and journals of deletions recorded.
     layers = [

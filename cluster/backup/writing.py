@@ -12,11 +12,12 @@ Rules
    the newest ones are merged. The merge starts with the two newest layers, and keeps adding the
    next older layer while that is no larger than the layers chosen so far. A line is thus rewritten
    only a few times, however many runs there are.
-4. A layer is *complete* if its run read all nodes and partitions. A merged layer is complete only
-   if its newest source layer was. So the layers after the last complete layer are merged only with
-   each other.
-5. A layer has one line for each id. If a run first reads a document from a stale replica and then
-   learns that it was erased, the content is never written to the backup.
+4. A layer is *complete* if its run read all nodes and partitions. A merged layer takes this status
+   from its newest source layer. Merging a complete layer with a later incomplete layer would
+   therefore lose the record of a complete run. So the layers after the last complete layer are
+   merged only with each other.
+5. A layer keeps only the last line for each document id. So if a run first reads a document from a
+   stale replica and then learns that it was erased, the content never enters the backup.
 """
 
 from collections import Counter, defaultdict
@@ -41,7 +42,8 @@ from kvnode.views.backup import TreeRange
 #: A part is closed once its compressed lines reach this size.
 PART_TARGET_BYTES: Final = 32 * 1024 * 1024
 LAYERS_MAX: Final = 16
-#: How much is compressed into one frame. A group that is larger is spooled to disk.
+#: The amount of JSON that a ``PartitionGroup`` buffers before it compresses the JSON into zstd
+#: frames. Compressed frames beyond this size are spooled to disk.
 _ZSTD_FRAME_INPUT_BYTES: Final = 2 * 1024 * 1024
 #: The number of groups into which a merge divides the partitions, to limit memory use.
 _PARTITION_GROUPS_PER_MERGE: Final = 64
@@ -57,14 +59,17 @@ class PartitionGroup:
     next_partition: int
     #: The tree ranges that have changed, each with all its records.
     changed_ranges: Mapping[TreeRange, RecordDigests] = field(default_factory=dict)
-    #: These become ``doubtful``, ``unread`` and ``lost`` in the ``Layer``.
+    #: The partitions in which acknowledged writes may be missing (``Layer.doubtful``).
     incomplete_partitions: Sequence[int] = ()
+    #: The error of each node that could not be read (``Layer.unread``).
     errors_by_node: Mapping[str, str] = field(default_factory=dict)
+    #: The number of documents that are gone from the cluster without a delete (``Layer.lost``).
     lost_count: int = 0
     #: The number of lines, not counting superseded ones.
     line_count: int = 0
-    #: As in ``Part``: the newest record version, and the earliest expiry or purge.
+    #: The newest record version among the lines.
     record_version: int = 1
+    #: The earliest time at which a document in this group may expire or be purged (0 = never).
     review_at_ms: int = 0
 
     def __post_init__(self) -> None:
@@ -128,7 +133,9 @@ class PartitionGroup:
     def _drop_superseded_lines(self, partition: int, lines: bytes) -> bytes:
         """Remove outdated JSON lines from ``lines``, keeping only each document's last line.
 
-        The caller must pass a partition's blocks of lines in the order in which they were written.
+        A partition's lines may be passed in several calls. The calls must follow the order in which
+        the lines were written, because a document's first occurrences are the ones that are
+        dropped.
         """
         superseded = self._superseded_line_counts.get(partition)
         if superseded is None:
@@ -265,6 +272,7 @@ def layers_to_merge(layers: Sequence[Layer]) -> list[Layer]:
 
 
 def _newest_small_layers(layers: Sequence[Layer]) -> list[Layer]:
+    """Choose the newest layers for a merge, or none if there are at most LAYERS_MAX (rule 3)."""
     if len(layers) <= LAYERS_MAX:
         return []
     chosen: list[Layer] = []

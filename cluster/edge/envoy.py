@@ -18,14 +18,15 @@ from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 
 _TYPE_URL_PREFIX: Final = "type.googleapis.com/envoy"
-#: A retry picks among all nodes. If it picks one that has already failed, it picks again, at most
-#: this many times.
+#: How many times Envoy may choose a node for one retry. Envoy chooses among all nodes, and chooses
+#: again if the request was already sent to the chosen node.
 _HOST_SELECTION_ATTEMPTS_MAX: Final = 5
 #: The limits on requests and bytes in flight on one HTTP/2 connection.
 _HTTP2_STREAMS_MAX: Final = 100
 _STREAM_WINDOW_BYTES: Final = 64 * 1024
 _CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
-#: An address that is reserved for documentation (RFC 5737), so no client has it.
+#: Envoy's range of trusted internal clients. The address is reserved for documentation (RFC 5737),
+#: so no client is trusted.
 _CIDR_MATCHING_NO_CLIENT: Final = {"address_prefix": "192.0.2.0", "prefix_len": 32}
 
 
@@ -341,6 +342,7 @@ def _discovery_config(
 
 
 def _load_assignment(settings: ClusterSettings, region: str) -> JsonObject:
+    """Return the endpoints of a region's Envoy cluster: local nodes, then remote nodes."""
     remote_nodes = [node for node in settings.node if node.region != region]
     return {
         "cluster_name": policy.backend_name(region),
@@ -372,6 +374,7 @@ def _socket_address(host: str, port: int) -> JsonObject:
 
 
 def _typed_extension(name: str, kind: str, **config: object) -> JsonObject:
+    """Return the configuration of an Envoy extension, whose protobuf type is ``kind``."""
     return {
         "name": name,
         "typed_config": {"@type": f"{_TYPE_URL_PREFIX}.extensions.{kind}", **config},

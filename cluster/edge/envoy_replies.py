@@ -49,6 +49,7 @@ def _failure_filters_with_error_bodies() -> Iterator[tuple[JsonObject, policy.Pr
 
 
 def _cors_mappers(origins: Sequence[str]) -> Iterator[JsonObject]:
+    """Yield the Envoy rules that let web pages from these origins read Envoy's own errors."""
     if policy.ANY_ORIGIN in origins:
         allowed, cors = [], {policy.ALLOW_ORIGIN_HEADER: policy.ANY_ORIGIN}
     else:

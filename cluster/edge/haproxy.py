@@ -18,10 +18,11 @@ from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 
-#: Shorter than a node's request timeout, so that a hung node leaves time for a retry.
+#: How long HAProxy waits for one node to respond to an idempotent request. It is shorter than a
+#: node's request timeout, so that a hung node leaves time for a retry.
 ATTEMPT_TIMEOUT_S: Final = 2.0
 _SERVER_WEIGHT_MAX: Final = 256
-#: Holds the largest create with its headers.
+#: The size of HAProxy's buffer. HAProxy can retry a request only if its headers and body fit.
 _REQUEST_BYTES_MAX: Final = 48 * 1024
 _OUTCOME_VARIABLE: Final = "txn.outcome"
 _IS_POST_ACL: Final = "{ method POST }"
@@ -86,6 +87,7 @@ def haproxy_configuration(settings: ClusterSettings, secure: EdgeTlsFiles | None
     )
 
 
+#: A section of haproxy.cfg: its heading and its lines.
 Section = tuple[str, list[str]]
 
 
@@ -221,9 +223,10 @@ def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section
 
     The backend routes to the nodes that pass the weaker check ``/readyz?serving``.
 
-    A node with a DNS name is listed twice. The second entry keeps the address that the name had
-    when HAProxy started. This is needed for names that are only in ``/etc/hosts``, because HAProxy
-    drops their addresses after ``_DNS_HOLD_TIME``.
+    A node with a DNS name is listed twice: one entry follows DNS, and the other keeps the address
+    that the name had when HAProxy started. The second entry is needed for names that are only in
+    ``/etc/hosts``. HAProxy's DNS queries for such a name fail, so the first entry loses its address
+    after ``_DNS_HOLD_TIME``.
     """
     return f"backend {_fallback_backend_name(region)}", [
         *_health_check_lines(settings, policy.SERVING_PATH),

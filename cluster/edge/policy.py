@@ -7,10 +7,10 @@ Rules for routing
 1. A request goes to the nodes of the region in its ``Stele-Region`` header, or by default to those
    of the listener's region. It goes to another region only if none of these nodes is available.
 2. The load balancer polls each node's ``/readyz``, which also fails if the node is cut off from the
-   others. Between polls, it briefly ejects a node whose connections fail. An error response never
-   ejects a node, because a 503 describes the whole cluster. If no node passes ``/readyz``, requests
-   go to the nodes that pass the weaker check ``/readyz?serving``, because even an isolated node may
-   accept creates and reads.
+   other nodes. Between polls, the load balancer briefly ejects a node whose connections fail. An
+   error response never ejects a node, because a 503 indicates a problem of the cluster rather than
+   of that node. If no node passes ``/readyz``, requests go to the nodes that pass the weaker check
+   ``/readyz?serving``, because even an isolated node may accept creates and reads.
 
 Rules for retries and timeouts
 ------------------------------
@@ -29,8 +29,9 @@ Rules for errors and security
    It sends requests only to nodes with a certificate from the cluster's authority. Its statistics
    need no token, so they are served only on loopback.
 8. Web pages from the origins in ``http.cors_origins`` can read the load balancer's own error
-   responses. If no node responds to a CORS preflight from such a page, the load balancer grants it,
-   because the browser would otherwise hide the error. Responses of nodes pass unchanged.
+   responses. If no node responds to a CORS preflight from such a page, the load balancer approves
+   the preflight itself. Otherwise the browser would never send the actual request, and the page
+   would not see the error response. Responses from nodes are forwarded unchanged.
 """
 
 from collections.abc import Iterator
@@ -45,8 +46,9 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings, is_ip_addres
 #: The interval of health checks. A node that reports "not ready" is taken out of rotation at once,
 #: and an unresponsive node after HEALTH_CHECK_FAILURES_MAX checks.
 HEALTH_CHECK_INTERVAL_S: Final = 0.5
-#: Each region's backend checks all nodes, so a backend without traffic checks ready nodes less
-#: often. That is still soon enough to notice a node that is draining.
+#: The interval of health checks from a backend that has no traffic. It is longer to reduce load,
+#: because every region's backend checks all nodes. It is still short enough to notice a node that
+#: is draining.
 IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S: Final = 1.0
 HEALTH_CHECK_TIMEOUT_S: Final = 0.3
 HEALTH_CHECK_FAILURES_MAX: Final = 2
@@ -68,8 +70,9 @@ EJECTED_PERCENT_MAX: Final = 50
 #: The load balancer waits this much longer than a node's deadline.
 RESPONSE_TIMEOUT_MARGIN_S: Final = 1.0
 
-#: Request headers. The first makes a create safe to retry, and the second selects a region.
+#: The request header that makes a create safe to retry.
 IDEMPOTENCY_KEY_HEADER: Final = "idempotency-key"
+#: The request header that selects a region.
 REGION_HEADER: Final = "stele-region"
 #: The load balancer serves this path itself, and reports whether any node can accept requests. DNS
 #: health checks or another load balancer can poll it.
@@ -84,9 +87,9 @@ ALLOW_ORIGIN_HEADER: Final = "access-control-allow-origin"
 #: An OPTIONS request with this header is a CORS preflight.
 PREFLIGHT_HEADER: Final = "access-control-request-method"
 PREFLIGHT_STATUS: Final = 204
-#: The headers with which the load balancer grants a preflight. The wildcard never covers
-#: Authorization. Browsers must not cache the permission, so that nodes decide again as soon as they
-#: are back.
+#: The headers with which the load balancer approves a CORS preflight. Authorization is listed by
+#: name, because ``*`` does not cover it. The max-age of 0 stops browsers from caching the approval,
+#: so that the nodes handle preflights again as soon as they are back.
 PREFLIGHT_RESPONSE_HEADERS: Final = {
     "access-control-allow-methods": "GET, HEAD, POST, PUT, DELETE",
     "access-control-allow-headers": "Authorization, *",

@@ -1,6 +1,7 @@
 """Manages the directory with a secure cluster's files, and issues their certificates.
 
-    ca.key            the CA's key and the cluster secret; needed to add nodes and renew
+    ca.key            the CA's key and the cluster secret; needed to add nodes and to renew
+                      certificates
     ca.crt            the CA certificate, with which applications verify the cluster
     operator.stele    gives an operator access from any machine
     NAME.stele        everything that a host needs to run its nodes
@@ -14,9 +15,8 @@ Rules
    are changed on the hosts, they are copied back into these files
    (``members.update_files_from_nodes``).
 3. Files of other clusters in the same directory are left alone.
-4. Some host names, such as a load balancer's, are in every node's certificate. These names are not
-   stored separately. So a new certificate gets the names that all existing certificates have in
-   common.
+4. Shared host names, such as a load balancer's, are recorded only in the node certificates. A new
+   certificate therefore inherits every name that appears in all existing node certificates.
 """
 
 import shutil
@@ -170,6 +170,7 @@ class ClusterFiles:
                 f"cluster with `{stele_program()} cluster new NAME --from DIR`."
             )
         self._directory = var
+        #: The directory that holds the node files, the operator files and the CA key.
         self.root = var.cluster_file.parent
 
     def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:

@@ -4,8 +4,9 @@ Rules
 -----
 1. All validation happens before a file is written or a node is notified.
 2. Every step is idempotent, so an interrupted command can be repeated.
-3. An added node runs, but holds no data until a layout change admits it (``cluster.admin.jobs``). A
-   node that has left is removed from the files once it is stopped.
+3. A newly added node holds no data until a layout change assigns partitions to it
+   (``cluster.admin.jobs``). A node that has left the cluster is removed from the operator's files
+   only after it has stopped.
 4. Running nodes learn about new nodes by gossip. So only the files in the operator's directory are
    written. The operator copies a new host's node file from there.
 5. Before a node file is created, ``update_files_from_nodes`` copies changes that were made on
@@ -40,7 +41,8 @@ from kvnode.views.layout import LayoutView, PlanView, StagedChanges
 from kvnode.views.nodes import AccessView, Address, JobView
 from kvnode.views.pasting import host_part_of_node_id
 
-#: The first member retries its connection to a new node at least every 2 s.
+#: How long ``admit_nodes`` retries a commit while the node that initiates layout changes has not
+#: connected to a new node yet. That node retries its connection at least every 2 s.
 _CONNECT_TIMEOUT_S: Final = 15.0
 _POLL_INTERVAL_S: Final = 0.5
 
@@ -140,7 +142,7 @@ def add_host(
 
 
 def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -> LayoutView:
-    """Wait for new nodes to start, commit the layout change that adds them, and wait for it."""
+    """Add new nodes to the layout once they run, and wait until the layout change has finished."""
     settings, nodes = var.settings(), nodes_by_name(var, names)
     advice, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
     startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
@@ -348,6 +350,11 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
 
 
 def _fetch_layout_views_or_advise(settings: ClusterSettings, region: str) -> list[LayoutView]:
+    """Fetch a region's layout from its nodes.
+
+    Raises Unreachable if no node responds. In a multi-region cluster, the error suggests ``stele
+    region gone``.
+    """
     try:
         return fetch_layout_views(settings, region)
     except Unreachable as error:

@@ -88,9 +88,10 @@ def parse_host_spec(argument: str) -> HostSpec:
     for pair in pairs:
         key, equals, value = pair.partition("=")
         if key not in _HOST_OPTION_NAMES or not value:
-            known = ", ".join(f"{option}=..." for option in _HOST_OPTION_NAMES)
+            valid_options = ", ".join(f"{option}=..." for option in _HOST_OPTION_NAMES)
             raise UsageError(
-                f"{argument}: unknown option {pair!r}. The options after the host are {known}."
+                f"{argument}: unknown option {pair!r}. The options after the host are "
+                f"{valid_options}."
             )
         options[key] = value
     listen = _parse_address(argument, address)
@@ -108,21 +109,24 @@ def parse_host_spec(argument: str) -> HostSpec:
     try:
         weight = float(weight_text)
     except ValueError:
-        raise UsageError(f"{argument}: the weight {weight_text!r} is not a number.") from None
+        raise UsageError(
+            f"{argument}: the weight {weight_text!r} is not a number. Use a value such as weight=2."
+        ) from None
     return HostSpec(name, host, listen, options.get("region", ""), options.get("zone", ""), weight)
 
 
 def _parse_address(argument: str, text: str) -> str:
+    """Validate the IP address or host name ``text``. ``argument`` is quoted in the error."""
     # A fully qualified DNS name may end in a dot, but names in certificates do not.
     bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text.removesuffix(".")
     if is_ip_address(bare) or _HOST_NAME_PATTERN.fullmatch(bare):
         return bare
-    ports = (
+    port_advice = (
         " Do not include a port: all hosts use the same ports, set with --port-base."
         if ":" in text
         else ""
     )
-    raise UsageError(f"{argument}: {text!r} is not an IP address or a host name.{ports}")
+    raise UsageError(f"{argument}: {text!r} is not an IP address or a host name.{port_advice}")
 
 
 def parse_certificate_names(arguments: Sequence[str]) -> list[str]:
@@ -237,6 +241,7 @@ def plan_replacement(
 
 
 def _node_ids(name: str, per_host: int) -> list[str]:
+    """Return the ids of a host's nodes: ``name`` for a single node, or else name-1, name-2, ..."""
     return [f"{name}-{n}" for n in range(1, per_host + 1)] if per_host > 1 else [name]
 
 

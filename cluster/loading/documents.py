@@ -3,10 +3,11 @@
 Rules
 -----
 1. Content is stored unchanged or not at all: nothing is trimmed, truncated or guessed.
-2. A document without an idempotency key gets one that is derived from its content, TTL and
-   attributes. The same content therefore has the same key in every run and file, and is stored
-   once. With ``--keep-equal``, each duplicate gets a counter in its key, and so is stored too.
-   ``derive_key`` must never change, because repeating a load relies on it.
+2. A document without an idempotency key gets a key that is derived from its content, TTL and
+   attributes. Identical documents therefore have the same key in every run and file, and are stored
+   only once. With ``--keep-equal``, a counter is added to each duplicate's key, so duplicates are
+   stored too. The result of ``derive_key`` must never change, or a repeated load would store its
+   documents a second time.
 3. Input that the server would reject is rejected here, where its file and line are known.
 """
 
@@ -24,8 +25,11 @@ from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
 DOCUMENT_FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
 #: Alternative field names, as used in dumps of other key-value stores.
 FIELD_ALIASES: Final = {"key": "idempotency_key", "ttl": "ttl_seconds"}
-#: Some stores use "ttl" for the expiry time. As a duration, this would be more than 31 years.
+#: A "ttl" value this large is probably a Unix timestamp, because some databases store the expiry
+#: time under that name. As a duration, the value would be more than 31 years.
 _TTL_AS_UNIX_TIME_THRESHOLD: Final = 10**9
+#: An integer with an optional fraction of zeros, such as 60.0. Exactly three zeros do not match,
+#: because 60.000 may mean sixty thousand.
 _WHOLE_NUMBER_PATTERN: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
@@ -57,6 +61,7 @@ class Document(msgspec.Struct, frozen=True):
 
     @property
     def data(self) -> bytes:
+        """The content as bytes."""
         return self.content.encode() if isinstance(self.content, str) else self.content
 
     def as_json(self) -> dict[str, object]:
@@ -77,7 +82,7 @@ class Rejection(msgspec.Struct, frozen=True, gc=False):
 
 
 class UnreadableFile(Rejection, frozen=True, gc=False):
-    """A file, or the rest of a file, that cannot be read."""
+    """A rejection of a whole file, or of the rest of a file, that cannot be read."""
 
 
 class Rejections(msgspec.Struct):

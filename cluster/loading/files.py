@@ -6,8 +6,8 @@ Rules
    file first.
 2. Compression is detected by magic number. A file that expands far more than text would is
    rejected, because it may be a decompression bomb.
-3. Duplicates are detected by digest, which takes about 150 bytes of memory per document. Nothing
-   else grows with the input.
+3. Duplicates are detected by keeping hashes of each document's key and content, which takes about
+   150 bytes of memory per document. No other memory use grows with the size of the input.
 """
 
 import hashlib
@@ -47,8 +47,10 @@ from kvnode.record import CONTENT_BYTES_MAX
 
 STANDARD_INPUT: Final = "-"
 _BLOCK_BYTES: Final = 64 * 1024
+#: The length of the hashes that ``short_digest`` returns.
 DIGEST_BYTES: Final = 12
-#: The first document with a given key: its content's digest, and its source, line and item.
+#: Packs the first occurrence of an idempotency key: the document's digest, the number of its source
+#: file, its line number and its object number.
 _DIGEST_AND_POSITION_STRUCT: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 #: The limit on how much of a pipe is spooled to disk.
@@ -306,7 +308,9 @@ def _decompress(stream: BufferedReader) -> Iterator[bytes]:
                 )
             yield block
     except (EOFError, BadGzipFile, zlib.error, zstd.ZstdError) as error:
-        raise Unreadable("the compressed data is corrupt or truncated") from error
+        raise Unreadable(
+            "the compressed data is corrupt or truncated; use another copy of the file"
+        ) from error
 
 
 def short_digest(text: str) -> bytes:

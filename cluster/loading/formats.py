@@ -2,13 +2,13 @@
 
 Rules
 -----
-1. A format is detected only by features that no other format has. Otherwise the user must specify
-   it. In particular, the formats ``text`` (one document per file) and ``lines`` (one per line) are
-   never detected.
+1. A format is detected automatically only if the file has a feature that no other format has.
+   Otherwise the user must pass ``--format``. In particular, the formats ``text`` (one document per
+   file) and ``lines`` (one document per line) are never detected.
 2. The user must also specify the format if the file's extension contradicts its content.
-3. In a fortune file, texts are separated by lines that consist of ``%`` and optional trailing
-   whitespace. The line break before the ``%`` is part of the separator. All other line breaks are
-   kept.
+3. In a *fortune file* (the format of the Unix program fortune), documents are separated by lines
+   that consist of ``%`` and optional trailing whitespace. The line break before the ``%`` is part
+   of the separator. All other line breaks are kept.
 """
 
 import re
@@ -75,12 +75,14 @@ _FORMATS_BY_EXTENSION: Final = {
     ".tab": InputFormat.TSV,
 }
 COMPRESSED_EXTENSIONS: Final = (".gz", ".gzip", ".zst", ".zstd")
-#: The extensions of fortune files. Other files, such as TeX sources, also have lines of %.
+#: Only files with these extensions are detected as fortune files. A line with a single % is not
+#: enough, because other files, such as TeX sources, have such lines too.
 _FORTUNE_EXTENSIONS: Final = ("", ".txt", ".u8", ".fortune", ".fortunes")
 #: The start of an object, or of an array that is empty or starts with an object. Plain text rarely
 #: starts like that.
 _JSON_START_PATTERN: Final = re.compile(rb'\{\s*["}]|\[\s*(?:\{|\]|\Z)')
-#: A comment of TeX, Erlang, MATLAB, Prolog or PostScript.
+#: Matches a comment in TeX, Erlang, MATLAB, Prolog or PostScript. A file with such a comment is not
+#: detected as a fortune file.
 _SOURCE_CODE_PERCENT_COMMENT_PATTERN: Final = re.compile(rb"%(?:%|[ \t]+\S)")
 _ARRAY_START_PATTERN: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 
@@ -225,6 +227,7 @@ def _read_lines_or_fortunes(
 def _parse_text_document(
     position: Position, text: bytearray, limit: int
 ) -> Iterator[Document | Rejection]:
+    """Yield a document or a rejection for ``text``, or nothing if the text is blank."""
     if len(text) > limit:
         yield Rejection(position, f"over {limit:,} bytes, more than the cluster accepts")
     elif text.strip():
@@ -246,7 +249,8 @@ def _read_as_one_document(
         content += block
         if len(content) > limit:
             raise Unreadable(
-                f"the file has more than {limit:,} bytes, the limit in documents.content_bytes_max"
+                f"the file has more than {limit:,} bytes, the limit in "
+                "documents.content_bytes_max; split the file, or raise that setting"
             )
     if not (content if binary else content.strip()):
         raise Unreadable("the file is empty")

@@ -8,12 +8,13 @@ Rules
    once per file.
 2. Commas after objects and before a closing brace are ignored. Before the first object, lines that
    start with ``#`` or ``//`` are comments.
-3. In JSON lines, a malformed line is skipped. In an array or among concatenated objects, reading
-   stops at a syntax error, because the start of the next object is uncertain.
+3. In JSON lines, a malformed line is rejected, and reading continues with the next line. In an
+   array or among concatenated objects, reading stops at a syntax error, because the start of the
+   next object is uncertain.
 4. Without ``--column``, an object may also have ``attributes``, and ``"encoding": "base64"`` for
    binary content, as in the HTTP API.
-5. Content with invalid UTF-8 is rejected. It is detected by the lone surrogates that decoding
-   leaves in its place.
+5. Content with invalid UTF-8 is rejected. The file is decoded with ``surrogateescape``, which turns
+   each invalid byte into a lone surrogate, so the check looks for surrogates in the content.
 """
 
 import base64
@@ -112,7 +113,7 @@ def read_objects(
     reported: set[str] = set()
     while True:
         start = _skip_pattern(_BETWEEN_OBJECTS_PATTERN, text, offset)
-        gap, problem = text[offset:start], ""
+        gap, syntax_error = text[offset:start], ""
         line += count_line_breaks(gap)
         arrays += gap.count("[") - gap.count("]")
         if start < len(text):
@@ -125,7 +126,7 @@ def read_objects(
             try:
                 value, offset = _decode_value(text, start)
             except (ValueError, RecursionError) as error:
-                problem = _describe_syntax_error(error, start)
+                syntax_error = _describe_syntax_error(error, start)
             else:
                 item += 1
                 position = Position(file, line, item)
@@ -144,8 +145,8 @@ def read_objects(
         if not piece:
             break
         text, offset = text[start:] + piece, 0
-    if problem:
-        raise Unreadable(f"{problem}; cannot find the start of the next object", line)
+    if syntax_error:
+        raise Unreadable(f"{syntax_error}; cannot find the start of the next object", line)
     if arrays:
         raise Unreadable(
             "the brackets of a JSON array are unbalanced; check whether the file is truncated", line

@@ -8,8 +8,9 @@ Rules
    other replicas.
 3. A load keeps no state. After an interruption the user repeats the command, and the keys identify
    the documents that are already stored.
-4. Creates use a strict quorum, in which hints do not count. Two strict quorums always overlap, so a
-   repeated create is recognised even if a node was down during the first one.
+4. Creates use a strict quorum: only the document's own replicas count, not other nodes that store
+   hints for them. Two strict quorums always share a replica, so a repeated create is recognised
+   even if a node was down during the first create.
 """
 
 import asyncio

@@ -36,7 +36,8 @@ from kvnode.config.encodings import Unreadable
 
 CSV_SEPARATORS: Final = (",", ";", "\t", "|")
 TSV_SEPARATORS: Final = ("\t", ",", ";", "|")
-#: In a single-column table, these words in the first row are a header and not a document.
+#: Common names for a content column. If the first row of a single-column table is one of these
+#: words, that row is treated as the header rather than as a document.
 _CONTENT_COLUMN_NAMES: Final = ("text", "body", "message", "document", "quote", "value", "note")
 #: The header must be within this many lines of the start, counting empty ones.
 HEADER_SEARCH_LINES_MAX: Final = 20
@@ -67,8 +68,8 @@ def find_header(
 
     Args:
         separators: The candidate separators. A single-column table uses the first.
-        column: The content column that the user chose. Unknown columns are then reported and
-            ignored.
+        column: The value of ``--column``: the name of the content column. If it is given, unknown
+            columns are ignored instead of rejected.
     """
     content_name = _normalise_name(column or "content")
     rows: list[Header] = []

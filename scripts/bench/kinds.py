@@ -135,6 +135,8 @@ class Kind(NamedTuple):
     balancer: str = ""
     #: Connections per node, or 0 for the default. With 1, a node wakes up for every request.
     connections: int = 0
+    #: Requests per second, or None to send as fast as they are served.
+    rate_per_s: float | None = None
 
     @property
     def is_create(self) -> bool:
@@ -143,6 +145,7 @@ class Kind(NamedTuple):
 
 _read = partial(Kind, baseline="read")
 _unbatched_read = partial(Kind, requests=_reads, baseline="read-few", connections=1)
+_paced_read = partial(Kind, requests=_reads, baseline="read-paced", rate_per_s=2000.0)
 _create = partial(Kind, baseline="create")
 
 KINDS: Final = (
@@ -155,6 +158,9 @@ KINDS: Final = (
     Kind("read-few", "plain read, 3 connections", _reads, connections=1),
     _unbatched_read("read-few-envoy", "read through Envoy, 3 connections", balancer=ENVOY),
     _unbatched_read("read-few-haproxy", "read through HAProxy, 3 connections", balancer=HAPROXY),
+    _paced_read("read-paced", "plain read, 2,000/s", baseline=""),
+    _paced_read("read-paced-envoy", "read through Envoy, 2,000/s", balancer=ENVOY),
+    _paced_read("read-paced-haproxy", "read through HAProxy, 2,000/s", balancer=HAPROXY),
     _read("read-key", "read by key", _reads_by_key),
     _read("read-trace", "read, new traceparent", partial(_reads, headers=_unsampled_trace)),
     _read("read-cors", "read, CORS", _reads_with(f"Origin: {ORIGIN}"), setup=Setup.CORS),

@@ -145,8 +145,8 @@ async def _measure_cluster(
             f"99 % of the generator's ticks were less than "
             f"{quantile(sorted(responses.late_ms), 0.99):.1f} ms late.",
         ],
-        f"At {per_s:,.0f} requests a second, 99 % of reads take less than {limits[0]} ms, and of "
-        f"creates less than {limits[1]} ms.",
+        f"At {per_s:,.0f} requests a second, 99 % of reads take less than {limits[0]} ms, and 99 % "
+        f"of creates take less than {limits[1]} ms.",
     )
 
 

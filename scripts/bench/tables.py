@@ -36,9 +36,9 @@ def requests_table(results: Sequence[Result], plan: Plan, machine: Sequence[str]
             "idle use; the median of the rounds."
         ),
         (
-            "x plain: relative to the plain read or create with as many connections, and for many "
-            "tokens relative to one token; the median of the ratios within a round, ± its standard "
-            "error."
+            "x plain: relative to the plain read or create with the same connections and rate, and "
+            "for many tokens relative to one token; the median of the ratios within a round, ± its "
+            "standard error."
         ),
     ]
     return Table("requests", rows, [*notes, *machine], terminal_only=_terminal_only(plan))
@@ -48,7 +48,7 @@ def balancers_table(results: Sequence[Result], plan: Plan, machine: Sequence[str
     """Build the table of the load balancers' own CPU time. It is empty if none was measured."""
     rows: dict[str, Line] = {}
     for kind, lanes, _ in results:
-        if kind.balancer and not kind.connections:
+        if kind.balancer and not kind.connections and kind.rate_per_s is None:
             line = rows.setdefault(kind.balancer, {"": _PRODUCT_NAMES[kind.balancer]})
             column = "us per create" if kind.is_create else "us per read"
             line[column] = median(lanes[THIS_TREE].balancer_cpu_us)

@@ -67,15 +67,13 @@ class _Target(NamedTuple):
     def work(self, kind: Kind) -> Work:
         # Each kind has its own seed, so that it does not read documents that another just cached.
         requests = kind.requests(self.material, Random(kind.name))
-        if not kind.balancer:
-            return Work(self.endpoints, requests, connections=kind.connections)
-        servers, endpoint = self.balancers[kind.balancer]
-        return Work(
-            [endpoint] * len(self.endpoints),
-            requests,
-            balancer=servers,
-            connections=kind.connections,
+        work = Work(
+            self.endpoints, requests, connections=kind.connections, rate_per_s=kind.rate_per_s
         )
+        if not kind.balancer:
+            return work
+        servers, endpoint = self.balancers[kind.balancer]
+        return work._replace(endpoints=[endpoint] * len(self.endpoints), balancer=servers)
 
 
 #: The running clusters by setup, and then by version.

@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from itertools import chain, repeat
 from typing import Any, Final, Literal
 
 import msgspec
@@ -35,6 +36,8 @@ from kvnode.recent import RecentCache
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import TraceSettings
 
+#: Limits the mean number of requests between two sampled ones, which must fit a machine word.
+_SAMPLING_GAP_MAX: Final = 2**60
 TRACE_ID_BYTES: Final = 16
 SPAN_ID_BYTES: Final = 8
 #: A context is a trace id followed by a span id. It is propagated to other nodes.
@@ -176,25 +179,29 @@ class Tracer:
         #: The wall time at which the monotonic clock read 0.
         self._wall_clock_offset_us = 0
         self._sample_ratio = settings.sample_ratio
-        #: The number of requests until the next sampled one; 0 or less if sampling is off.
-        #: ``should_sample`` decrements it, and so do fast paths that bypass that method.
-        self.requests_until_next_sample = round(1 / self._sample_ratio) if self._sample_ratio else 0
+        #: Returns whether to trace a request whose client has made no sampling decision. Every
+        #: request calls this, so it runs no Python code between two sampled requests.
+        self.should_sample: Callable[[], bool] = chain.from_iterable(
+            self._sampling_decisions()
+        ).__next__
         self._trace_limiter = Sampler(settings.per_s_max)
         self._unsampled_span_limiter = Sampler(settings.per_s_max)
         self.span_count = 0
 
-    def should_sample(self) -> bool:
-        """Return whether to trace a request whose client has made no sampling decision.
+    def _sampling_decisions(self) -> Iterator[Iterable[bool]]:
+        """Yield the results of ``should_sample``, as runs of equal values.
 
         The gap between sampled requests is random, so a client with a periodic pattern cannot
         escape sampling. A random number is drawn only once per sampled request.
         """
-        self.requests_until_next_sample -= 1
-        if self.requests_until_next_sample:
-            return False
-        low, high = 0.5 / self._sample_ratio, 1.5 / self._sample_ratio
-        self.requests_until_next_sample = max(1, round(self.entropy.uniform(low, high)))
-        return True
+        if not self._sample_ratio:
+            yield repeat(False)
+        mean_gap = min(1 / self._sample_ratio, _SAMPLING_GAP_MAX)
+        gap = round(mean_gap)
+        while True:
+            yield repeat(False, gap - 1)
+            gap = max(1, round(self.entropy.uniform(0.5 * mean_gap, 1.5 * mean_gap)))
+            yield (True,)
 
     def allows_new_trace(self) -> bool:
         """Return whether the rate limit allows a new trace.

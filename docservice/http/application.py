@@ -5,7 +5,7 @@ first tried on this node's own database (``LocalReads``). Everything else goes t
 Finally the request is counted in the metrics.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -81,9 +81,15 @@ class DocumentApplication:
         self._proxies = TrustedProxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
         self._respond_to_create = self._api.create_api.respond
-        self._tracer, self._traces = tracer, RequestTraces(tracer)
+        self._should_sample, self._traces = tracer.should_sample, RequestTraces(tracer)
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
+        #: Returns the result of ``_split_target`` for the most common targets, and else None.
+        self._split_natively: Callable[[str], tuple[str, str, str] | None] = lambda _: None
+        if native.core is not None:
+            self._split_natively = partial(
+                native.core.split_document_target, DOCUMENTS_ROUTE, DOCUMENT_BY_ID_ROUTE
+            )
         self._local_reads = None
         if native.core is not None and service.local_replica is not None:
             self._local_reads = LocalReads(
@@ -93,17 +99,13 @@ class DocumentApplication:
     def respond(self, exchange: Exchange, header_suffix: bytes) -> HandlerResult[Reply]:
         """Route, authenticate and serve a request, using a fast path where possible."""
         request = exchange.request
-        path, _, query = request.target.partition("?")
-        route = route_of(path)
-        if route is UNMATCHED_ROUTE and not path.startswith("/"):
-            path = _strip_scheme_and_host(path)
-            route = route_of(path)
+        route, path, query = self._split_natively(request.target) or _split_target(request.target)
         method, caller = request.method, self._anonymous_caller
         if route not in _DOCUMENT_ROUTES or (method == "OPTIONS" and self._is_preflight(request)):
             caller = None
         elif caller is None:
             caller = self._authenticate_and_check_quota(exchange, route)
-        if (TRACEPARENT in request.headers or self._tracer.should_sample()) and (
+        if (TRACEPARENT in request.headers or self._should_sample()) and (
             span := self._traces.start_root_span(request.headers)
         ):
             serve = partial(self._api.respond, exchange, route, path, query, caller)
@@ -152,6 +154,14 @@ class DocumentApplication:
         """Add the buffered durations of fast-path reads to the metrics. Called periodically."""
         if self._local_reads is not None:
             self._local_reads.flush_metrics()
+
+
+def _split_target(target: str) -> tuple[str, str, str]:
+    """Return the route, the path and the query string of a request target."""
+    path, _, query = target.partition("?")
+    if not path.startswith("/"):
+        path = _strip_scheme_and_host(path)
+    return route_of(path), path, query
 
 
 def _strip_scheme_and_host(target: str) -> str:

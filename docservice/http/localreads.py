@@ -25,6 +25,7 @@ from typing import Any, Final
 from docservice.http.api import DocumentApi, FastPathMiss
 from docservice.http.conditions import CONDITIONAL_HEADERS
 from docservice.http.headers import (
+    ACCEPT,
     SESSION_HEADER,
     TIMEOUT_HEADER,
     parse_timeout_ms,
@@ -121,7 +122,8 @@ class LocalReads:
                 session = headers.get(SESSION_HEADER)
                 if not CONDITIONAL_HEADERS.isdisjoint(headers) or (session and "," in session):
                     return None
-                require_json_accepted(headers)
+                if ACCEPT in headers:
+                    require_json_accepted(headers)
                 if TIMEOUT_HEADER in headers:
                     effective_timeout_ms = parse_timeout_ms(headers, effective_timeout_ms)
         except (RequestRefused, StoreError):

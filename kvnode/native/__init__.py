@@ -6,6 +6,7 @@
     env.cc, pace.h     throttles compactions, so that requests get the disk and the CPU
     readonly.h         opens a database without writing, for a full disk
     http.cc            parses the head of an HTTP request
+    routes.cc          finds the route of a request for one document
     reads.cc           reads a live document from this node's database
     responses.cc       formats the responses to a read and to a create
     documents.cc       builds the ids and the records of new documents
@@ -29,7 +30,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 #: Must equal kInterface in core.cc. An older core may be left over after the source is updated.
-_CORE_INTERFACE_VERSION: Final = 12
+_CORE_INTERFACE_VERSION: Final = 13
 
 
 def _load() -> tuple[Any, str]:

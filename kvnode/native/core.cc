@@ -12,6 +12,7 @@
 #include "records.h"
 #include "representation.h"
 #include "responses.h"
+#include "routes.h"
 #include "session.h"
 #include "writer.h"
 
@@ -19,7 +20,7 @@ namespace stele {
 namespace {
 
 // Increase this, here and in __init__.py, whenever the interface to Python changes.
-constexpr int kInterface = 12;
+constexpr int kInterface = 13;
 
 PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<MergePlain>("merge_plain", METH_VARARGS),
@@ -29,6 +30,7 @@ PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<NoteShownInPython>("note_shown", METH_FASTCALL),
                            Method<DocumentJson>("document_json", METH_FASTCALL),
                            Method<CreateResultJson>("create_result_json", METH_FASTCALL),
+                           Method<SplitDocumentTarget>("split_document_target", METH_FASTCALL),
                            Method<StringsIn>("strings_in", METH_O),
                            {}};
 PyModuleDef definition = {

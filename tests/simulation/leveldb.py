@@ -96,7 +96,7 @@ class LevelDBDisk(SimDisk):
             self._engine._close_files()
         self._engine = None
 
-    def release(self):
+    def release_ballast(self):
         """Free some space, as ``DiskGuard`` does by deleting the ballast."""
 
     # Commits ------------------------------------------------------------------------------

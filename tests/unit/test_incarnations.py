@@ -215,7 +215,7 @@ def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
     for number in (0, (1 << 64) - 1):
         assert incarnation_from_wire([number, b"the 1st."]) == Incarnation(number, b"the 1st.")
     for number in (-1, 1 << 64):
-        with pytest.raises(ValueError, match="out of range"):
+        with pytest.raises(ValueError, match="unsigned 64-bit number"):
             incarnation_from_wire([number, b"the 1st."])
     with pytest.raises(CorruptBlock):
         decode_incarnations(b"")

@@ -234,7 +234,7 @@ def test_handshake_proof_is_sent_in_its_own_frame(monkeypatch):
     answers = []
     monkeypatch.setattr(
         End,
-        "established",
+        "on_established",
         lambda _, link, __: link.request(Op.MERGE, 60.0, [bytes(2048)], 2048, answers.append),
     )
     loop, one, other = ends()

@@ -165,7 +165,7 @@ def other(monkeypatch):
             raise found[node.id]
         return Readiness(ready=True)
 
-    monkeypatch.setattr(access, "readiness_request", readiness_request)
+    monkeypatch.setattr(access, "readiness_request", readiness)
     return found
 
 

@@ -344,7 +344,7 @@ async def serve():
 async def test_key_fetch_rejects_redirects_errors_and_oversized_responses(serve):
     """An address other than the configured one could belong to anyone."""
     assert await download_keys(await serve(web.Response(body=OLD))) == OLD
-    with pytest.raises(UnusableKeySet, match="longer than"):
+    with pytest.raises(UnusableKeySet, match="larger than"):
         await download_keys(await serve(web.Response(body=b" " * (KEY_SET_BYTES_MAX + 1))))
     elsewhere = await serve(web.Response(body=NEW))
     for status in (302, 307, 404, 500):

@@ -97,6 +97,12 @@ def test_sampling_matches_the_configured_ratio(ratio, requests):
     assert requests * ratio * 0.6 - 1 <= taken <= requests * ratio * 1.5 + 1
 
 
+@pytest.mark.parametrize("ratio", [1e-30, 5e-324])
+def test_tiny_sample_ratio_samples_no_request(ratio):
+    tracer, _, _ = new_tracer(sample_ratio=ratio)
+    assert not any(tracer.should_sample() for _ in range(100))
+
+
 def test_trace_rate_and_number_of_incoming_trace_contexts_are_limited():
     never, _, draws = new_tracer(sample_ratio=0)
     assert (any(never.should_sample() for _ in range(3000)), draws.count) == (False, 0)

@@ -199,7 +199,8 @@ async def _start_node(node: Node, directory: Path, log: Log) -> None:
             _restart_with_new_database(directory, str(error), log)
         except OSError as reason:
             raise CannotStart(
-                f"{error}, and the database can't be marked as corrupt: {reason}"
+                f"the database is unreadable ({error}), and marking it for replacement failed too "
+                f"({reason}); check the disk"
             ) from error
         raise CannotStart(
             f"{error}; this node's database has been corrupt before, so the disk may be failing: "
@@ -237,7 +238,8 @@ def _build_node(arguments: argparse.Namespace, process: Process, listen: str) ->
 async def _run_node(arguments: argparse.Namespace, program: ProgramContext) -> None:
     if not arguments.node:
         raise ConfigError(
-            f"{arguments.cluster_file} is not a node file. Specify the node with --node."
+            f"{arguments.cluster_file} is not a node file, so it does not say which node to run. "
+            "Specify the node with --node."
         )
     given = read_credentials(
         arguments.cluster_file, arguments.node, arguments.secret_file, program.log

@@ -145,8 +145,8 @@ def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
     """Validate a record whose version is not 1. The caller has already checked its CRC."""
     if version > VERSION:
         msg = (
-            f"the record has version {version}, and this release reads up to {VERSION}: "
-            "upgrade this node"
+            f"the record has version {version}, but this release supports only versions up to "
+            f"{VERSION}: upgrade this node"
         )
         raise UnsupportedFormat(msg)
     size = len(encoded)

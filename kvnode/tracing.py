@@ -249,7 +249,8 @@ class Tracer:
         """Start a span for each trace context in a peer's request. Raises ValueError."""
         if not isinstance(contexts, bytes) or not contexts or len(contexts) % SPAN_CONTEXT_BYTES:
             raise ValueError(
-                f"malformed trace contexts: expected {SPAN_CONTEXT_BYTES} bytes for each"
+                f"malformed trace contexts: expected a byte string with {SPAN_CONTEXT_BYTES} bytes "
+                "per context"
             )
         if len(contexts) > SPAN_CONTEXTS_PER_MESSAGE_MAX * SPAN_CONTEXT_BYTES:
             raise ValueError(

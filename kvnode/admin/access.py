@@ -110,8 +110,8 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
     expires_s = now_s + request.lifetime_days * _DAY_S
     if issued_s > now_s + CLOCK_SKEW_S:
         raise Refused(
-            f"the tokens named {request.name} were revoked by a node whose clock is ahead, so a "
-            f"new token would not be valid until {_iso_time(issued_s)}; use another name, or "
+            f"a new token named {request.name} would not be valid until {_iso_time(issued_s)}, "
+            "because that name was revoked by a node whose clock is ahead; use another name, or "
             "correct the clocks"
         )
     grant = Grant(request.name, request.tenant, request.scopes, issued_s, int(expires_s))

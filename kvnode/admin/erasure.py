@@ -58,8 +58,8 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
     if not now_ms - _POLLABLE_ERASURE_AGE_MAX_MS <= erased_ms <= now_ms + guard.tolerance_ms:
         raise Malformed(
-            f"erased_at_ms {erased_ms} is not within the last day, so that erasure cannot be "
-            "polled; omit erased_at_ms to start a new erasure"
+            f"cannot report the progress of this erasure, because erased_at_ms ({erased_ms}) is "
+            "not within the last day; omit erased_at_ms to start a new erasure"
         )
     tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
     id_text, record = format_document_id(document_id), Record(tombstone=tombstone)

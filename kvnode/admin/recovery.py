@@ -86,10 +86,12 @@ async def _fetch_deleted_content(
     rows = await node.background.backup_reader.query(RecordsRequest([stored_id]))
     assert isinstance(rows, Rows)
     if not rows.rows:
-        explanation = (
+        never_existed_or_unknown = (
             "never existed, or was deleted and purged" if rows.absent_ids else "is unknown"
         )
-        raise Refused(f"{id_text} {explanation}: no responding replica has a record of it")
+        raise Refused(
+            f"{id_text} {never_existed_or_unknown}: no responding replica has a record of it"
+        )
     record = decode(*line_to_record(msgspec.json.decode(rows.rows[0].line, type=Line)))
     if record.tombstone is not None and record.tombstone.erased:
         raise Refused(f"{id_text} cannot be recovered: its content was erased")

@@ -197,6 +197,9 @@ class CoordinatorHandlers:
         """Record the time up to which a node of another region has replicated its writes here."""
         peer, watermark_ms = fields
         if not isinstance(watermark_ms, int):
-            raise TypeError(f"the watermark must be an integer, not {type(watermark_ms).__name__}")
+            raise TypeError(
+                "a peer's replication progress (watermark) must be an integer timestamp, not "
+                f"{type(watermark_ms).__name__}"
+            )
         self._watermarks.update_node(NodeId(peer), watermark_ms)
         connection.reply(request_id, [self._coordinator.clock.wall_ms()], 9)

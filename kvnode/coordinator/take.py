@@ -115,9 +115,7 @@ async def take(
         if taken is not None:
             return taken
         if now_s() + pause_s >= reserve_until_s:
-            raise Unavailable(
-                "another read-once request (take) has reserved this document: try again"
-            )
+            raise Unavailable("another read-once request has reserved this document: try again")
         await asyncio.sleep(entropy.uniform(pause_s / 2, pause_s))
         pause_s = min(2 * pause_s, _RETRY_DELAY_MAX_S)
 
@@ -180,7 +178,7 @@ class _TakeAttempt:
             raise self._build_error(
                 Unavailable,
                 self._nodes_that_granted_reservation,
-                "too few replicas are available for a read-once request (take)",
+                "too few replicas are available for a read-once request",
             )
         return self._build_result(found, self._nodes_that_granted_reservation)
 
@@ -302,7 +300,7 @@ class _TakeAttempt:
             records = with_safe_timestamps(records, context.clock_guard, -1)
         if self._remaining_s() <= 0:
             raise Unavailable(
-                "the read-once request (take) timed out before it erased the document: try again"
+                "the read-once request timed out and did not erase the document: try again"
             )
         self._is_erasing, self._nodes_yet_to_respond = (
             True,
@@ -316,8 +314,8 @@ class _TakeAttempt:
             raise self._build_error(
                 WriteTimeout,
                 self._nodes_that_voted,
-                "the document may have been erased, but too few replicas confirmed the read-once "
-                "request (take)",
+                "too few replicas confirmed the read-once request, so the document may or may not "
+                "have been erased",
             )
         deleted.add_done_callback(lambda _: self._wake_waiter())
         await self._wait_until(

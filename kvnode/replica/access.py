@@ -225,9 +225,9 @@ class AccessRegistry:
         count = sum(known.startswith(kind) for known in self._entries)
         if key not in self._entries and count >= limit:
             raise Refused(
-                f"there are {count} {plural_noun}, and the limit is {limit}; retry when obsolete "
-                f"entries have expired, {TOKEN_LIFETIME_MAX_S // 86_400} days after their last "
-                "change"
+                f"the cluster already has {count} {plural_noun}, and the limit is {limit}; retry "
+                "when obsolete entries have expired (an entry expires "
+                f"{TOKEN_LIFETIME_MAX_S // 86_400} days after its last change)"
             )
         return key
 

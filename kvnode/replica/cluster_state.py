@@ -87,19 +87,18 @@ class Incarnation(NamedTuple):
 def incarnation_from_wire(field: object) -> Incarnation:
     """Decode an incarnation from a message field: [number, id]. Raises TypeError or ValueError."""
     if not isinstance(field, list):
-        raise TypeError(
-            "an incarnation (one run of a node) must be a list of its number and its id"
-        )
+        raise TypeError("the identifier of a node's run (incarnation) must be a list: [number, id]")
     number, incarnation_id = field
     if not (isinstance(number, int) and isinstance(incarnation_id, bytes)):
         raise TypeError(
-            "an incarnation (one run of a node) must be a list of its number and its id"
+            "the identifier of a node's run (incarnation) must have an integer number and an id "
+            "of type bytes"
         )
     if not (0 <= number < 1 << 64 and len(incarnation_id) == INCARNATION_ID_BYTES):
         raise ValueError(
-            f"an incarnation (one run of a node) has the number {number} and an id of "
-            f"{len(incarnation_id)} bytes; expected an unsigned 64-bit number and an id of "
-            f"{INCARNATION_ID_BYTES} bytes"
+            "the identifier of a node's run (incarnation) must have an unsigned 64-bit number and "
+            f"an id of {INCARNATION_ID_BYTES} bytes; got the number {number} and an id of "
+            f"{len(incarnation_id)} bytes"
         )
     return Incarnation(number, incarnation_id)
 

@@ -41,11 +41,14 @@ class ReplicaHandlers:
         hint_for, deferrable, sender_purged, flat = fields
         if not (hint_for is None or isinstance(hint_for, str)) or not isinstance(flat, list):
             raise TypeError(
-                "in a MERGE request, hint_for must be a node id or None, "
-                "and the records must be a list"
+                "invalid replica write (MERGE request): the field 'hint_for' must be a node id or "
+                "None, and the records must be a list"
             )
         if not (sender_purged is None or isinstance(sender_purged, int)):
-            raise TypeError("the sender_purged field of MERGE must be an integer or None")
+            raise TypeError(
+                "invalid replica write (MERGE request): the field 'sender_purged' must be an "
+                "integer or None"
+            )
         pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
         if hint_for is not None:
             self._store_hints(connection, request_id, NodeId(hint_for), pairs)
@@ -100,7 +103,10 @@ class ReplicaHandlers:
         document_id, fingerprint = fields
         check_id(document_id)
         if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
-            raise TypeError("the fingerprint in a VOTE request must be 16 bytes")
+            raise TypeError(
+                "invalid request to reserve a key (VOTE request): the content fingerprint must be "
+                f"{FINGERPRINT_BYTES} bytes"
+            )
         voted = partial(_reply_with_vote, connection, request_id)
         self._replica.vote(document_id, fingerprint, voted)
 
@@ -110,8 +116,8 @@ class ReplicaHandlers:
         hint_for, _deferrable, sender_purged, flat = fields
         if hint_for is not None or sender_purged is not None or not isinstance(flat, list):
             raise TypeError(
-                "in a VOTE_MERGE request, hint_for and sender_purged must be None, "
-                "and the records must be a list"
+                "invalid replica write (VOTE_MERGE request): the fields 'hint_for' and "
+                "'sender_purged' must be None, and the records must be a list"
             )
         pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
         self._replica.vote_and_merge(

@@ -243,10 +243,10 @@ class Lifecycle:
         return max(bucket_end_ms, lifetime.created_at_ms + self.clock_skew_max_ms)
 
     def cannot_have_been_purged(self, partition: int, alive_ms: int) -> bool:
-        """Return True if no tombstone written since ``alive_ms`` can have been purged yet.
+        """Return True if the partition certainly still has all tombstones since ``alive_ms``.
 
-        A document that was live at ``alive_ms`` is then either still live, or still has its
-        tombstone.
+        ``alive_ms`` is a time at which a document was known to be live. If the result is True,
+        that document is either still live, or was deleted and still has its tombstone.
         """
         state = self._purge_states[partition]
         return not state.purged_up_to or state.newest_deleted_ms + self.clock_skew_max_ms < alive_ms

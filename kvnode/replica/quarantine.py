@@ -119,5 +119,7 @@ def _decode_copy(value: bytes) -> tuple[int, QuarantineState, bytes]:
     """
     quarantined_at_ms, state = _QUARANTINE_ROW_HEADER.unpack_from(value)
     if state not in (QuarantineState.AWAITING_CHECK, QuarantineState.ORPHAN):
-        raise CorruptBlock(f"a quarantined copy has the invalid state {state}")
+        raise CorruptBlock(
+            f"the database row of a quarantined document is corrupt: unknown state code {state}"
+        )
     return quarantined_at_ms, QuarantineState(state), value[_QUARANTINE_ROW_HEADER.size :]

@@ -388,9 +388,9 @@ class RecordStore:
         self.count, self.deleted_count, newest_ms, total, bucket_ms = _TOTALS_ROW.unpack(stored)
         if bucket_ms != self.forest.bucket_ms:
             raise CannotStart(
-                f"lifecycle.purge_bucket_s is {self.forest.bucket_ms / 1000:g}, and was "
-                f"{bucket_ms / 1000:g} when this database was written; it can't be changed, "
-                "so restore the old value"
+                f"lifecycle.purge_bucket_s is {self.forest.bucket_ms / 1000:g}, but this database "
+                f"was written with {bucket_ms / 1000:g}; the setting can't be changed, so restore "
+                "the old value"
             )
         self._id_filter = Presence(newest_ms)
         for key, value in salvage_prefix(self._engine, BUCKET_DIGEST_PREFIX):

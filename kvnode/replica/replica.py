@@ -476,7 +476,10 @@ class Replica:
             self._delete_vote_if_erased(document_id, encoded)
         elif admission is Admission.MAYBE_PURGED:
             self.quarantine.add(document_id, encoded)
-            raise StaleCopy("the document may have been purged, so this copy was quarantined")
+            raise StaleCopy(
+                "this copy of the document is so old that the document may have been deleted and "
+                "purged since, so the copy was quarantined instead of stored"
+            )
         else:
             # This replica may have voted on the document and then missed the write.
             self._votes.delete_vote(document_id, self.lifecycle.vote_cutoff_ms(lifetime))
@@ -712,7 +715,8 @@ class Replica:
             raise NotOwner("this node is not a replica of the partition")
         if not self.is_readable(partition):
             raise Fenced(
-                "this replica is being rebuilt, or its peers have not confirmed that it is current"
+                "this replica is being rebuilt, or the other replicas have not yet confirmed that "
+                "its data is up to date"
             )
         stored = self.records.get_latest(document_id)
         if stored is not None:

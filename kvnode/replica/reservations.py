@@ -81,8 +81,8 @@ class Reservations:
         result, encoded = replica.fetch(document_id, header)
         if result is FetchResult.UNKNOWN:
             raise Fenced(
-                "this replica cannot read the document reliably: it is being rebuilt, is not "
-                "confirmed as current by its peers, or has an unreadable record"
+                "this replica cannot read the document reliably: the replica is being rebuilt, "
+                "its data is not yet confirmed to be up to date, or the record is unreadable"
             )
         found = header if result is FetchResult.SAME else encoded
         if (found is not None and has_tombstone(found)) or not self._may_vote(partition):
@@ -151,8 +151,8 @@ class Reservations:
             del held[oldest]
         if len(held) >= RESERVATIONS_MAX:
             raise Overloaded(
-                f"the limit of {RESERVATIONS_MAX} concurrent takes (read-once requests) was "
-                "reached: retry shortly"
+                f"the limit of {RESERVATIONS_MAX} concurrent read-once requests was reached: retry "
+                "shortly"
             )
         held[document_id] = reservation
 
@@ -171,8 +171,8 @@ class Reservations:
         document_id, token, epoch, header = fields
         if not (isinstance(epoch, int) and isinstance(header, bytes | None)):
             raise TypeError(
-                "in a RESERVE request, the epoch must be an integer, "
-                "and the header must be bytes or None"
+                "invalid reservation for a read-once request (RESERVE): the layout epoch must be "
+                "an integer, and the record header must be bytes or None"
             )
         state, encoded = self.reserve(
             check_id(document_id), _check_token(token), epoch, header, timeout_s
@@ -185,7 +185,10 @@ class Reservations:
         document_id, token, tombstone = fields
         verify(check_id(document_id), tombstone)
         if not has_tombstone(tombstone):
-            raise ValueError("the record in a CONSUME request must have a tombstone")
+            raise ValueError(
+                "invalid erase step of a read-once request (CONSUME): the record must have a "
+                "tombstone"
+            )
 
         def reply_with_vote(vote: bool) -> None:
             connection.reply(request_id, [vote], 1)
@@ -202,5 +205,8 @@ class Reservations:
 
 def _check_token(token: object) -> bytes:
     if not (isinstance(token, bytes) and len(token) == RESERVATION_TOKEN_BYTES):
-        raise TypeError(f"the reservation token of a take must be {RESERVATION_TOKEN_BYTES} bytes")
+        raise TypeError(
+            "invalid reservation token in a read-once request: expected a byte string of "
+            f"{RESERVATION_TOKEN_BYTES} bytes"
+        )
     return token

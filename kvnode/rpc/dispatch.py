@@ -109,8 +109,8 @@ class Dispatch:
         handler = self._handlers.get(message[0])
         if handler is None or len(message) < 3:
             raise ProtocolError(
-                f"{peer} sent operation {message[0]}, which is unknown or lacks a request id "
-                "or timeout"
+                f"{peer} sent an invalid request (operation {message[0]}): the operation is "
+                "unknown, or the request id or timeout is missing"
             )
         request_id, timeout_ms = message[1], message[2]
         if not (isinstance(request_id, int) and isinstance(timeout_ms, int)):

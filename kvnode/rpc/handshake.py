@@ -158,7 +158,9 @@ class Handshake:
         """
         fields = message[1:]
         if self._peer_hello_fields is not None or not fields:
-            raise ProtocolError("the HELLO message is empty or was sent twice")
+            raise ProtocolError(
+                "the peer's first handshake message (HELLO) is empty or was sent twice"
+            )
         self.claimed_name = _printable_field(fields, _NAME_INDEX, _NAME_BYTES_MAX)
         if (
             isinstance(fields[_VERSION_INDEX], int)
@@ -172,11 +174,15 @@ class Handshake:
         try:
             hello = msgspec.convert(fields, _Hello)
         except msgspec.ValidationError as error:
-            raise ProtocolError("the HELLO message has missing or invalid fields") from error
+            raise ProtocolError(
+                "the peer's first handshake message (HELLO) has missing or invalid fields"
+            ) from error
         if hello.cluster_id != self._cluster_id:
             raise HandshakeError(Rejection.CLUSTER_ID, "cluster id differs")
         if not 0 < len(hello.name.encode()) <= _NAME_BYTES_MAX:
-            raise ProtocolError(f"the name in HELLO must have 1 to {_NAME_BYTES_MAX} bytes")
+            raise ProtocolError(
+                f"the peer's name in the handshake must have 1 to {_NAME_BYTES_MAX} bytes"
+            )
         for region, epoch, digest in hello.layouts:
             known = self._epoch_and_digest_by_region.get(region)
             if known is not None and epoch == known[0] and digest != known[1]:
@@ -213,7 +219,10 @@ class Handshake:
             or len(message) != 2
             or not isinstance(message[1], bytes)
         ):
-            raise ProtocolError("the PROOF message is malformed or arrived before HELLO")
+            raise ProtocolError(
+                "the peer's authentication message (PROOF) is malformed, or arrived before its "
+                "first handshake message (HELLO)"
+            )
         expected = self._compute_proof(
             self._peer_hello_fields, self._own_hello_fields, dialer=not self.is_dialer
         )

@@ -229,7 +229,7 @@ def verify_with_key(
     claims, standard = _verify_and_decode_claims(token, key, algorithm, expected)
     if not _fits_in_revocation_list(standard.sub):
         raise malformed_token_error(
-            f"its sub claim must be a string of at most {_NAME_BYTES_MAX} bytes"
+            f"its 'sub' claim must be a string of at most {_NAME_BYTES_MAX} bytes"
         )
     tenant = claims.get(expected.tenant_claim, "")
     if not isinstance(tenant, str) or (tenant and not is_valid_name(tenant)):

@@ -52,8 +52,9 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
             if found != configured:
                 setting = name.replace("_", " ")
                 msg = (
-                    f"the database has {setting} {found!r}, the cluster file says {configured!r}; "
-                    "check that the node uses the right data directory and cluster file"
+                    f"the database has {setting} {found!r}, but the cluster file says "
+                    f"{configured!r}; check that the node uses the right data directory and "
+                    "cluster file"
                 )
                 raise CannotStart(msg)
 
@@ -80,25 +81,30 @@ def decode_replacement_marker(encoded: bytes) -> ReplacementMarker:
     try:
         return msgspec.msgpack.decode(encoded, type=ReplacementMarker)
     except ValueError as error:
-        msg = f"the database's replacement marker is corrupt: {error}"
+        msg = (
+            f"the row that marks this database as the replacement of a lost one is corrupt: {error}"
+        )
         raise CorruptBlock(msg) from error
 
 
 def decode_identity(encoded: bytes | None) -> Identity:
     """Decode the identity row. Raises CannotStart if it is missing or unreadable."""
     if encoded is None:
-        msg = "the database has no identity: it was not created by 'python -m kvnode.storage'"
+        msg = (
+            "the database has no identity row (cluster id and node id), so it was not created by "
+            "'python -m kvnode.storage'"
+        )
         raise CannotStart(msg)
     try:
         version, *fields = msgspec.msgpack.decode(encoded)
         if version in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
             return msgspec.structs.replace(msgspec.convert(fields, Identity), format=version)
     except (ValueError, TypeError) as error:
-        msg = f"the database's identity is unreadable: {error}"
+        msg = f"the database's identity row (cluster id and node id) is unreadable: {error}"
         raise CannotStart(msg) from error
     msg = (
-        f"the database has format version {version}, this build reads {OLDEST_FORMAT} to "
-        f"{NEWEST_FORMAT}: run the release that last used it"
+        f"the database has format version {version}, but this release reads only versions "
+        f"{OLDEST_FORMAT} to {NEWEST_FORMAT}: run the release that last used the database"
     )
     raise CannotStart(msg)
 

@@ -329,8 +329,12 @@ class _Assignment:
         #: The nodes that can fill an empty slot directly, by the first partition that they can
         #: join.
         self._cached_direct_candidates: dict[int, _NodeMask] = {}
-        self._nodes_with_direct_move: _NodeMask = 0
-        self._nodes_without_direct_move: _NodeMask = 0
+        #: Cached bitmask of the nodes that can fill an empty replica slot at the current cost,
+        #: without moving another replica.
+        self._nodes_able_to_fill_slot: _NodeMask = 0
+        #: Cached bitmask of the nodes that cannot fill any empty replica slot at the current cost
+        #: without moving another replica.
+        self._nodes_unable_to_fill_slot: _NodeMask = 0
 
     def fill(self, quotas: Sequence[int]) -> None:
         """Fill empty replica slots until none is left, or every node has reached its quota.
@@ -396,33 +400,33 @@ class _Assignment:
             (
                 self._cost_of_cached_candidates,
                 self._cached_direct_candidates,
-                self._nodes_with_direct_move,
-                self._nodes_without_direct_move,
+                self._nodes_able_to_fill_slot,
+                self._nodes_unable_to_fill_slot,
             ) = cost, {}, 0, 0
-        unknown = sinks & ~(self._nodes_with_direct_move | self._nodes_without_direct_move)
+        unknown = sinks & ~(self._nodes_able_to_fill_slot | self._nodes_unable_to_fill_slot)
         for partition, takers in self._unfilled_partitions.items() if unknown else ():
             if found := takers[cost + 1] & unknown:
                 self._cached_direct_candidates[partition] = (
                     self._cached_direct_candidates.get(partition, 0) | found
                 )
-                self._nodes_with_direct_move |= found
+                self._nodes_able_to_fill_slot |= found
                 unknown ^= found
                 if not unknown:
                     break
-        self._nodes_without_direct_move |= unknown
-        return sinks & self._nodes_with_direct_move
+        self._nodes_unable_to_fill_slot |= unknown
+        return sinks & self._nodes_able_to_fill_slot
 
     def _invalidate_partition(self, partition: int) -> None:
         """Invalidate the cached results for a partition whose holders have changed."""
         del self._candidate_cache_by_partition[partition]
         self._candidate_cache_by_partition[partition] = {}
-        self._nodes_with_direct_move ^= self._cached_direct_candidates.pop(partition, 0)
+        self._nodes_able_to_fill_slot ^= self._cached_direct_candidates.pop(partition, 0)
         self._unfilled_partitions.pop(partition, None)
         if len(self.holders[partition]) < self._slots_per_partition:
             takers = self._unfilled_partitions[partition] = self._candidates_by_cost(
                 partition, _EMPTY_SLOT
             )
-            self._nodes_without_direct_move &= ~takers[self._cost_of_cached_candidates + 1]
+            self._nodes_unable_to_fill_slot &= ~takers[self._cost_of_cached_candidates + 1]
 
     def _cheapest_paths(
         self, sinks: _NodeMask

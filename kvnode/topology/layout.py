@@ -115,7 +115,10 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
                         f"partition {partition} is assigned to a node that is not a member"
                     )
         if self.phase is Phase.STABLE and self.old != self.new:
-            raise ValueError("the layout is marked as stable, but its old and new owners differ")
+            raise ValueError(
+                "the layout is marked as stable (not rebalancing), but its old and new partition "
+                "owners differ"
+            )
 
     @property
     def is_last_step(self) -> bool:
@@ -242,9 +245,13 @@ def _check_owners(layout: Layout) -> None:
                     f"expected 1 to {layout.copies}"
                 )
             if len(frozenset(replicas)) != len(replicas):
-                raise ValueError(f"partition {partition} names an owner twice: {replicas}")
+                raise ValueError(
+                    f"partition {partition} lists the same node twice as an owner: {replicas}"
+                )
         if len(frozenset(new).difference(old)) > 1:
-            raise ValueError(f"partition {partition} gains more than one owner in one step")
+            raise ValueError(
+                f"partition {partition} gains more than one owner in one rebalancing step"
+            )
 
 
 def build_initial_layout(

@@ -129,7 +129,7 @@ async def test_node_with_a_wrong_clock_still_serves_reads_of_documents_without_a
         await cluster.read("a2", gone.document_id)
     # The native core would decide on expiry.
     assert not cluster.nodes["a2"].serving.coordinator.can_read_locally(0)
-    with pytest.raises(Refused, match="correct it first"):
+    with pytest.raises(Refused, match="correct the clock first"):
         await cluster.nodes["a2"].serving.clocks.confirm()
 
 

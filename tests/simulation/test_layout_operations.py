@@ -107,7 +107,7 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
     refused(lambda: first.leave("a3"), "2 nodes would be left")
     refused(lambda: first.rebuild_node("a2"), "a1 can't rebuild a2")
     stage(cluster, add=[here])
-    refused(lambda: first.leave("a3"), "another change is staged on this node")
+    refused(lambda: first.leave("a3"), "another layout change is staged on this node")
     stage(cluster, at="a2", add=[here])
     await asyncio.sleep(1.0)
     refused(lambda: commit(cluster, 1, at="a2"), "only a1 can start")

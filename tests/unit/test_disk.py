@@ -223,7 +223,7 @@ def test_node_refuses_to_start_on_a_database_that_has_no_node_identity_record():
 def test_newer_disk_format_gives_a_version_error_even_with_unknown_fields():
     """An old build must report the newer format, not fail on the first unknown field."""
     stored = msgpack.packb([NEWEST_FORMAT + 1, {"more": True}])
-    with pytest.raises(CannotStart, match=f"version {NEWEST_FORMAT + 1}, this build reads 4 to"):
+    with pytest.raises(CannotStart, match=f"version {NEWEST_FORMAT + 1}, but .* versions 4 to"):
         decode_identity(stored)
 
 
@@ -231,8 +231,8 @@ def test_newer_disk_format_gives_a_version_error_even_with_unknown_fields():
     ("field", "value", "message"),
     [
         ("cluster_id", "f" * 32, "the database has cluster id '0000"),
-        ("node", "a2", "the database has node 'a1', the cluster file says 'a2'"),
-        ("partitions", 512, "the database has partitions 256, the cluster file says 512"),
+        ("node", "a2", "the database has node 'a1', but the cluster file says 'a2'"),
+        ("partitions", 512, "the database has partitions 256, but the cluster file says 512"),
     ],
 )
 def test_rejects_a_disk_from_another_cluster_node_or_layout(field, value, message):

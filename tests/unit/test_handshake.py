@@ -278,7 +278,7 @@ def test_protocol_version_mismatch_is_rejected_with_upgrade_advice(own, theirs, 
         ({"cluster_id": "f" * 32}, "cluster id differs"),
         # The two sides would read from different replicas than the other one writes to.
         ({"layouts": [("a", 1, b"digest 2")]}, "layouts of region a differ at epoch 1"),
-        ({"name": "ä" * 33}, "the name in HELLO must have 1 to 64 bytes"),
+        ({"name": "ä" * 33}, "name in the handshake must have 1 to 64 bytes"),
     ],
 )
 def test_incompatible_peer_is_rejected_before_authentication(changed, reason):
@@ -289,7 +289,7 @@ def test_incompatible_peer_is_rejected_before_authentication(changed, reason):
 def test_rejects_handshake_messages_out_of_order():
     """A proof needs a challenge, which a second hello would replace."""
     acceptor, hello = accepting(), hello_of(dialing())
-    with pytest.raises(ProtocolError, match="arrived before HELLO"):
+    with pytest.raises(ProtocolError, match="arrived before its first handshake message"):
         acceptor.receive_proof([Op.PROOF, bytes(32)])
     acceptor.receive_hello(hello)
     with pytest.raises(ProtocolError, match="was sent twice"):

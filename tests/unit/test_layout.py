@@ -179,7 +179,7 @@ def test_rejects_an_inconsistent_layout():
         ({"target": ()}, "different numbers of partitions"),
         ({"old": ()}, "different numbers of partitions"),
         *(({name: stranger}, "is not a member") for name in ("old", "new", "target")),
-        ({"old": (THREE.old[0][:2], *THREE.old[1:])}, "old and new owners differ"),
+        ({"old": (THREE.old[0][:2], *THREE.old[1:])}, "old and new partition owners differ"),
     ]
     for wrong, why in wrongs:
         with pytest.raises(ValueError, match=why):
@@ -191,7 +191,7 @@ def test_rejects_an_inconsistent_layout():
 @pytest.mark.parametrize(
     ("owners", "reason"),
     [
-        ([0, 1, 1], "partition 5 names an owner twice"),
+        ([0, 1, 1], "partition 5 lists the same node twice"),
         ([], "partition 5 has 0 owners, expected 1 to 3"),
         ([0, 1, 2, 3], "partition 5 has 4 owners, expected 1 to 3"),
     ],

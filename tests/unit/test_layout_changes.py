@@ -151,7 +151,7 @@ def test_staged_layout_change_can_be_committed_only_if_all_nodes_are_up():
         changes.commit(2)
     with pytest.raises(Refused, match="a9 is unreachable at"):
         changes.commit()
-    with pytest.raises(Refused, match="another change is staged on this node"):
+    with pytest.raises(Refused, match="another layout change is staged on this node"):
         changes.changes.leave("a2")
     assert changes.begun == []
     changes.connected.add("a9")

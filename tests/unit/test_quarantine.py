@@ -76,7 +76,7 @@ def test_unknown_quarantine_state_is_reported_as_corruption():
     engine = memory_engine(loop, disk)
     quarantine = Quarantine(engine, residue_of(engine), loop)
     disk.apply({quarantine_key(IDS[0]): bytes(8) + b"\2"})
-    with pytest.raises(CorruptBlock, match="state 2"):
+    with pytest.raises(CorruptBlock, match="state code 2"):
         quarantine.restore()
 
 

@@ -117,7 +117,7 @@ def test_only_other_known_regions_can_be_declared_gone():
     at = Links()
     with pytest.raises(Refused, match="there is no region x; the regions are a, b, c"):
         at.links.declare("x", gone=True)
-    with pytest.raises(Refused, match="a1 can't declare its own region a gone"):
+    with pytest.raises(Refused, match=r"a1 can't declare its own region \(a\) gone"):
         at.links.declare("a", gone=True)
     at.links.declare("a", gone=False)
     assert at.what_was_done() == []

@@ -249,7 +249,7 @@ async def test_concurrent_purge_or_fencing_aborts_the_repair(what):
         two.here.join(DocumentId(bytes(15) + b"\x01"), ALONE)
         page = two.there._handlers[Op.PAGE]
         two.there._handlers[Op.PAGE] = lambda *one: (replica.set_fenced(0, True), page(*one))
-        with pytest.raises(RepairAborted, match="fenced during the repair"):
+        with pytest.raises(RepairAborted, match="possibly outdated"):
             await two.compare()
         assert two.there.stored(bytes(15) + b"\x01") is None
         return

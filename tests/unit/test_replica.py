@@ -633,5 +633,5 @@ def test_node_refuses_to_start_if_the_purge_bucket_length_was_changed():
     loop.run_all()
     changed = LifecycleSettings(purge_bucket_s=1.0)
     again = new_replica(memory_engine(loop, disk), loop, lifecycle=changed)
-    with pytest.raises(CannotStart, match=r"purge_bucket_s is 1, and was 3600"):
+    with pytest.raises(CannotStart, match=r"purge_bucket_s is 1, but .* written with 3600"):
         again.restore()

@@ -133,7 +133,7 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
     assert list(digests_from_bytes(packed[0])) == digests
     most = [[0, 1]] * tree_reader.SPANS_PER_REQUEST_MAX
     assert len((await _ask(owner, Op.TREE, most))[0]) == len(most)
-    with pytest.raises(ValueError, match="too many spans"):
+    with pytest.raises(ValueError, match="Merkle tree ranges, but the limit is"):
         await _ask(owner, Op.TREE, [*most, [0, 1]])
     for partition in range(PARTITIONS):
         owner.replica.set_purge_state(partition, PurgeState(partition + 4, 9, 1))

@@ -140,7 +140,7 @@ class LayoutChanges(Component):
     def leave(self, name: str) -> Job:
         """Start a change that removes one node from the region. Raises Refused."""
         if self.staged_changes:
-            raise Refused("another change is staged on this node; commit or revert it first")
+            raise Refused("another layout change is staged on this node; commit or revert it first")
         return self._start_change(StagedChanges(remove=(NodeId(name),)))
 
     def rebuild_node(self, name: str) -> Job:

@@ -110,7 +110,7 @@ class ClockWatch(Component):
         before = self.view()
         if before.problem:
             raise Refused(
-                f"can't confirm the time on {self._node}: {before.problem}; correct it first"
+                f"can't confirm the time on {self._node}: {before.problem}; correct the clock first"
             )
         self._clock_guard.confirm()
         if self._replica.store_clock_checkpoint():

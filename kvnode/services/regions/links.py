@@ -78,8 +78,8 @@ class RegionLinks(Component):
                 )
             if not (isinstance(counter, int) and 0 < counter <= REGION_STATE_MAX):
                 raise ValueError(
-                    f"the gone/active state counter of region {region!r} must be from 1 to "
-                    f"{REGION_STATE_MAX}, got {counter!r:.40}"
+                    f"invalid state of region {region!r}: the counter of its state changes must be "
+                    f"from 1 to {REGION_STATE_MAX}, got {counter!r:.40}"
                 )
             states[region] = counter
         self._region_states_by_peer[NodeId(peer)] = states
@@ -141,8 +141,8 @@ class RegionLinks(Component):
             raise Refused(f"there is no region {region}; the regions are {known}")
         if gone and region == region_states.own_region:
             raise Refused(
-                f"{self._node} can't declare its own region {region} gone; "
-                "send the request to a node in another region"
+                f"{self._node} can't declare its own region ({region}) gone; send the request to a "
+                "node in another region"
             )
         if gone and region_states.is_own_region_gone:
             raise Refused(

@@ -99,7 +99,8 @@ class EraseRequests(Component):
                 ended = (key for key, state in self._requests.items() if state.ended_ms is not None)
                 if (oldest := next(ended, None)) is None:
                     raise Overloaded(
-                        f"{RETAINED_REQUESTS_MAX} erasures are in progress: try again later"
+                        f"the limit of {RETAINED_REQUESTS_MAX} concurrent erasures was reached: "
+                        "try again later"
                     )
                 del self._requests[oldest]
             self._requests[request] = EraseProgress()

@@ -319,8 +319,8 @@ class RepairSession(Component):
         for batch in _split_into_batches(difference.push):
             if self._replica.fenced[partition]:
                 raise RepairAborted(
-                    f"partition {partition} was fenced during the repair, so this node may not "
-                    "send its records until it has been rebuilt"
+                    f"this node's replica of partition {partition} was marked as possibly outdated "
+                    "(fenced) during the repair; it cannot send records until it has been rebuilt"
                 )
             succeeded &= await self._push_records(batch, pull=pull)
         for document_id in difference.to_quarantine:

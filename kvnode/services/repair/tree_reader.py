@@ -106,8 +106,8 @@ class TreeReader:
         (spans,) = fields
         if len(spans) > SPANS_PER_REQUEST_MAX:
             raise ValueError(
-                f"too many spans of Merkle tree leaves in one request: {len(spans)}; "
-                f"the limit is {SPANS_PER_REQUEST_MAX}"
+                f"the request has {len(spans)} Merkle tree ranges, but the limit is "
+                f"{SPANS_PER_REQUEST_MAX}"
             )
         packed = self.child_digests([span_from_wire(span) for span in spans])
         connection.reply(request_id, [packed], sum(map(len, packed)))

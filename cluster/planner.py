@@ -57,7 +57,7 @@ def plan_cluster(
     nodes_max = NODES_MAX // regions
     if not 1 <= nodes <= nodes_max:
         because_of_total_limit = (
-            "" if regions == 1 else f", because a cluster has at most {NODES_MAX}"
+            "" if regions == 1 else f", because a cluster has at most {NODES_MAX} nodes"
         )
         raise UsageError(
             f"a region can have 1 to {nodes_max} nodes, not {nodes}{because_of_total_limit}. "
@@ -68,8 +68,8 @@ def plan_cluster(
     highest = PORT_MAX - (2 * listener_offset + _NODE_PORT_OFFSET + block * (regions - 1) + nodes)
     if not 1 <= port_base <= highest:
         raise UsageError(
-            f"{regions} x {nodes} nodes need a port base from 1 to {highest}, not {port_base}. "
-            f"Change {format_up_option_name('port_base')}."
+            f"with {regions} region(s) of {nodes} node(s) each, the port base must be from 1 to "
+            f"{highest}, not {port_base}. Change {format_up_option_name('port_base')}."
         )
     first = port_base + _NODE_PORT_OFFSET
     members = [

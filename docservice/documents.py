@@ -519,7 +519,10 @@ class DocumentService:
             # No replica has the document, and it cannot have been purged yet, so it must still be
             # in transit to them.
             raise SessionUnreachable(
-                "no replica has received the document yet", acked=acked, required=acked
+                "the session token shows that the document was created, but no replica that "
+                "responded has received it yet",
+                acked=acked,
+                required=acked,
             )
         if record is None:
             raise DocumentNotFound(acked=acked, required=required)
@@ -597,7 +600,10 @@ class DocumentService:
         if record is None:
             if entry is not None:
                 raise SessionUnreachable(
-                    "no replica has received the document yet", acked=acked, required=required
+                    "the session token shows that the document was created, but no replica that "
+                    "responded has received it yet",
+                    acked=acked,
+                    required=required,
                 )
             raise DocumentNotFound(acked=acked, required=required)
         seen = self._session_entry_for_deletion(record)

@@ -201,8 +201,8 @@ def server(*, secure: bool = False, content_bytes_max: int = V1_CONTENT_BYTES_MA
     """
     if not V1_CONTENT_BYTES_MAX <= content_bytes_max <= CONTENT_BYTES_MAX:
         raise ValueError(
-            f"content_bytes_max is {content_bytes_max}; it must be from {V1_CONTENT_BYTES_MAX} to "
-            f"{CONTENT_BYTES_MAX}"
+            f"'content_bytes_max' is {content_bytes_max}; it must be from {V1_CONTENT_BYTES_MAX} "
+            f"to {CONTENT_BYTES_MAX}"
         )
     documents = DocumentSettings(content_bytes_max=content_bytes_max)
     started: Future[tuple[Url, Callable[[], object]]] = Future()

@@ -162,7 +162,9 @@ def document_id_of(line: Line) -> DocumentId:
     """Return the binary id of a line's document. Raises ValueError if the id is invalid."""
     document_id = parse_document_id(line.id)
     if document_id is None:
-        raise ValueError(f"a line has the id {line.id!r}, which is not a document id")
+        raise ValueError(
+            f"a record in the backup has the invalid document id {line.id!r} (expected a UUID)"
+        )
     return document_id
 
 

@@ -76,7 +76,9 @@ def restore_phases(backup: Backup) -> tuple[Iterator[RestoreItem], Iterator[Rest
 def _partition_of_line(line: Line, partitions: int) -> int:
     document_id = parse_document_id(line.id)
     if document_id is None:
-        raise RestoreError(f"the input has a line whose id {line.id!r} is not a document id")
+        raise RestoreError(
+            f"the input has a record with the invalid document id {line.id!r} (expected a UUID)"
+        )
     return partition_of(document_id, partitions)
 
 

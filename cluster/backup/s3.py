@@ -64,7 +64,9 @@ class S3(RemoteStorage):
         try:
             self._client = boto3.session.Session().client("s3", config=_CLIENT_CONFIG)
         except (BotoCoreError, ValueError) as error:
-            raise BackupError(f"{self}: {error}; check the AWS_* variables.") from error
+            raise BackupError(
+                f"cannot create an S3 client for {self}: {error}; check the AWS_* variables."
+            ) from error
 
     def __str__(self) -> str:
         return f"s3://{self._bucket}/{self._prefix}".removesuffix("/")

@@ -139,8 +139,8 @@ def _export_format_from_file_extension(target: Path) -> ExportFormat:
         return ExportFormat(target.suffix.removeprefix("."))
     except ValueError:
         raise UsageError(
-            f"cannot tell the format from the name {target}. Use the extension .jsonl or .csv, or "
-            "add --format."
+            f"cannot infer the export format from the file name {target}. Use the extension "
+            ".jsonl or .csv, or add --format."
         ) from None
 
 

@@ -299,10 +299,13 @@ def renew(
     cluster_files = ClusterFiles(call.var)
     if nodes and name:
         raise UsageError(
-            "--name applies to all nodes, so it cannot be combined with NODE arguments. Omit them."
+            "--name applies to all nodes, so it cannot be combined with NODE arguments. Omit the "
+            "NODE arguments."
         )
     if nodes and region:
-        raise UsageError("--region cannot be combined with NODE arguments. Omit one of them.")
+        raise UsageError(
+            "--region cannot be combined with NODE arguments. Pass either a region or node names."
+        )
     if region and region not in (regions := call.var.settings().region_names):
         raise UsageError(f"there is no region {region}. Choose one of {', '.join(regions)}.")
     names = None if name is None else parse_certificate_names(name)

@@ -133,7 +133,10 @@ def stage(
             f"--weight a1={new_weight:g}."
         )
     if not add and not remove and not weights:
-        raise UsageError("nothing to stage. Pass --add NODE, --remove NODE or --weight NODE=W.")
+        raise UsageError(
+            "nothing to stage, because no layout change was given. Pass --add NODE, --remove "
+            "NODE or --weight NODE=W."
+        )
     if add and call.var.is_remote:
         raise UsageError(
             f"the nodes of {call.var.root} run on other hosts. Use `stele add {add[0]}=HOST`."
@@ -225,8 +228,8 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
     if region in changes.fetch_gone_regions(settings):
         region_node_ids = " ".join(node.id for node in settings.region_nodes(region))
         raise CommandError(
-            f"region {region} was declared gone, so its nodes have no data to move. Remove its "
-            f"nodes with `stele forget {region_node_ids}`."
+            f"region {region} was declared gone (permanently lost), so its nodes have no data to "
+            f"move. Remove its nodes with `stele forget {region_node_ids}`."
         )
     view = jobs.fetch_current_layout(settings, region)
     found_member = next((member for member in view.own_layout.members if member.id == node), None)
@@ -340,7 +343,7 @@ def _node_storing_staged_change(settings: ClusterSettings, region: str | None) -
             f"{', '.join(responses.errors)}. Start the nodes that are down, or choose another "
             "region with --region."
         )
-    raise CommandError("no change is staged. Stage one with `stele layout stage`.")
+    raise CommandError("no layout change is staged. Stage one with `stele layout stage`.")
 
 
 def _print_layout(

@@ -161,9 +161,15 @@ def load(
         )
     _check_ids_file_writable(ids, dry_run=dry_run)
     if media_type is not None and file_format not in (InputFormat.TEXT, InputFormat.BINARY):
-        raise UsageError("--media-type applies only to whole files. Add --format text or binary.")
+        raise UsageError(
+            "--media-type applies only if each file is loaded as one document. Add --format text "
+            "or --format binary."
+        )
     if encoding and file_format is InputFormat.BINARY:
-        raise UsageError("--format binary never converts files. Omit --encoding.")
+        raise UsageError(
+            "--encoding cannot be combined with --format binary, which stores the bytes "
+            "unchanged. Omit --encoding."
+        )
     limit = max_bytes or content_limit_bytes(call.var)
     input_options = InputOptions(
         file_format,

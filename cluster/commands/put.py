@@ -99,7 +99,10 @@ def put(
     """
     key = key or secrets.token_hex(_RANDOM_KEY_BYTES)
     if binary and encoding:
-        raise UsageError("--binary never converts the input. Omit --encoding.")
+        raise UsageError(
+            "--encoding cannot be combined with --binary, which stores the bytes unchanged. Omit "
+            "--encoding."
+        )
     input_options = InputOptions(InputFormat.BINARY if binary else InputFormat.TEXT, encoding)
     content = _read_content(file, input_options, call.var, empty=empty)
     document = stele.NewDocument(

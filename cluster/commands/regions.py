@@ -51,9 +51,10 @@ def declare_gone(
         )
         raise CommandError(
             f"{running_nodes_prefix}region {region} would lose all documents that it has not "
-            "replicated yet. Its nodes stop serving once they learn that it was declared gone. "
-            "Until then, their clients may still read documents that other regions have deleted. "
-            f"To proceed, run `stele region gone --yes {region}`."
+            "replicated yet if you declare it gone (permanently lost). Its nodes stop serving "
+            "once they learn of the declaration. Until then, their clients may still read "
+            "documents that other regions have deleted. To proceed, run `stele region gone --yes "
+            f"{region}`."
         )
     responses = _announce_region_state(settings, region, gone=True)
     unaware = [*dict.fromkeys([*_wait_for_gossip(settings, responses), *responses.errors])]
@@ -104,7 +105,8 @@ def _region_nodes(settings: ClusterSettings, region: str) -> Sequence[NodeSettin
     nodes = settings.region_nodes(check_region(settings, region))
     if len(nodes) == len(settings.node):
         raise UsageError(
-            f"region {region} is the cluster's only region, so it cannot be declared gone."
+            f"region {region} is the cluster's only region, so it cannot be declared gone "
+            "(permanently lost)."
         )
     return nodes
 

@@ -187,8 +187,8 @@ def trust(
     selected = directory.single_node_by_name(call.var, node)
     if not yes:
         raise CommandError(
-            f"documents that were deleted while {node} was offline may come back. To proceed, run "
-            f"`stele trust --yes {node}`."
+            f"if you trust the data of {node}, documents that were deleted while {node} was "
+            f"offline may come back. To proceed, run `stele trust --yes {node}`."
         )
     if count := send_admin_request(selected, "trust", JobView).total:
         call.report(f"{node} serves {count} partitions again; its peers rebuild from it")

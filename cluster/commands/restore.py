@@ -171,9 +171,10 @@ def _check_record_version_supported(cluster_info: BackupInfo, record_version: in
     """
     if record_version > cluster_info.record_version:
         raise CommandError(
-            "nothing was restored, because this cluster's format is too old for some of the "
-            "documents. It cannot store documents that are erased, binary or large, or that have "
-            "attributes. Upgrade every node, run `stele upgrade finalize`, and try again."
+            "nothing was restored, because this cluster's storage format is too old for some of "
+            "the documents. That format cannot store documents that are erased, binary or large, "
+            "or that have attributes. Upgrade every node, run `stele upgrade finalize`, and try "
+            "again."
         )
 
 

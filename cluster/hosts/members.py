@@ -331,8 +331,8 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
         region_ids = [peer.id for peer in settings.region_nodes(node.region)]
         if node.region in gone and any(name not in names for name in region_ids):
             raise CommandError(
-                f"region {node.region} was declared gone, so its nodes must be removed together. "
-                f"Run `stele forget {' '.join(region_ids)}`."
+                f"region {node.region} was declared gone (permanently lost), so its nodes must be "
+                f"removed together. Run `stele forget {' '.join(region_ids)}`."
             )
         if node.id in members:
             raise CommandError(

@@ -82,7 +82,8 @@ def parse_host_spec(argument: str) -> HostSpec:
         raise UsageError(f"{argument!r} is not of the form NODE=HOST, such as a1=10.0.0.1.")
     if name.partition("-")[0] == _NAME_PREFIX_RESERVED_FOR_OPERATORS:
         raise UsageError(
-            f"{argument}: this name is reserved for operator files. Choose another node name."
+            f"{argument}: the node name {name!r} is reserved for operator credentials files. "
+            "Choose another node name."
         )
     options: dict[str, str] = {}
     for pair in pairs:

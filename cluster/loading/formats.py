@@ -152,8 +152,8 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     first = next((line for line in lines if line.strip()), b"")
     if is_json and has_separator and not jsonfiles.is_complete_object(first):
         raise Unreadable(
-            "the file looks like JSON, but also has the % separator lines of a fortune file; "
-            "pass --format json or --format fortune"
+            "the file looks like JSON, but also has lines with only a %, which separate "
+            "documents in the Unix fortune format; pass --format json or --format fortune"
         )
     if is_json:
         return InputFormat.JSON

@@ -84,7 +84,7 @@ def find_header(
             if any(names):
                 rows.append(Header(number, separator, names, content_name, is_spaced))
     if not rows:
-        raise Unreadable("the table has no header row; add one with a column named content")
+        raise Unreadable("the table has no header row; add one with a column named 'content'")
     known = {*DOCUMENT_FIELDS, *FIELD_ALIASES, content_name}
     # A comma inside a value splits only that line, whereas the real separator splits most lines.
     split_counts = Counter(row.separator for row in rows if len(row.column_names) > 1)

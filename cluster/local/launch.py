@@ -145,8 +145,8 @@ def replace(var: ClusterDirectory, names: Sequence[str], console: Console) -> li
         if len(nodes) == len(settings.node):
             ids = " ".join(node.id for node in nodes)
             raise CommandError(
-                f"cannot replace {ids}, because no peer would be left to rebuild from. "
-                "Restore a backup instead."
+                f"cannot replace {ids}, because no other node would be left to copy the data "
+                "from. Restore a backup instead."
             )
         if running := [node.id for node in nodes if processes.find(var, node.id)]:
             raise CommandError(

@@ -48,7 +48,8 @@ _PROGRESS_REPORT_INTERVAL_S: Final = 10.0
 #: Until a process first responds, it counts as progressing whenever it has used this much more CPU
 #: time.
 _CPU_TIME_PER_PROGRESS_STEP_S: Final = 0.25
-#: CPU time beyond this total is not progress: the process is probably in an endless loop.
+#: Once a starting process has used this much CPU time, further CPU use no longer counts as startup
+#: progress, because the process is probably in an endless loop.
 _STARTUP_CPU_MAX_S: Final = 120.0
 #: The spinner and the space after it.
 _SPINNER_WIDTH: Final = 2

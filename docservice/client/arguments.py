@@ -86,7 +86,10 @@ def attributes(given: object, media_type: object) -> dict[str, Any]:
     if media_type is not None:
         checked = text(media_type, "media_type")
         if combined.setdefault("media_type", checked) != checked:
-            raise ValueError("media_type differs from attributes['media_type']; pass one of them")
+            raise ValueError(
+                "the 'media_type' argument differs from attributes['media_type']; pass only one "
+                "of them"
+            )
     return combined
 
 
@@ -113,7 +116,7 @@ def one_given(other: object, name: str, given: str) -> None:
         given: The name of the second argument, which the caller is known to have passed.
     """
     if other is not None:
-        raise TypeError(f"both {name} and {given} are given; pass only one of them")
+        raise TypeError(f"both {name!r} and {given!r} are given; pass only one of these arguments")
 
 
 def is_key(value: object) -> bool:

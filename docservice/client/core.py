@@ -139,9 +139,14 @@ class ClientCore(ABC):
         self._tls_context = trust = sockets.trust_from(options.get("ca"))
         urls = [*chain(*by_region.values())]
         if self._token_source is not None and any("@" in url for url in urls):
-            raise ValueError("an endpoint URL has a user name, and token= is set; use only one")
+            raise ValueError(
+                "an endpoint URL contains a user name, and the 'token' argument is also set; "
+                "remove one of them"
+            )
         if trust is not None and not any(url.lower().startswith("https:") for url in urls):
-            raise ValueError("ca= is set, but no endpoint uses TLS; use https:// endpoints")
+            raise ValueError(
+                "the 'ca' argument is set, but no endpoint uses TLS; use https:// endpoints"
+            )
         has_session = arguments.instance(options.get("session", True), "session", bool)
         #: The session of all calls outside ``session()`` blocks.
         self._default_session = Session() if has_session else None

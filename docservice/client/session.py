@@ -181,10 +181,13 @@ class Session:
             _evict_oldest(self._existence_cache, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
-        """Whether a read result is stale, because it contradicts a recent bulk response.
+        """Return True if a read is stale, according to a recent bulk response.
+
+        A read is stale if it found a document that the response reported as deleted, or missed a
+        document that the response reported as existing.
 
         Args:
-            name: The document's id, or the placeholder for its key.
+            name: The document's id or, if the id is not known yet, ``name_of(idempotency_key)``.
             exists: Whether the read found the document.
         """
         known = self._existence_cache.get(self._ids_by_key.get(name, name))

@@ -49,10 +49,10 @@ def trust_from(ca: object) -> "SSLContext | None":
     try:
         return ssl.create_default_context(cafile=Path(ca))
     except ssl.SSLError as error:
-        msg = f"the ca file {ca} contains no PEM certificate (-----BEGIN CERTIFICATE-----)"
+        msg = f"the CA file {ca} contains no PEM certificate (-----BEGIN CERTIFICATE-----)"
         raise ValueError(msg) from error
     except OSError as error:
-        raise ValueError(f"cannot read the ca file {ca}: {error.strerror}") from error
+        raise ValueError(f"cannot read the CA file {ca}: {error.strerror}") from error
 
 
 def untrusted_certificate_error(url: str, error: BaseException) -> Untrusted:

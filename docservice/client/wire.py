@@ -256,7 +256,7 @@ def _check_key(key: str, error_class: type[ProblemError]) -> None:
         # The message never quotes the key, which may be all that protects a document.
         raise refusal(
             error_class,
-            f"it has {len(key.encode()):,} bytes, but must have {arguments.KEY_RULE}",
+            f"the key has {len(key.encode()):,} bytes, but must have {arguments.KEY_RULE}",
             title="The key is not valid",
         )
 
@@ -354,7 +354,10 @@ def token_in(given: object) -> str:
     """
     token = ",".join(part.strip() for part in arguments.text(given, "token").split(","))
     if not arguments.is_header(token):
-        raise refusal(InvalidSession, "the token contains invalid characters; pass it unchanged")
+        raise refusal(
+            InvalidSession,
+            "the session token contains invalid characters; pass it exactly as you received it",
+        )
     return token
 
 
@@ -366,7 +369,9 @@ def etag_in(if_match: object) -> str | None:
         return "*"
     checksum = arguments.text(if_match, "if_match").strip('"').lower()
     if not _CHECKSUM_PATTERN.fullmatch(checksum):
-        raise ValueError("if_match is neither '*' nor a checksum; pass '*' or document.checksum")
+        raise ValueError(
+            "the 'if_match' argument is neither '*' nor a checksum; pass '*' or document.checksum"
+        )
     return f'"{checksum}"'
 
 
@@ -526,7 +531,10 @@ def newer_than(result: Document | NotFound) -> SteleError:
     """
     if isinstance(result, Document):
         return refusal(Deleted, "this session has already seen that the document is deleted")
-    return refusal(SessionUnreachable, "no replica has received the document yet")
+    return refusal(
+        SessionUnreachable,
+        "this session has seen the document, but no replica that responded has received it yet",
+    )
 
 
 def _decode_result(result: _BulkResult) -> Result:

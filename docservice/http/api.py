@@ -254,8 +254,8 @@ class DocumentApi:
         if query:
             raise rejection_with_advice(
                 "invalid-query",
-                "Unexpected query parameter: /documents/take accepts only key, "
-                "and /documents/{id}/take accepts none",
+                "Unexpected query parameter: /documents/take accepts only the 'key' parameter, "
+                "and /documents/{id}/take accepts no parameters",
             )
         if IDEMPOTENCY_KEY in headers or not CONDITIONAL_HEADERS.isdisjoint(headers):
             # Load balancers would retry a request that has an idempotency key.
@@ -285,7 +285,8 @@ class DocumentApi:
         if IDEMPOTENCY_KEY in headers:
             raise RequestRefused(
                 "invalid-header",
-                "Idempotency-Key is not allowed here; set idempotency_key in each operation",
+                "The Idempotency-Key header is not allowed in a bulk request; set the "
+                "'idempotency_key' field in each operation",
             )
         quorums = self.parse_quorums(query)
         effective_timeout_ms = parse_timeout_ms(headers, self.timeout_ms_max)

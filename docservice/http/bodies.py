@@ -131,7 +131,7 @@ class _IdOrKeyOperation(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
     def __post_init__(self) -> None:
         _require_valid_key(self.key)
         if isinstance(self.id, str) == isinstance(self.key, str):
-            raise ValueError("Expected exactly one of id and key")
+            raise ValueError("Expected exactly one of the fields 'id' and 'key'")
 
 
 class GetOperation(_IdOrKeyOperation, frozen=True, tag="get"):
@@ -304,7 +304,8 @@ def _decode_base64(content: str) -> bytes:
     except ValueError:
         raise RequestRefused(
             "invalid-document",
-            "content is not base64; use the standard alphabet, with padding and no line breaks.",
+            "The 'content' field is not base64; use the standard alphabet, with padding and no "
+            "line breaks.",
         ) from None
 
 

@@ -175,7 +175,8 @@ def _require_matching_idempotency_keys(in_header: str | None, in_body: str) -> s
     if in_header not in (None, in_body):
         raise RequestRefused(
             "invalid-header",
-            "Idempotency-Key differs from idempotency_key in the body; send only one",
+            "The Idempotency-Key header differs from the 'idempotency_key' field in the body; "
+            "send only one of them",
         )
     return in_body
 

@@ -92,7 +92,10 @@ def explain_invalid_operation(part: bytes) -> str:
     checks = {"op": _check_operation_name, **_FIELD_CHECKS_BY_OPERATION[op]}
     if op == "create":
         return _explain_invalid_object(part, checks, "content")
-    return _explain_invalid_object(part, checks, "op") or f"A {op} needs exactly one of id and key."
+    return (
+        _explain_invalid_object(part, checks, "op")
+        or f"A {op} needs exactly one of the fields 'id' and 'key'."
+    )
 
 
 def _explain_invalid_object(part: bytes, checks: Mapping[str, _FieldCheck], required: str) -> str:

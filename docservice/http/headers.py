@@ -125,9 +125,9 @@ def idempotency_key(headers: Headers) -> str | None:
         # A key may be the only secret that protects a document, so the error does not quote it.
         raise RequestRefused(
             "invalid-header",
-            f"Idempotency-Key takes 1 to {KEY_LENGTH_MAX} printable ASCII characters; send any "
-            "other key as idempotency_key in the body. A quoted key needs a closing quotation "
-            'mark, and each " or \\ inside it must be escaped with \\.',
+            f"The Idempotency-Key header must have 1 to {KEY_LENGTH_MAX} printable ASCII "
+            "characters; send any other key in the body's 'idempotency_key' field. A quoted key "
+            'needs a closing quotation mark, and each " or \\ inside it must be escaped with \\.',
         )
     return key
 
@@ -218,7 +218,9 @@ def require_json_accepted(headers: Headers) -> None:
     )
     if not accepts(value):
         raise rejection_with_advice(
-            "not-acceptable", f"The request has Accept: {quote_safely(first_header_value(value))}"
+            "not-acceptable",
+            "The response would be JSON, but the request has Accept: "
+            f"{quote_safely(first_header_value(value))}",
         )
 
 
@@ -302,11 +304,13 @@ def split_key_from_query(query: str) -> tuple[str, str]:
     items = query.split("&")
     values = [item.partition("=")[2] for item in items if item.partition("=")[0] == "key"]
     if len(values) != 1:
-        raise rejection_with_advice("invalid-query", "The parameter key is missing or repeated")
+        raise rejection_with_advice(
+            "invalid-query", "The 'key' query parameter is missing or repeated"
+        )
     key = decode_key(values[0].replace("+", " "))
     if key is None:
         raise rejection_with_advice(
-            "invalid-query", f"The parameter key must be {KEY_RULE}, percent-encoded"
+            "invalid-query", f"The 'key' query parameter must be {KEY_RULE}, and percent-encoded"
         )
     return key, "&".join(item for item in items if item.partition("=")[0] != "key")
 
@@ -324,7 +328,8 @@ def split_erase_from_query(query: str) -> tuple[bool, str]:
     given = [item for item in items if item.partition("=")[0] == "erase"]
     if given not in ([], ["erase=true"], ["erase=false"]):
         raise rejection_with_advice(
-            "invalid-query", "The parameter erase must be true or false, and appear only once"
+            "invalid-query",
+            "The 'erase' query parameter must be 'true' or 'false', and appear only once",
         )
     return given == ["erase=true"], "&".join(item for item in items if item not in given)
 
@@ -349,14 +354,15 @@ def parse_consistency(query: str) -> dict[str, Any]:
             # The value of an unknown parameter may be a key, which must never be quoted.
             quoted_parameter = quote_safely(item if allowed else name)
             raise rejection_with_advice(
-                "invalid-query", f"The parameter {quoted_parameter} is unknown, invalid or repeated"
+                "invalid-query",
+                f"The query parameter {quoted_parameter} is unknown, invalid or repeated",
             )
         given[name] = allowed[value]
     level = given.get("consistency")
     if (level and given.keys() & {"r", "w"}) or (level == "each_quorum" and given.get("sloppy")):
         raise rejection_with_advice(
             "invalid-query",
-            "consistency can't be combined with r or w, and consistency=each_quorum can't be "
-            "combined with sloppy=true",
+            "The 'consistency' query parameter can't be combined with 'r' or 'w', and "
+            "consistency=each_quorum can't be combined with sloppy=true",
         )
     return given

@@ -96,7 +96,10 @@ async def download_keys(url: str) -> bytes:
         async for chunk in response.content.iter_any():
             body += chunk
             if len(body) > KEY_SET_BYTES_MAX:
-                raise UnusableKeySet(f"The key set is larger than {KEY_SET_BYTES_MAX:,} bytes.")
+                raise UnusableKeySet(
+                    f"The identity provider's key set (JWKS) is larger than {KEY_SET_BYTES_MAX:,} "
+                    "bytes."
+                )
         return bytes(body)
 
 

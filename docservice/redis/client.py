@@ -97,7 +97,7 @@ class ClientCommands:
                 name, options = _validate_client_name(options[1]), options[2:]
             else:
                 raise invalid_command_error(
-                    "Syntax error in HELLO option; it takes AUTH and SETNAME"
+                    "Syntax error in HELLO option; the supported options are AUTH and SETNAME"
                 )
         if password is not None:
             self._authenticate(client, password)

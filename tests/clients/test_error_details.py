@@ -70,7 +70,7 @@ def test_create_error_explains_problem_without_leaking_content(post, body, detai
         ({"op": "create", "content": "a", "ttl_seconds": 0}, "ttl_seconds is 0; it must be"),
         ({"op": "get", "id": 5}, "id is a number; it must be a string."),
         ({"op": "get", "key": ""}, "key has 0 bytes; it must be"),
-        ({"op": "delete"}, "exactly one of id and key"),
+        ({"op": "delete"}, "exactly one of the fields 'id' and 'key'"),
         (["SECRET"], "Expected an object with op, not an array."),
     ],
 )

@@ -68,7 +68,7 @@ def test_new_cluster_defaults_to_two_regions(make_cluster):
     assert "different ring" not in rings
     cluster.stele("stop", "a1", "b1")
     refused = cluster.stele("replace", "a1", "b1", exit_code=1)
-    assert "cannot replace a1 b1, because no peer" in _refusal(refused)
+    assert "cannot replace a1 b1, because no other node" in _refusal(refused)
 
 
 def test_second_stele_up_reports_the_running_cluster_and_changes_nothing(single):

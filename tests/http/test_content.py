@@ -97,7 +97,7 @@ async def test_retried_create_may_change_its_encoding_but_not_its_attributes(ser
     ("fields", "code", "said"),
     [
         ('"encoding": "hex"', "invalid-document", "encoding is the string 'hex'"),
-        ('"encoding": "base64"', "invalid-document", "content is not base64"),
+        ('"encoding": "base64"', "invalid-document", "'content' field is not base64"),
         ('"attributes": 1', "invalid-document", "attributes is invalid"),
         ('"attributes": {"binary": true}', "invalid-document", "any of: media_type"),
         ('"attributes": {"media_type": "a/b\\r\\nX: y"}', "invalid-document", "attributes is"),

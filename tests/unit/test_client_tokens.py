@@ -237,7 +237,7 @@ def test_no_repr_or_traceback_shows_the_token():
         ({"token": b"abc"}, "token must be str, not bytes"),
         ({"token": Path("/nowhere/token")}, "cannot read the token file /nowhere/token: No such"),
         ({"token": Path(__file__)}, "the token in .* contains an invalid character"),
-        ({"ca": "/nowhere/ca.crt"}, "cannot read the ca file /nowhere/ca.crt: No such file"),
+        ({"ca": "/nowhere/ca.crt"}, "cannot read the CA file /nowhere/ca.crt: No such file"),
         ({"ca": __file__}, "contains no PEM certificate"),
         ({"ca": b"ca"}, r"ca must be the path of a file or an ssl.SSLContext, not bytes"),
         ({"ca": ssl.create_default_context(), "endpoints": "http://a"}, "use https:// endpoints"),

@@ -316,8 +316,8 @@ def test_nodes_on_different_loopback_addresses_may_use_the_same_port(tmp_path, h
         ({"nodes": 334, "regions": 3}, "1 to 333 nodes, not 334, because"),
         ({"regions": 0}, "1 to 8 regions, not 0."),
         ({"regions": 9}, "1 to 8 regions, not 9. Change --regions (REGIONS for `make up`)."),
-        ({"port_base": 63_433}, "1 x 3 nodes need a port base from 1 to 63432, not 63433."),
-        ({"port_base": 63_333, "regions": 2}, "a port base from 1 to 63332, not 63333."),
+        ({"port_base": 63_433}, "each, the port base must be from 1 to 63432, not 63433."),
+        ({"port_base": 63_333, "regions": 2}, "port base must be from 1 to 63332, not 63333."),
         ({"port_base": 0}, "not 0. Change --port-base (PORT_BASE for `make up`)."),
     ],
 )

@@ -132,7 +132,7 @@ layout stage --weight a1=nan  | --weight a1=nan: a weight must be above 0 and at
 layout stage --weight a1=much | --weight a1=much: 'much' is not a number.
 layout stage --weight 2       | --weight 2 does not say which node
 cluster new x                 | no hosts given
-export x.html                 | cannot tell the format from the name x.html
+export x.html                 | cannot infer the export format from the file name x.html
 backup a b                    | invalid arguments. Use `stele backup TARGET`
 """
 
@@ -249,7 +249,7 @@ def test_layout_plan_command_reports_unreachable_nodes_instead_of_assuming_nothi
         silent.remove("a1")
         assert "because there is no response from b1" in stele(capsys, *plan, exit_code=3)[1]
         silent.clear()
-        assert "no change is staged" in stele(capsys, *plan, exit_code=1)[1]
+        assert "no layout change is staged" in stele(capsys, *plan, exit_code=1)[1]
         staged.staged = True
         assert "regions a, b have staged changes" in stele(capsys, *plan, exit_code=2)[1]
 

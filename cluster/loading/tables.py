@@ -110,7 +110,7 @@ def find_header(
         and (is_single_column or content_name not in best.column_names)
     ):
         if is_single_column and content_name not in best.column_names:
-            return msgspec.structs.replace(rows[0], content=first[0])
+            return msgspec.structs.replace(rows[0], content_column=first[0])
         # This row may be the header or a title, so the user must decide.
         best = rows[0]
     if content_name not in best.column_names:

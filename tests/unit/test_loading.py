@@ -177,6 +177,11 @@ def test_lines_starting_with_a_percent_sign_do_not_make_a_file_count_as_fortune_
     assert len(_texts(_read(content, name, file_format=InputFormat.FORTUNE))) == 2
 
 
+@pytest.mark.parametrize("header", ["text", "Quotes"])
+def test_only_column_of_a_table_is_the_content_if_its_name_suggests_so(header):
+    assert _texts(_read(f"{header}\none\ntwo\n", "a.csv")) == ["one", "two"]
+
+
 @pytest.mark.parametrize(
     ("name", "content", "said"),
     [

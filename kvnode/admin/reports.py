@@ -196,7 +196,7 @@ def report_quarantine(node: Node) -> nodes.QuarantineView:
         copies=[
             {
                 "id": format_document_id(copy.document_id),
-                "state": copy.state.name.lower(),
+                "state": copy.state.label,
                 "held_at_ms": copy.quarantined_at_ms,
             }
             for copy in store.copies(b"", _LIST_ENTRIES_MAX)

@@ -32,6 +32,11 @@ class QuarantineState(IntEnum):
     #: No replica has a record of the document, so an operator must decide what to do with the copy.
     ORPHAN = 1
 
+    @property
+    def label(self) -> Literal["asked", "orphan"]:
+        """The state's name in the admin API and in the response to INSPECT."""
+        return "orphan" if self is QuarantineState.ORPHAN else "asked"
+
 
 class QuarantinedCopy(msgspec.Struct, frozen=True):
     """A record in quarantine."""
@@ -82,7 +87,7 @@ class Quarantine:
         if not found:
             return None
         _, state, _ = _decode_copy(found[0][1])
-        return "orphan" if state is QuarantineState.ORPHAN else "asked"
+        return state.label
 
     def mark_orphan(self, copy: QuarantinedCopy) -> None:
         if self.remove(copy):

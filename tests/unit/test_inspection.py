@@ -1,9 +1,12 @@
 """Inspection shows operators everything that a node stores about a document but its content."""
 
+from types import SimpleNamespace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvnode.admin.reports import report_quarantine
 from kvnode.codec import encode
 from kvnode.record import NEVER_MS, Create, Record, Tombstone
 from kvnode.replica.handlers import (
@@ -67,6 +70,18 @@ async def test_inspection_shows_hints_and_quarantined_copies():
     await replica.durable()
     assert inspect_document(replica, ID, 0).quarantined == "orphan"
     assert inspect_document(replica, OTHER, 0).quarantined is None
+
+
+async def test_quarantine_report_names_the_state_of_each_copy():
+    """The names are part of the admin API, so they must not follow the enum's member names."""
+    replica, _ = await replica_with(None)
+    for document_id in (ID, OTHER):
+        replica.quarantine.add(document_id, encode(document_id, LIVE))
+    await replica.durable()
+    replica.quarantine.mark_orphan(replica.quarantine.copies(ID, 1)[0])
+    await replica.durable()
+    report = report_quarantine(SimpleNamespace(replica=replica))
+    assert [copy["state"] for copy in report.copies] == ["asked", "orphan"]
 
 
 async def test_inspection_shows_whether_the_replica_is_joining_fenced_or_corrupt():

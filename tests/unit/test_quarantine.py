@@ -62,7 +62,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
         for number, one in enumerate(in_order, 1):
             assert quarantine.copies(one.document_id, len(IDS)) == in_order[number:]
         states = {one: quarantine.state_of(one) for one in IDS}
-        assert states == {one: held[one].state.name.lower() if one in held else None for one in IDS}
+        assert states == {one: held[one].state.label if one in held else None for one in IDS}
         engine = memory_engine(loop, disk)
         again = Quarantine(engine, residue_of(engine), loop)
         again.restore()

@@ -194,7 +194,7 @@ class Spoken:
         self._risen.setdefault(machine, []).append((self._true_s(), word))
 
     def is_misled(self, machine, at_s):
-        """Whether a machine may return documents that others have purged (rule 3).
+        """Whether a machine may return documents that others have purged.
 
         For a machine without a disk, all nodes of its region are checked.
         """
@@ -204,7 +204,7 @@ class Spoken:
         return any(self._known(name, at_s) < latest for name in asked)
 
     def away_between(self, start_s, end_s):
-        """Return the regions that ``each_quorum`` may have skipped in this period (rule 4)."""
+        """Return the regions that ``each_quorum`` may have skipped in this period."""
         return [region for region, s, until_s in self._away if s <= end_s and until_s >= start_s]
 
     def unaware(self):

@@ -227,7 +227,7 @@ class Words(Strikes):
             self._stay_away,
             self._damage,
         ]
-        #: The faults of rule 2. Each returns a function that undoes it.
+        #: The faults that can strike a whole region. Each returns a function that undoes it.
         self._ailments = [*[self._cut] * 3, *[self._darken] * 2, *[self._lose] * 3, self._spare]
 
     async def run(self):

@@ -111,9 +111,7 @@ def check_bucket(number: object) -> None:
 
 def check_time(unix_ms: object) -> None:
     if not (isinstance(unix_ms, int) and 0 <= unix_ms < _TIMESTAMP_LIMIT):
-        raise ValueError(
-            "a time in a message must be in Unix milliseconds, as an unsigned 64-bit integer"
-        )
+        raise ValueError("a timestamp must be in Unix milliseconds, as an unsigned 64-bit integer")
 
 
 def check_id(document_id: object) -> bytes:

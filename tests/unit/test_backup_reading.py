@@ -325,10 +325,13 @@ def test_json_line_omits_unset_fields():
             "must have 32 hex digits",
         ),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", checksum="xyz"), "non-hexadecimal"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", -1), "not a time"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", 1, 1 << 64), "not a time"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", deleted_at_ms=-1), "not a time"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", delete_at_ms=1 << 64), "not a time"),
+        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", -1), "a timestamp must"),
+        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", 1, 1 << 64), "a timestamp must"),
+        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", deleted_at_ms=-1), "a timestamp must"),
+        (
+            Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", delete_at_ms=1 << 64),
+            "a timestamp must",
+        ),
     ],
 )
 def test_rejects_a_line_that_is_not_a_valid_record(line, why):

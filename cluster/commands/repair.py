@@ -74,7 +74,8 @@ def repair(
 ) -> None:
     """Run anti-entropy repair now: compare replicas and fix their differences.
 
-    Runs on the named nodes, or on all nodes if you name none.
+    Runs on the named nodes, or on all nodes if you name none. A node finishes only when it has
+    compared with all its peers, so the command waits for a peer that is down.
     """
     selected = call.select_nodes(names=nodes)
     responses = Responses(selected, api.post("/admin/repair", JobView))

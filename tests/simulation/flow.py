@@ -37,7 +37,7 @@ class Sent(msgspec.Struct):
     at_s: float
     flow: "Flow"
     part: bytes | Signal
-    #: None: it is under way, or never arrived.
+    #: None: it is in flight, or never arrived.
     arrived_s: float | None = None
     #: Whether it arrived unchanged.
     sound: bool = True

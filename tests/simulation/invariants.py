@@ -217,7 +217,7 @@ class DiskWatch:
             return
         another_life = new.tombstone is None and self.is_purged(disk, document_id, old)
         if old.tombstone is not None and (new.create is None or another_life):
-            # It was deleted once more, or created anew, in the same batch.
+            # It was deleted once more, or created again, in the same batch.
             self._purged(disk, document_id)
         # Otherwise it had expired, and was then deleted or created again.
         elif not self._expired(disk, old):

@@ -5,7 +5,7 @@ Rules
 1. The node, the document service and the cluster client are production code, unmodified. Clock,
    entropy, engine and disk space are simulated; the network is the loop's.
 2. Disk, clock and log belong to the machine and outlive its processes. Engine, entropy, node and
-   service are created anew at every start.
+   service are created again at every start.
 3. A node serves the document API over HTTP only if the test has clients for that.
 """
 

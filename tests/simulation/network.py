@@ -4,7 +4,7 @@ Rules
 -----
 1. A link has one direction, from one machine to another. Each has its own latency, and can be cut
    alone.
-2. A cut link loses resets silently. Everything else under way is held, and travels again after
+2. A cut link loses resets silently. Everything else in flight is held, and travels again after
    ``heal``. So an attempt to connect over a cut link hangs until the caller gives up.
 3. A machine without power counts as cut off until it is started again. Then it knows nothing of its
    earlier connections, and answers them with resets.
@@ -12,7 +12,7 @@ Rules
 5. A handshake takes one and a half round trips: the server sees a connection later than the client
    does, or never.
 6. A link can change bytes, which TCP's checksum does not notice. A connection can break in the
-   middle of what is under way. A process can be slow to read, which its peers notice when the
+   middle of what is in flight. A process can be slow to read, which its peers notice when the
    window is full.
 7. TCP's own timeouts are not simulated: there is no keep-alive, and retransmission never ends (with
    Linux it ends after some 15 minutes). Nor is bandwidth: the size of a part does not delay it.

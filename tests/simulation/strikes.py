@@ -4,7 +4,7 @@ Rules
 -----
 1. The next strike waits until the last one has healed: no node is fenced, and no record is corrupt.
    So at most one of N copies is destroyed at a time. ``atlas`` knows what no other disk had.
-2. A disk is changed only while its machine is down, after everything under way there has ended.
+2. A disk is changed only while its machine is down, after everything in flight there has ended.
 3. A strike that the plan leaves out does nothing, but draws the same random numbers and takes the
    same time (``plan``).
 """

@@ -114,7 +114,13 @@ class DocumentApi:
         self.parse_quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_quorums_uncached)
         self._object_api = ObjectApi(service, replies, self.parse_quorums, clock)
         self.create_api = CreateApi(
-            service, replies, self._routing_hints, self.parse_quorums, self.timeout_ms_max, clock
+            service,
+            replies,
+            self._routing_hints,
+            self._body_reader,
+            self.parse_quorums,
+            self.timeout_ms_max,
+            clock,
         )
 
     async def respond(

@@ -56,13 +56,14 @@ class CreateApi:
         service: Service,
         replies: ReplyWriter,
         routing_hints: RoutingHints,
+        body_reader: BodyReader,
         parse_quorums: Callable[[str], Quorums],
         timeout_ms_max: int,
         clock: Clock,
     ) -> None:
         self.replies: Final = replies
         self.routing_hints: Final = routing_hints
-        self.body_reader: Final = BodyReader()
+        self.body_reader: Final = body_reader
         self.now_s: Final = clock.monotonic_s
         self._service = service
         self._parse_quorums = parse_quorums

@@ -145,11 +145,6 @@ size_t IndexOf(const string_view (&list)[kSize], string_view text) {
   return static_cast<size_t>(std::find(list, list + kSize, text) - list);
 }
 
-Reference ToString(string_view text) {
-  const auto size = static_cast<Py_ssize_t>(text.size());
-  return Reference(PyUnicode_DecodeUTF8(text.data(), size, "surrogateescape"));
-}
-
 struct Limits {
   uint64_t target_bytes, line_bytes, lines;
 };

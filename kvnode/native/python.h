@@ -12,6 +12,7 @@
 #include <exception>
 #include <memory>
 #include <new>
+#include <string_view>
 #include <utility>
 
 #include "keys.h"
@@ -198,6 +199,13 @@ PyTypeObject* AddType(PyObject* module, const char* name, PyMethodDef* methods,
   PyType_Spec spec = {name, sizeof(Object<Value>), 0, flags, slots};
   auto* type = reinterpret_cast<PyTypeObject*>(PyType_FromSpec(&spec));
   return type != nullptr && PyModule_AddType(module, type) == 0 ? type : nullptr;
+}
+
+// Builds a str from UTF-8 that came from a client. Invalid bytes become lone surrogates. Returns
+// null after it has set an error.
+inline Reference ToString(std::string_view text) {
+  const auto size = static_cast<Py_ssize_t>(text.size());
+  return Reference(PyUnicode_DecodeUTF8(text.data(), size, "surrogateescape"));
 }
 
 }  // namespace stele

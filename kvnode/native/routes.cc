@@ -18,10 +18,6 @@ bool IsDocumentPath(string_view path) {
          path.find('/', kDocumentPrefix.size()) == string_view::npos;
 }
 
-Reference ToString(string_view text) {
-  return Reference(PyUnicode_FromStringAndSize(text.data(), static_cast<Py_ssize_t>(text.size())));
-}
-
 }  // namespace
 
 PyObject* SplitDocumentTarget(PyObject*, PyObject* const* arguments, Py_ssize_t count) {

@@ -48,6 +48,7 @@ from kvnode.errors import ConfigError
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 from kvnode.views.pasting import (
     RemoteCommandStyle,
+    WholeClusterCommand,
     host_part_of_node_id,
     rewrite_commands_for_cluster,
 )
@@ -85,17 +86,17 @@ class ClusterDirectory:
         PATH.
         """
         if self.is_remote:
-            root = shlex.quote(str(self.root))
-            return RemoteCommandStyle(stele_program(), root, self._nodes).command(words)
+            return self._remote_style.command(words)
         return LocalCommandStyle(self.root).command(words)
 
     @cached_property
-    def _nodes(self) -> Sequence[NodeSettings]:
-        """The cluster's nodes. Cached, because ``command`` may be called hundreds of times."""
-        try:
-            return read_cluster_file(self.cluster_file).node
-        except ConfigError:
-            return ()
+    def _remote_style(self) -> RemoteCommandStyle:
+        """Cached, because it reads the cluster file and ``command`` may be called many times."""
+        nodes: Sequence[NodeSettings] = ()
+        # Without a valid file, the advice has a placeholder instead of each host.
+        with suppress(ConfigError):
+            nodes = read_cluster_file(self.cluster_file).node
+        return RemoteCommandStyle(stele_program(), shlex.quote(str(self.root)), nodes)
 
     def add_cluster_option_to_commands(self, sentence: str) -> str:
         return rewrite_commands_for_cluster(sentence, self)
@@ -212,6 +213,11 @@ class ClusterDirectory:
         """
         if self.is_remote:
             raise UsageError(f"the nodes of {self.root} run on other hosts. {advice}")
+
+    def require_local_for(self, verb: WholeClusterCommand) -> None:
+        """Raise UsageError, with the remote equivalent of ``stele VERB``, for a remote cluster."""
+        if self.is_remote:
+            self.require_local(self._remote_style.whole_cluster_advice(verb))
 
     @contextmanager
     def locked(self, *, create: bool = False) -> Iterator[None]:

@@ -171,7 +171,7 @@ def _local_process_names(call: Invocation, verb: str, nodes: Sequence[str]) -> l
     """Resolve NODE arguments. Raises UsageError for an unknown name or a remote cluster."""
     names = directory.resolve_process_names(call.var, nodes)
     remote_command = call.var.command(f"stele {verb} {' '.join(nodes)}")
-    call.var.require_local(f"Use {remote_command} instead.")
+    call.var.require_local(f"Instead, use {remote_command}.")
     return names
 
 

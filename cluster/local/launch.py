@@ -59,7 +59,7 @@ def up(
 
     On any error, the processes that this call started are stopped again.
     """
-    var.require_local(f"Start each host's nodes with {var.command('stele start NODE')}.")
+    var.require_local_for("up")
     with interruptible(), var.locked(create=True):
         if var.has_cluster():
             settings = var.settings()
@@ -196,7 +196,7 @@ def stop(var: ClusterDirectory, names: Sequence[str], console: Console, *, kill:
 
 def down(var: ClusterDirectory, console: Console) -> None:
     """Stop all processes of a local cluster. Works without a valid cluster file."""
-    var.require_local(f"Stop each host's nodes with {var.command('stele stop NODE')}.")
+    var.require_local_for("down")
     with var.locked():
         running = processes.running_processes(var)
         if not running and not var.names_with_pid_file():
@@ -212,9 +212,7 @@ def clean(var: ClusterDirectory, console: Console) -> None:
     if not var.root.exists():
         print_text(console, f"there is no {var.root}, so there is nothing to remove")
         return
-    var.require_local(
-        f"For each host, run {var.command('stele stop NODE')}, then delete its data directory."
-    )
+    var.require_local_for("clean")
     with var.locked():
         var.check_not_mounted()
         with interruptible("nothing was removed"):

@@ -7,13 +7,17 @@ another cluster, a command needs an extra option, or must run through ssh or kub
 import re
 import shlex
 import textwrap
-from collections.abc import Sequence
-from typing import Final, Protocol
+from collections.abc import Collection, Sequence
+from typing import Final, Literal, Protocol
 
 from kvnode.topology.settings import NodeSettings
+from kvnode.views.formatting import format_list
 
 _BACKQUOTED_COMMAND_PATTERN: Final = re.compile(r"`[^`]*`")
 _CLUSTER_OPTION_PATTERN: Final = re.compile(r"--var|--cluster")
+
+#: The commands that start or stop all nodes.
+WholeClusterCommand = Literal["up", "down", "clean"]
 
 
 class CommandStyle(Protocol):
@@ -64,6 +68,8 @@ _SYSTEMD_COMMANDS: Final = {
     "replace": "systemctl restart stele",
     "logs": "journalctl -u stele -n 20",
 }
+#: The commands that interrupt a node's service.
+_INTERRUPTING_COMMANDS: Final = ("stop", "restart", "replace")
 #: The DNS name of a pod, as the Helm chart writes it.
 _POD_DNS_NAME_PATTERN: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)\.svc")
 
@@ -82,16 +88,61 @@ class RemoteCommandStyle:
 
     def __init__(self, program: str, directory: str, nodes: Sequence[NodeSettings]) -> None:
         self._command_prefix = f"{program} --cluster {directory}"
+        self._nodes = nodes
         self._host_by_name = {host_part_of_node_id(node.id): node.host for node in nodes}
         self._host_by_name |= {node.id: node.host for node in nodes}
 
     def command(self, text: str) -> str:
-        """Return the command with ``--cluster``, or its equivalent for ssh or kubectl."""
+        """Return the command with ``--cluster``, or its equivalent for ssh or kubectl.
+
+        If the equivalent does more than the original command, a remark in parentheses follows.
+        """
         _, verb, *rest = text.split()
         if verb not in _SYSTEMD_COMMANDS or not rest:
             return f"`{' '.join((self._command_prefix, verb, *rest))}`"
         hosts = dict.fromkeys(self._host_by_name.get(name, "HOST") for name in rest)
-        return f"`{'; '.join(_remote_command(verb, host) for host in hosts)}`"
+        commands = "; ".join(_remote_command(verb, host) for host in hosts)
+        return f"`{commands}`{self._side_effect_remark(verb, rest, hosts)}"
+
+    def _side_effect_remark(self, verb: str, names: Sequence[str], hosts: Collection[str]) -> str:
+        """Describe what the remote equivalent of ``stele VERB NAMES`` does in addition."""
+        if verb not in _INTERRUPTING_COMMANDS:
+            return ""
+        if any(map(_POD_DNS_NAME_PATTERN.fullmatch, hosts)):
+            return " (Kubernetes then restarts the node)" if verb == "stop" else ""
+        # One service runs all nodes of a host.
+        others = [
+            node.id
+            for node in self._nodes
+            if node.host in hosts
+            and node.id not in names
+            and host_part_of_node_id(node.id) not in names
+        ]
+        return f" (this also affects {format_list(others)})" if others else ""
+
+    def whole_cluster_advice(self, verb: WholeClusterCommand) -> str:
+        """Return a sentence on what to do instead of ``stele up``, ``down`` or ``clean``."""
+        pods = (_POD_DNS_NAME_PATTERN.fullmatch(node.host) for node in self._nodes)
+        # The chart creates one StatefulSet for each region.
+        stateful_sets = dict.fromkeys(
+            (pod["namespace"], host_part_of_node_id(pod["name"])) for pod in pods if pod
+        )
+        if not stateful_sets:
+            start, stop = self.command("stele start NODE"), self.command("stele stop NODE")
+            return {
+                "up": f"Start each host's nodes with {start}.",
+                "down": f"Stop each host's nodes with {stop}.",
+                "clean": f"For each host, run {stop}, then delete its data directory.",
+            }[verb]
+        scale_down = "; ".join(
+            f"kubectl --namespace {namespace} scale statefulset {name} --replicas=0"
+            for namespace, name in stateful_sets
+        )
+        return {
+            "up": "Kubernetes runs them. If the cluster was stopped, `helm upgrade` starts it.",
+            "down": f"Stop the pods with `{scale_down}`.",
+            "clean": "Run `helm uninstall`, then delete the release's volumes and Secrets.",
+        }[verb]
 
 
 def _remote_command(verb: str, host: str) -> str:

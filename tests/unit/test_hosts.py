@@ -260,7 +260,7 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
 @pytest.mark.parametrize(
     ("typed", "says"),
     [
-        (("stop", "a2"), "`ssh root@10.0.0.2 systemctl stop stele` instead"),
+        (("stop", "a2"), "use `ssh root@10.0.0.2 systemctl stop stele`."),
         (("up",), "`ssh root@HOST systemctl start stele`."),
         (("logs", "a1"), "`ssh root@10.0.0.1 journalctl -u stele -n 20`, or"),
         (("layout", "stage", "--add", "a4"), "add a4=HOST`."),
@@ -337,6 +337,37 @@ def test_commands_that_only_work_locally_explain_what_to_do_for_a_remote_cluster
     error = stele(capsys, *command.split(), str(tmp_path / "prod"), exit_code=2)[1]
     assert "run on other hosts" in error
     assert advice in error
+
+
+@pytest.mark.parametrize("verb", ["stop", "restart", "replace"])
+def test_advice_warns_if_a_command_also_stops_the_other_nodes_of_a_host(tmp_path, verb):
+    """One service runs all nodes of a host."""
+    settings, hosts = plan(ID, THREE, per_host=2)
+    create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
+    var = ClusterDirectory(tmp_path / "prod")
+    assert var.command(f"stele {verb} a1-2").endswith(" stele` (this also affects a1-1)")
+    for whole_host in ("a1", "a1-1 a1-2"):
+        assert var.command(f"stele {verb} {whole_host}").endswith(" stele`")
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("up", "`helm upgrade`"),
+        ("down", "`kubectl --namespace corp scale statefulset my-shop --replicas=0`"),
+        ("clean", "`helm uninstall`"),
+        ("stop my-shop-1", "`kubectl --namespace corp delete pod my-shop-1` (Kubernetes then rest"),
+    ],
+)
+def test_commands_that_only_work_locally_explain_what_to_do_on_kubernetes(
+    tmp_path, capsys, command, advice
+):
+    pods = [parse_host_spec(f"my-shop-{n}=my-shop-{n}.my-shop-nodes.corp.svc") for n in range(3)]
+    settings, hosts = plan(ID, pods)
+    create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
+    error = stele(capsys, *command.split(), "--var", str(tmp_path / "prod"), exit_code=2)[1]
+    assert advice in " ".join(error.split())
+    assert "systemctl" not in error
 
 
 def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):

@@ -46,7 +46,7 @@ from kvnode.storage.recovery.replacement import (
     truncate_torn_writes,
 )
 from kvnode.streams import protect_standard_streams
-from kvnode.system import SystemClock
+from kvnode.system import SystemClock, node_signals_blocked
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import StorageSettings
 from kvnode.views.nodes import DrainState
@@ -188,7 +188,8 @@ def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
     mark_corrupt(directory, reason)
     if not before:
         log.error("database.damaged", detail=f"restarting with an empty database: {reason}")
-        os.execv(sys.executable, sys.orig_argv)  # noqa: S606 (the command that is running)
+        with node_signals_blocked():
+            os.execv(sys.executable, sys.orig_argv)  # noqa: S606 (the command that is running)
 
 
 async def _start_node(node: Node, directory: Path, log: Log) -> None:

@@ -11,8 +11,8 @@ Rules
 3. SIGHUP and SIGUSR1 reopen the log under its original path. SIGHUP also reloads certificates. If
    the log is a terminal, SIGHUP means that the terminal was closed, and acts like SIGINT.
 4. SIGUSR2 is logged and ignored.
-5. Before a process starts serving, a termination signal makes it exit immediately. Its parent
-   blocks the other signals until their handlers are installed (``cluster.local.supervisor``).
+5. Before a process starts serving, a termination signal makes it exit immediately. The other
+   signals are blocked until their handlers are installed (``kvnode.system.node_signals_blocked``).
 
 Python ignores SIGPIPE, so writing to a closed connection or pipe raises an ordinary error.
 """
@@ -29,7 +29,7 @@ import uvloop
 from kvnode.admin.events import EventRing
 from kvnode.errors import CannotStart
 from kvnode.log import Log, LogFile, create_process_logger
-from kvnode.system import SystemEntropy, exit_immediately
+from kvnode.system import TERMINATION_SIGNALS, SystemEntropy, exit_immediately
 
 _LOG_REOPEN_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1)
 #: The grace period for requests in flight at shutdown.
@@ -50,13 +50,14 @@ class Signals:
         self._log_file = file
         self._exit_during_startup = end
         self._reload_certificates: Callable[[], None] = lambda: None
-        self._terminating_signals = {signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
+        self._terminating_signals = set(TERMINATION_SIGNALS)
         # A process that was started with nohup must survive the closing of its terminal.
         if file.is_terminal and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
             self._terminating_signals.add(signal.SIGHUP)
-        for number in (*self._terminating_signals, *_LOG_REOPEN_SIGNALS, signal.SIGUSR2):
+        handled = (*self._terminating_signals, *_LOG_REOPEN_SIGNALS, signal.SIGUSR2)
+        for number in handled:
             signal.signal(number, self._handle_during_startup)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*_LOG_REOPEN_SIGNALS, signal.SIGUSR2))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, handled)
 
     def begin_serving(
         self,

@@ -1,9 +1,12 @@
-"""The operating system's clocks and randomness, and tuning of the Python process."""
+"""The operating system's clocks, randomness and signal mask, and tuning of the Python process."""
 
 import gc
 import os
 import random
+import signal
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final, NoReturn
 
@@ -11,6 +14,9 @@ _RANDOM_BUFFER_BYTES: Final = 4096
 #: The garbage collector runs after this many allocations. With the default of 700 it repeatedly
 #: scanned the requests in flight, which took a quarter of the CPU time of bulk creates.
 _GC_THRESHOLD: Final = 50_000
+TERMINATION_SIGNALS: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+#: Signals for log rotation and certificate reloads. They kill a process that has no handler yet.
+_MAINTENANCE_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class SystemClock:
@@ -30,6 +36,23 @@ class SystemClock:
 def exit_immediately(code: int) -> NoReturn:
     """Terminate this process without any cleanup, as a crash would."""
     os._exit(code)
+
+
+@contextmanager
+def node_signals_blocked() -> Iterator[None]:
+    """Block the signals that a starting node would mishandle. Start or ``exec`` a node inside.
+
+    A node needs almost a second to install its handlers, and then unblocks the signals
+    (``kvnode.process``). Until then, SIGHUP, SIGUSR1 and SIGUSR2 would kill it. The first process
+    of a container would lose termination signals instead, because the kernel discards the signals
+    for which that process has no handler (pid_namespaces(7)).
+    """
+    lost = TERMINATION_SIGNALS if os.getpid() == 1 else ()
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, (*_MAINTENANCE_SIGNALS, *lost))
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 class SystemEntropy:

@@ -26,8 +26,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -41,6 +41,7 @@ from kvnode.config.clusterfile import apply_config_file, read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
+from kvnode.system import TERMINATION_SIGNALS, node_signals_blocked
 from kvnode.topology.settings import EDGE
 
 #: The first restart delay. It doubles up to the maximum, and is reset once the process has run for
@@ -49,27 +50,11 @@ _RESTART_DELAY_MIN_S: Final = 2.0
 _RESTART_DELAY_MAX_S: Final = 60.0
 #: The polling interval for adopted processes, whose exit causes no SIGCHLD here.
 _POLL_INTERVAL_S: Final = 1.0
-_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _FORWARDED_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1)
-#: Signals for log rotation and certificate reloads. They kill a process that has no handler yet.
-_SIGNALS_BLOCKED_AT_START: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 #: A child process, or an adopted one.
 SupervisedProcess = subprocess.Popen[bytes] | processes.Process
-
-
-@contextmanager
-def node_signals_blocked() -> Iterator[None]:
-    """Block SIGHUP, SIGUSR1 and SIGUSR2, so that child processes start with them blocked.
-
-    These signals would kill a node that has no handlers yet. ``kvnode.process`` unblocks them.
-    """
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS_BLOCKED_AT_START)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 @dataclass
@@ -99,8 +84,8 @@ class Supervisor:
         """
         loop = asyncio.get_running_loop()
         stops_on_hangup = sys.stderr.isatty() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
-        for number in (*_STOP_SIGNALS, *_FORWARDED_SIGNALS):
-            stops = number in _STOP_SIGNALS or (stops_on_hangup and number == signal.SIGHUP)
+        for number in (*TERMINATION_SIGNALS, *_FORWARDED_SIGNALS):
+            stops = number in TERMINATION_SIGNALS or (stops_on_hangup and number == signal.SIGHUP)
             loop.add_signal_handler(number, self._forward_signal, number, stops)
         loop.add_signal_handler(signal.SIGCHLD, self._wakeup.set)
         loop.add_signal_handler(signal.SIGUSR2, self._skip_restart_delays)

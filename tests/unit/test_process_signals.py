@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 import sys
 
 import pytest
@@ -11,10 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.local import processes
-from cluster.local.supervisor import node_signals_blocked
+from kvnode import __main__ as node_main
 from kvnode.errors import CannotStart
 from kvnode.log import LogFile, create_process_logger
 from kvnode.process import Signals, run_program
+from kvnode.system import node_signals_blocked
 
 LONG_S = 60.0
 SIGNALS = ["INT", "QUIT", "TERM", "HUP", "USR1", "USR2"]
@@ -138,6 +140,38 @@ def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
         os.kill(child.pid, number)
     assert child.wait() == 0
     assert log.read_text() == "ready\n"
+
+
+SIGNALS_ITSELF_AFTER_EXEC = f"""
+import os, sys
+from kvnode.system import node_signals_blocked
+
+assert os.getpid() == 1
+with node_signals_blocked():
+    starts = "import os, signal; os.kill(1, signal.SIGTERM)" + {STARTS!r}
+    os.execv(sys.executable, [sys.executable, "-c", starts])
+"""
+
+
+def test_first_process_of_a_container_receives_sigterm_sent_during_its_start():
+    """Otherwise ``podman stop`` waits for its timeout, and then kills the node."""
+    as_init = ["unshare", "--map-root-user", "--pid", "--fork"]
+    if subprocess.run([*as_init, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("this user cannot create a PID namespace")
+    command = [*as_init, sys.executable, "-c", SIGNALS_ITSELF_AFTER_EXEC]
+    assert subprocess.check_output(command, text=True, timeout=LONG_S) == "SIGTERM\nready\n"
+
+
+def test_node_that_restarts_itself_is_safe_from_log_rotation_signals(tmp_path, monkeypatch):
+    """``exec`` removes the handlers, and keeps the signal mask."""
+    masks = []
+    monkeypatch.setattr(node_main, "mark_corrupt", lambda *_: None)
+    monkeypatch.setattr(
+        os, "execv", lambda *_: masks.append(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+    )
+    log = create_process_logger(None, LogFile())
+    node_main._restart_with_new_database(tmp_path, "a bad block", log)
+    assert masks == [{signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}]
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,13 @@ def parse_anything(random):
         core.HeadParser(tuple, names, (), 1, 1, 1)
     called(random, parser.parse)
     called(random, core.HeadParser)
+    for _ in range(2000):
+        target = changed(random, b"/documents/0123abcd-0000-0000-0000-000000000000?r=1").decode(
+            "latin-1"
+        )
+        found = core.split_document_target("all", "one", target)
+        assert found is None or found[0] in ("all", "one")
+    called(random, core.split_document_target)
 
 
 def read_anything(random, database):

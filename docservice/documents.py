@@ -130,7 +130,7 @@ class DocumentDeleted(StoreError):
 
     def __init__(
         self,
-        reason: str = "it was deleted, or has expired",
+        reason: str = "a client removed it, or it has expired",
         *,
         acked: int | None = None,
         required: int | None = None,
@@ -701,7 +701,7 @@ class DocumentService:
         If the document has an idempotency key, the message says when the key can be reused.
         """
         if document_id[6] >> 4 != _KEYED_UUID_VERSION:
-            return "it was deleted, or has expired"
+            return "a client removed it, or it has expired"
         return deleted_or_expired_message(until_ms, self._clock.wall_ms())
 
     def _may_be_purged(self, entry: SessionEntry) -> bool:

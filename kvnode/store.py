@@ -230,7 +230,7 @@ def deleted_or_expired_message(until_ms: int, now_ms: int) -> str:
         return "it has expired; its key can be reused once it has been removed from disk"
     # Retention may have been set to thousands of years.
     until = datetime.fromtimestamp(min(until_ms // 1000, _LATEST_UNIX_TIME_S), UTC)
-    return f"it was deleted; its key can be reused after {until:%Y-%m-%dT%H:%M:%SZ}"
+    return f"a client removed it; its key can be reused after {until:%Y-%m-%dT%H:%M:%SZ}"
 
 
 def check_repeated_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:

@@ -33,7 +33,7 @@ from cluster.terminal import create_console, print_stderr, print_text, progress_
 from kvnode.config.commands import quote_path
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import encode_backup_time_entry
-from kvnode.views.formatting import format_size, format_time
+from kvnode.views.formatting import format_count, format_size, format_time
 
 #: The target that means standard output.
 _STDOUT_TARGET: Final = "-"
@@ -174,20 +174,21 @@ def _print_result(call: Invocation, result: RunResult, target: str, started_s: f
     }
     rate = result.line_count / seconds
     lines = [
-        f"{result.line_count:,} changes, {format_size(result.size_bytes)}, "
+        f"{format_count(result.line_count, 'change')}, {format_size(result.size_bytes)}, "
         f"{seconds:.1f} s, {rate:,.0f}/s",
-        f"{target} has {manifest.documents:,} documents",
+        f"{target} has {format_count(manifest.documents, 'document')}",
     ]
     if not layer.doubtful:
         lines.append(f"and all writes from before {format_time(layer.complete_to_ms)} UTC")
     if result.erased_count:
-        lines.append(f"removed {result.erased_count:,} copies of erased, expired or purged content")
+        erased = format_count(result.erased_count, "record")
+        lines.append(f"removed the erased, expired or purged content of {erased}")
     call.finish(value, *lines)
     incomplete = warn_if_incomplete([layer], call.console)
     if layer.lost:
         print_stderr(
-            f"stele: {layer.lost:,} documents are missing from the cluster although they were not "
-            "deleted. Its disks may have been restored from old copies. The backup keeps these "
+            f"stele: the cluster lacks {format_count(layer.lost, 'document')} that nobody deleted. "
+            "Its disks may have been restored from old copies. The backup keeps all missing "
             f"documents; restore them with `stele restore {_quote_location(target)}`."
         )
     if incomplete or layer.lost:
@@ -221,13 +222,12 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     }
     lines = [f"{name} {fault}" for name, fault in faults.items()]
     if not faults:
-        lines += [
-            f"{len(opened_backup.manifest.files())} files are intact, with {alive:,} documents"
-        ]
+        files = format_count(len(opened_backup.manifest.files()), "file")
+        lines += [f"the backup is intact: {files} with {format_count(alive, 'document')}"]
         lines += [describe_completeness(opened_backup.manifest)]
     if differences is not None:
         value["live"] = differences
-        lines += [f"{differences.changed:,} documents were created or deleted since then"]
+        lines += [f"{format_count(differences.changed, 'document')} created or deleted since then"]
         lines += [
             f"{name} predates the backup, but is missing or differs there"
             for name in differences.first
@@ -237,21 +237,20 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     if faults:
         problem = "the backup is corrupt; take a new one in another location"
     elif differences and differences.missing:
-        problem = (
-            f"the backup lacks {differences.missing:,} documents or deletions; run the backup again"
-        )
+        missing = format_count(differences.missing, "earlier write")
+        problem = f"the backup lacks {missing}; run the backup again"
     elif differences and differences.doubtful:
         unread = ", ".join(
             f"{node}: {reason}" for node, reason in sorted(differences.unread.items())
         )
         problem = (
-            f"{differences.doubtful} partitions were compared with too few nodes ({unread}); check "
-            "`stele status`, and verify again"
+            f"too few nodes responded to compare {format_count(differences.doubtful, 'partition')} "
+            f"({unread}); check `stele status`, and verify again"
         )
     elif differences and differences.lost:
         problem = (
-            f"the cluster lacks {differences.lost:,} documents that were not deleted; restore them "
-            f"with `stele restore {_quote_location(str(storage))}`"
+            f"the cluster lacks {format_count(differences.lost, 'document')} that nobody deleted; "
+            f"run `stele restore {_quote_location(str(storage))}`"
         )
     if problem:
         print_stderr(f"stele: {problem}.")
@@ -295,7 +294,7 @@ def warn_if_incomplete(layers: Sequence[Layer], console: Console) -> bool:
         print_stderr(
             f"stele: the backup is incomplete: {missing} from before "
             f"{format_time(layer.complete_to_ms)} UTC may be missing, because too few replicas of "
-            f"{len(layer.doubtful):,} partitions were read. If that cluster still runs, back it "
-            "up again once `stele status` shows all nodes as ready."
+            f"{format_count(len(layer.doubtful), 'partition')} were read. If that cluster still "
+            "runs, back it up again once `stele status` shows all nodes as ready."
         )
     return any(layer.doubtful for layer in layers)

@@ -16,6 +16,7 @@ from cluster.terminal import print_json
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
+from kvnode.views.formatting import format_count
 
 _PLACEHOLDER_CLUSTER_ID: Final = "0" * 32
 #: A settings file is validated by planning a dummy cluster with this many nodes, which is enough
@@ -59,7 +60,7 @@ def check_config(
             )
             description = "settings for a new cluster, to be passed with --config"
         else:
-            description = f"a cluster of {len(read_cluster_file(file).node)} nodes"
+            description = f"a cluster of {format_count(len(read_cluster_file(file).node), 'node')}"
     except (UsageError, ConfigError) as error:
         if not call.is_json:
             raise

@@ -24,6 +24,7 @@ from cluster.commands.options import Invocation, path
 from cluster.commands.restore import STDIN_OR_STDOUT_PATH, location, open_backup_source
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.terminal import create_console, print_stderr
+from kvnode.views.formatting import format_count
 
 
 def _parse_time_ms(text: str) -> int:
@@ -121,12 +122,12 @@ def export(
     if call.is_json and target != STDIN_OR_STDOUT_PATH:
         call.finish({"target": str(target), "written": written, "left_out": left_out})
     else:
-        print_stderr(f"{written:,} documents written")
+        print_stderr(f"{format_count(written, 'document')} written")
     if left_out:
         print_stderr(
-            f"stele: {left_out:,} documents were left out, because they are blank or binary, or "
-            f"have characters or attributes that {export_format} cannot hold. Use --format jsonl "
-            "to export all."
+            f"stele: left out {format_count(left_out, 'document')}, because {export_format} "
+            "cannot hold blank or binary documents, nor some characters and attributes. Use "
+            "--format jsonl to export all."
         )
     if left_out or incomplete:
         raise typer.Exit(EXIT_DEGRADED)

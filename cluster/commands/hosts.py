@@ -43,7 +43,7 @@ from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.config.commands import quote_path, stele_program
 from kvnode.config.secret import ClusterIdentity, read_secret
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 
@@ -198,7 +198,7 @@ def _describe_new_cluster(
         steps = [f"{program} down --var {quote_path(converted)}"]
         steps += (f"{program} run {quote_path(file)} --directory {databases}" for file, _ in pairs)
     lines = [f"\n{instructions}\n", *(f"  {line}" for line in steps)]
-    lines += [f"\nand the same for each of the other {more:,} hosts."] * bool(more)
+    lines += [f"\nand the same for {format_count(more, 'other host')}."] * bool(more)
     lines += [f"\n{_INSTALL_ADVICE}"] * (converted is None)
     status = ClusterDirectory(directory).command("stele status").strip("`")
     table = AutoFitTable(("file", "what it does"), entries, more=more)

@@ -35,7 +35,7 @@ from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import describe, group_findings, make_finding
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list, format_time
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list, format_time
 from kvnode.views.nodes import OwnersView, RegionRing, RingView
 from kvnode.views.poller import Poller
 from kvnode.views.traces import TracesView, merge_traces
@@ -119,10 +119,11 @@ def _format_ring(ring: RegionRing, *, owners: bool, show_all: bool) -> list[Prin
         output += ["", AutoFitTable(("owners", "partition"), rows, ("partition",))]
     output.append(
         f"\nregion {ring.region}, ring {ring.epoch} ({ring.digest}): {ring.partitions} partitions "
-        f"with {ring.copies} copies each,\nof which {ring.quorum_share:.0%} have a quorum up"
+        f"with {format_count(ring.copies, 'replica')} each,\n"
+        f"of which {ring.quorum_share:.0%} have a quorum up"
     )
     if ring.under_replicated:
-        output.append(f"{ring.under_replicated} partitions have a replica that is down")
+        output.append(f"a replica is down for {format_count(ring.under_replicated, 'partition')}")
     return [*output, ""]
 
 

@@ -28,7 +28,7 @@ from cluster.loading.formats import InputFormat, InputOptions
 from cluster.loading.sending import InputScan
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.record import CONTENT_BYTES_MAX
-from kvnode.views.formatting import LISTED_NAMES_MAX
+from kvnode.views.formatting import LISTED_NAMES_MAX, format_count
 
 _SEPARATORS_BY_NAME: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
 #: The explanations that are printed next to the counts.
@@ -227,7 +227,8 @@ def _dry_run(call: Invocation, scan: InputScan) -> int:
     else:
         _print_rejections("refused", scan.rejections, print_stderr)
         print_stderr(
-            f"{scan.document_count:,} documents, {scan.duplicate_count:,} duplicates, "
+            f"{format_count(scan.document_count, 'document')}, "
+            f"{format_count(scan.duplicate_count, 'duplicate')}, "
             f"{scan.rejections.count:,} refused; nothing was stored"
         )
     return _report_failures_and_get_exit_code(scan, scan.document_count, scan.rejections.count)

@@ -27,7 +27,7 @@ from cluster.local import launch, processes
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
 from cluster.terminal import print_stderr
 from kvnode.views.findings import Finding, describe, group_findings, make_finding
-from kvnode.views.formatting import format_list
+from kvnode.views.formatting import format_count, format_list
 from kvnode.views.nodes import JobView, Readiness
 
 
@@ -164,7 +164,7 @@ def drain(
 
 def _describe_drain(job: JobView) -> str:
     if job.undelivered_writes:
-        return f"({job.undelivered_writes:,} writes to hand over)"
+        return f"({format_count(job.undelivered_writes, 'write')} to hand over)"
     if job.active_client_addresses:
         return f"(requests still come from {format_list(job.active_client_addresses)})"
     return f"(last client request {job.since_last_request_s:.0f} s ago)"
@@ -192,7 +192,8 @@ def trust(
             f"offline may come back. To proceed, run `stele trust --yes {node}`."
         )
     if count := send_admin_request(selected, "trust", JobView).total:
-        call.report(f"{node} serves {count} partitions again; its peers rebuild from it")
+        partitions = format_count(count, "partition")
+        call.report(f"{node} serves {partitions} again; its peers rebuild from it")
     else:
         call.report(f"the data files of {node} are now accepted as current")
     print_start_or_stop_result(call)

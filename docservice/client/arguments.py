@@ -104,6 +104,8 @@ def _copy_json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON
         return [_copy_json_value(item, f"an item of {name}") for item in value]
     if value is None or type(value) in (bool, int) or (type(value) is float and isfinite(value)):
         return value
+    if type(value) is float:
+        raise TypeError(f"{name} is {value}, which JSON cannot represent; use None or a string")
     raise wrong(value, name, expected="a JSON value")
 
 

@@ -20,6 +20,7 @@ from kvnode.views.catalog import Code
 from kvnode.views.doctor import DISCONNECTED_WARNING_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, make_finding
+from kvnode.views.formatting import format_count
 from kvnode.views.nodes import DrainState
 from kvnode.views.templates import FindingValues
 
@@ -102,8 +103,10 @@ def run_checks(node: Node) -> list[Check]:
         "time": node.replica.clock_guard.wrong_clock_message,
         "quorum": _quorum_problem(node),
         "peers": _waiting_for_peers_problem(node),
-        "joining": f"{joining} partitions wait for a peer to confirm this disk" if joining else "",
-        "fences": f"{fenced} partitions are being rebuilt" if fenced else "",
+        "joining": f"a peer must confirm this disk for {format_count(joining, 'partition')}"
+        if joining
+        else "",
+        "fences": f"rebuilding {format_count(fenced, 'partition')}" if fenced else "",
     }
     warnings = {
         "hellos": _handshake_problem(node),
@@ -324,7 +327,7 @@ def _stuck_layout_change_problem(node: Node) -> str:
     if node.own_settings.node_id in waits_for:
         done, total = node.background.transfer.progress()
         left = ", ".join(
-            [f"{total - done} partitions", *node.background.transfer.pending_handover()]
+            [format_count(total - done, "partition"), *node.background.transfer.pending_handover()]
         )
         return f"has blocked a layout change for {still_s:.0f} s: it has {left} left"
     return f"has waited {still_s:.0f} s for {', '.join(waits_for)} to continue a layout change"

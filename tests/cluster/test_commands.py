@@ -222,7 +222,7 @@ def test_commands_report_a_down_node_and_a_down_cluster(cluster):
     assert "no response (unreachable)" in table
     assert "hint for a3" in table
     wait_until(lambda: all(cluster.view(node, "ring")["under_replicated"] for node in ("a1", "a2")))
-    assert "have a replica that is down" in stele(cluster, "ring", exit_code=1)[0]
+    assert "a replica is down for" in stele(cluster, "ring", exit_code=1)[0]
     measured = shown(cluster, "top", "--once", "--interval", "0.1", exit_code=1)
     assert ["errors_per_s" in node for node in measured["nodes"]] == [True, True, False]
     out, said = events(cluster, exit_code=1)

@@ -172,6 +172,7 @@ def test_malformed_session_token_is_rejected_and_malformed_traceparent_is_droppe
         (lambda c: c.create("a", key=b"k"), TypeError, "not bytes; write key.decode()"),
         (lambda c: c.create("a", media_type=5), TypeError, "media_type must be str"),
         (lambda c: c.create("a", attributes=[]), TypeError, "attributes must be a mapping"),
+        (lambda c: c.create("a", attributes={"n": float("nan")}), TypeError, "is nan, which JSON"),
         (lambda c: c.delete_many([], erase="no"), TypeError, "erase must be bool"),
         (lambda c: c.create({"a": 1}), TypeError, "not dict; write json.dumps(content)"),
         (lambda c: c.create(Colour.RED), TypeError, "write content.value"),

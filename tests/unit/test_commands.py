@@ -168,7 +168,7 @@ def test_load_dry_run_output_can_itself_be_loaded(capsys):
     table = 'content,ttl_seconds\n"Größe, in m",60\nzwei,\nzwei,\n'.encode()
     out, said = stele(capsys, "load", "-", "--format", "csv", "--dry-run", content=table)
     assert [json.loads(line)["content"] for line in out.splitlines()] == ["Größe, in m", "zwei"]
-    assert said == "2 documents, 1 duplicates, 0 refused; nothing was stored\n"
+    assert said == "2 documents, 1 duplicate, 0 refused; nothing was stored\n"
     assert stele(capsys, "load", "-", "--dry-run", content=out.encode())[0] == out
 
 

@@ -130,7 +130,17 @@ def test_console_counts_under_replicated_and_unavailable_partitions():
         silent(views, name, code="down")
         shown = Page(sections.render_partitions(look(views))).text
         counts = f"under-replicated256without a quorum{unled}unavailable{unserved}"
-        assert f"256 with 3 copies each{counts}" in shown
+        assert f"256 with 3 replicas each{counts}" in shown
+
+
+@pytest.mark.parametrize(
+    ("age_s", "shown"), [(None, "not yet"), (0.0, "0 s ago"), (5.0, "5 s ago")]
+)
+def test_console_shows_when_the_last_repair_finished(age_s, shown):
+    overview = look(sound())
+    for snapshot in overview.snapshots.values():
+        snapshot.lifecycle.repair_progress_by_peer["a2"] = nodes.RepairProgress(age_s, 0, 256)
+    assert Page(sections.render_antientropy(overview)).text.count(shown) == 3
 
 
 #: Strings that resemble HTML.

@@ -18,7 +18,12 @@ from kvnode.admin.console.plots import MISSING_VALUE_TEXT, render_plots
 from kvnode.views import tables
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import Finding, describe, group_findings
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_duration, format_size
+from kvnode.views.formatting import (
+    LARGE_CLUSTER_THRESHOLD,
+    format_count,
+    format_duration,
+    format_size,
+)
 from kvnode.views.nodes import OwnersView
 from kvnode.views.pasting import CommandStyle
 from kvnode.views.tables import ROWS_MAX, Table
@@ -85,7 +90,8 @@ def _all_healthy_text(overview: Overview) -> str:
         describe(finding).summary for finding in overview.findings if finding.code == "layout"
     ]
     node_count = sum(map(len, overview.regions.values()))
-    return escape("; ".join([f"All {node_count} nodes are healthy", *changes]))
+    summary = "The node is healthy" if node_count == 1 else f"All {node_count} nodes are healthy"
+    return escape("; ".join([summary, *changes]))
 
 
 def render_findings(findings: Sequence[Finding], style: CommandStyle | None = None) -> str:
@@ -187,7 +193,7 @@ def render_partitions(overview: Overview) -> str:
         )
         html += _render_definition_list(
             [
-                ("partitions", f"{len(replicas_up)} with {copies} copies each"),
+                ("partitions", f"{len(replicas_up)} with {format_count(copies, 'replica')} each"),
                 ("under-replicated", f"{sum(up < copies for up in replicas_up)}"),
                 ("without a quorum", f"{sum(up <= copies // 2 for up in replicas_up)}"),
                 ("unavailable", f"{replicas_up.count(0)}"),
@@ -205,7 +211,11 @@ def render_antientropy(overview: Overview) -> str:
     for name, snapshot in overview.snapshots.items():
         repairs = snapshot.lifecycle.repair_progress_by_peer
         ages_s = [
-            (repair.since_last_complete_s or math.inf, peer) for peer, repair in repairs.items()
+            (
+                math.inf if repair.since_last_complete_s is None else repair.since_last_complete_s,
+                peer,
+            )
+            for peer, repair in repairs.items()
         ]
         if ages_s:
             age_s, peer = max(ages_s, key=itemgetter(0))

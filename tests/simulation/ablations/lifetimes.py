@@ -58,7 +58,7 @@ def promises_reported_as_purges(self):
 
 
 @ablation(
-    "16 partitions are being rebuilt",
+    "rebuilding 16 partitions",
     partial(test_lifecycle.test_two_wiped_replicas_are_rebuilt_from_the_third, 0),
 )
 def rebuild_waits_for_fenced_replicas(patch):

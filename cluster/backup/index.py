@@ -195,7 +195,7 @@ def range_digest(records: RecordDigests) -> int:
 
 
 class IndexWriter:
-    """Builds the content of an index file. ``len`` gives the number of tree ranges added so far."""
+    """Builds a backup's index file. ``len`` is the number of Merkle tree ranges added so far."""
 
     def __init__(self) -> None:
         self._packed_ranges = bytearray()

@@ -57,8 +57,9 @@ class MergeResponseHandler(Protocol):
     def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Called once for each target replica, when its response arrives or the request fails.
 
-        The records are durable on that replica, unless ``discrepancies`` maps them to
-        ``RpcFailure``.
+        ``discrepancies`` has an entry, by index, for each record that the replica did not simply
+        store. The entry is an ``RpcFailure`` if the record is not known to be durable there.
+        Otherwise it is the different record that the replica holds after the merge.
         """
 
 

@@ -821,12 +821,12 @@ FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "recoverable": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                "set its database aside because a power cut left one write unfinished; the rest "
-                f"is intact in {format_values(v['directory'])}"
+                "mistook an unfinished write for corruption after a power cut, and moved its "
+                f"intact database to {format_values(v['directory'])}"
             ),
             advice=(
-                "run `stele recover` to take the database back and start the cluster; it may hold "
-                "the only copy of some documents"
+                "run `stele recover` to restore that database, which may hold the only copy of "
+                "some documents"
             ),
             cause="An older release mistook an unfinished write for corruption.",
             degrades_cluster=False,

@@ -394,7 +394,7 @@ async def test_hinted_record_counts_as_stored_locally_only_if_the_copy_is_intact
 
 
 @virtually
-async def test_expired_hints_are_dropped_once_another_replica_accepts_them():
+async def test_expired_hint_is_dropped_only_after_a_reachable_owner_stores_its_record():
     """Dropped and kept hints are both logged, and a rejected hint does not block the others."""
     region = Region()
     region.wire.fates = {A2: Fate.DOWN}

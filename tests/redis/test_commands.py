@@ -11,7 +11,7 @@ from docservice import objects
 from docservice.client.arguments import is_key
 from docservice.redis import keyspace
 from docservice.redis.arguments import HASHED_KEY_PREFIX, to_idempotency_key
-from kvnode.errors import KeyReused, Unavailable, WriteTimeout
+from kvnode.errors import IdempotencyKeyReused, Unavailable, WriteTimeout
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.settings import HttpSettings, RedisSettings
 from kvnode.views.rates import Traffic
@@ -45,7 +45,7 @@ async def test_a_ttl_is_rounded_up_to_seconds(served, wire):
 async def test_a_deleted_or_expired_key_cannot_be_set(served, wire, options):
     await wire.pipeline([["SET", "gone", "v"], ["DEL", "gone"], ["SETEX", "old", 1, "v"]])
     served.http.clock.now_ms += 1000
-    for key, why in (("gone", b"deleted"), ("old", b"expired")):
+    for key, why in (("gone", b"a client removed it"), ("old", b"expired")):
         reply = await wire.call("SET", key, "v", *options)
         assert reply.startswith(b"-ERR Stele keys are write-once")
         assert why in reply
@@ -181,7 +181,7 @@ async def test_commands_use_the_configured_consistency_levels(regions, settings,
         assert store.asked == reads
         for name, each_region in zip(("SET", "SETNX"), everywhere, strict=True):
             await served.call(name, name, "v")
-            assert store.asked == WriteOptions(2, False, each_region, keyed=True)
+            assert store.asked == WriteOptions(2, False, each_region, has_idempotency_key=True)
         before = store.arrived
         assert await served.call("GET", "SET") == bulk("v")
         is_local = reads.quorum == 1 and served.http.own is not None
@@ -193,7 +193,7 @@ async def test_set_command_that_lost_a_race_waits_until_the_winning_value_is_sto
     served, wire, monkeypatch, options, reply
 ):
     put, store = objects.put, served.http.store
-    monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](KeyReused()))
+    monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](IdempotencyKeyReused()))
     wire.send(command("SET", "k", "v", *options))
     await until(lambda: store.arrived >= 2)
     monkeypatch.setattr(keyspace.objects, "put", put)
@@ -202,7 +202,7 @@ async def test_set_command_that_lost_a_race_waits_until_the_winning_value_is_sto
 
 
 async def test_set_nx_returns_tryagain_if_the_competing_set_never_finishes(monkeypatch):
-    monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](KeyReused()))
+    monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](IdempotencyKeyReused()))
     async with serving(http=HttpSettings(request_timeout_ms=20)) as served:
         assert (await served.call("SET", "k", "v", "NX")).startswith(b"-TRYAGAIN another SET")
 

@@ -24,8 +24,8 @@ Rules
    anything else. A mistyped VAR must not destroy a home directory.
 3. Commands that change VAR take a lock on the directory. The kernel releases the lock even if the
    command is killed.
-4. Processes on other hosts are not started or stopped from here. ``require_local`` raises an error
-   that explains what to do instead.
+4. Processes on other hosts are not started or stopped from here. ``require_local_cluster`` raises
+   an error that explains what to do instead.
 """
 
 import fcntl
@@ -42,12 +42,12 @@ from typing import Final
 from cluster.admin import api
 from cluster.errors import UsageError
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.commands import LocalCommandStyle, stele_program
+from kvnode.config.commands import LocalCommandRewriter, stele_executable_command
 from kvnode.config.tomlfile import read_text
 from kvnode.errors import ConfigError
-from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
+from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
 from kvnode.views.pasting import (
-    RemoteCommandStyle,
+    RemoteCommandRewriter,
     WholeClusterCommand,
     host_part_of_node_id,
     rewrite_commands_for_cluster,
@@ -57,17 +57,23 @@ from kvnode.views.pasting import (
 # ruff: noqa: PLC0415
 
 _CLUSTER_FILE: Final = "cluster.toml"
-_UNFINISHED_CLUSTER_FILE: Final = "cluster.toml.unfinished"
-#: The temporary file that ``rewrite`` writes, and then renames to cluster.toml.
-_DRAFT_CLUSTER_FILE: Final = "cluster.toml.rewritten"
+_CLUSTER_FILE_CREATION_TEMP_NAME: Final = "cluster.toml.unfinished"
+#: The temporary file that ``update_nodes_in_cluster_file`` writes, and then renames to
+#: cluster.toml.
+_CLUSTER_FILE_REWRITE_TEMP_NAME: Final = "cluster.toml.rewritten"
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
-OPERATOR_FILE: Final = "operator.stele"
+OPERATOR_CREDENTIALS_FILE: Final = "operator.stele"
 #: Suffixes of the files that ``--var`` accepts in place of a directory: an operator file, or
 #: cluster.toml for a cluster without TLS.
 _CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
-_REPLACED_DIRECTORY_PREFIX: Final = "replaced-"
-_NAMES_CREATED_BY_STELE: Final = (
-    *(_CLUSTER_FILE, _UNFINISHED_CLUSTER_FILE, _DRAFT_CLUSTER_FILE, _SECRET_FILE),
+_NODE_ARCHIVE_DIRECTORY_PREFIX: Final = "replaced-"
+_FILE_NAMES_CREATED_BY_STELE: Final = (
+    *(
+        _CLUSTER_FILE,
+        _CLUSTER_FILE_CREATION_TEMP_NAME,
+        _CLUSTER_FILE_REWRITE_TEMP_NAME,
+        _SECRET_FILE,
+    ),
     *("nodes", "log", "run"),
 )
 
@@ -78,7 +84,7 @@ class ClusterDirectory:
 
     root: Path
 
-    def command(self, words: str) -> str:
+    def command_for_cluster(self, words: str) -> str:
         """Return a command line, such as ``stele start a2``, for use in a message to the user.
 
         The command line is adjusted to act on this cluster, for example with ``--var DIR``. It
@@ -86,17 +92,17 @@ class ClusterDirectory:
         PATH.
         """
         if self.is_remote:
-            return self._remote_style.command(words)
-        return LocalCommandStyle(self.root).command(words)
+            return self._remote_command_style.command_for_cluster(words)
+        return LocalCommandRewriter(self.root).command_for_cluster(words)
 
     @cached_property
-    def _remote_style(self) -> RemoteCommandStyle:
+    def _remote_command_style(self) -> RemoteCommandRewriter:
         """Cached, because it reads the cluster file and ``command`` may be called many times."""
         nodes: Sequence[NodeSettings] = ()
         # Without a valid file, the advice has a placeholder instead of each host.
         with suppress(ConfigError):
             nodes = read_cluster_file(self.cluster_file).node
-        return RemoteCommandStyle(stele_program(), shlex.quote(str(self.root)), nodes)
+        return RemoteCommandRewriter(stele_executable_command(), shlex.quote(str(self.root)), nodes)
 
     def add_cluster_option_to_commands(self, sentence: str) -> str:
         return rewrite_commands_for_cluster(sentence, self)
@@ -110,7 +116,7 @@ class ClusterDirectory:
     def cluster_file(self) -> Path:
         if self.root.suffix in _CLUSTER_FILE_SUFFIXES and self.root.is_file():
             return self.root
-        operator_file = self.root / OPERATOR_FILE
+        operator_file = self.root / OPERATOR_CREDENTIALS_FILE
         return operator_file if operator_file.exists() else self.root / _CLUSTER_FILE
 
     @property
@@ -133,10 +139,12 @@ class ClusterDirectory:
         """
         directory = self.node_directory(node)
         entries = _list_entries(directory) if directory.exists() else []
-        entries = [path for path in entries if not path.name.startswith(_REPLACED_DIRECTORY_PREFIX)]
+        entries = [
+            path for path in entries if not path.name.startswith(_NODE_ARCHIVE_DIRECTORY_PREFIX)
+        ]
         if not entries:
             return None
-        aside = directory / f"{_REPLACED_DIRECTORY_PREFIX}{timestamp}"
+        aside = directory / f"{_NODE_ARCHIVE_DIRECTORY_PREFIX}{timestamp}"
         aside.mkdir(mode=0o700)
         # Move CURRENT first, so that an interruption leaves nothing that looks like a database.
         for path in sorted(entries, key=lambda path: path.name != "CURRENT"):
@@ -145,8 +153,11 @@ class ClusterDirectory:
 
     def archived_database_directories(self, node: str) -> list[Path]:
         """Return the old databases that ``stele replace`` has kept for a node, oldest first."""
-        renamed = sorted((self.root / "nodes").glob(f"{node}.{_REPLACED_DIRECTORY_PREFIX}*"))
-        return [*renamed, *sorted(self.node_directory(node).glob(f"{_REPLACED_DIRECTORY_PREFIX}*"))]
+        renamed = sorted((self.root / "nodes").glob(f"{node}.{_NODE_ARCHIVE_DIRECTORY_PREFIX}*"))
+        return [
+            *renamed,
+            *sorted(self.node_directory(node).glob(f"{_NODE_ARCHIVE_DIRECTORY_PREFIX}*")),
+        ]
 
     def log_file(self, node: str) -> Path:
         return self.root / "log" / f"{node}.log"
@@ -154,7 +165,7 @@ class ClusterDirectory:
     def pid_file(self, name: str) -> Path:
         return self.root / "run" / f"{name}.pid"
 
-    def names_with_pid_file(self) -> list[str]:
+    def process_names_with_pid_file(self) -> list[str]:
         """Return the names of the processes that should be running: those with a pid file."""
         return sorted(path.stem for path in (self.root / "run").glob("*.pid"))
 
@@ -162,19 +173,23 @@ class ClusterDirectory:
     def supervisor_lock_file(self) -> Path:
         return self.root / "run" / "lock"
 
-    def edge_nodes_file(self, region: str) -> Path:
+    def load_balancer_endpoints_file(self, region: str) -> Path:
         return self.root / "run" / f"edge-nodes-{region}.json"
 
     @property
-    def edge_config_file(self) -> Path:
+    def load_balancer_config_file(self) -> Path:
         return self.root / "run" / "edge.json"
 
-    def process_identifying_path(self, name: str) -> Path:
+    def path_in_process_command_line(self, name: str) -> Path:
         """Return the path by which a process is recognised in a list of command lines.
 
         For a node, this is its data directory. For the load balancer, it is the configuration file.
         """
-        return (self.edge_config_file if name == EDGE else self.node_directory(name)).resolve()
+        return (
+            self.load_balancer_config_file
+            if name == LOAD_BALANCER_NAME
+            else self.node_directory(name)
+        ).resolve()
 
     def has_cluster(self) -> bool:
         return self.cluster_file.exists()
@@ -185,7 +200,7 @@ class ClusterDirectory:
             raise UsageError(self._no_cluster_message())
         return api.open_cluster_file(self.cluster_file)
 
-    def rewrite(self, settings: ClusterSettings) -> None:
+    def update_nodes_in_cluster_file(self, settings: ClusterSettings) -> None:
         """Update the nodes in the cluster file, preserving the rest of its text."""
         from kvnode.config.template import replace_node_tables
         from kvnode.storage.disk import write_synced
@@ -194,7 +209,7 @@ class ClusterDirectory:
         text = replace_node_tables(read_text(self.cluster_file), before, settings.node)
         # If the file is a symlink, for example into a repository, replace its target.
         target = self.cluster_file.resolve()
-        draft = target.with_name(_DRAFT_CLUSTER_FILE)
+        draft = target.with_name(_CLUSTER_FILE_REWRITE_TEMP_NAME)
         write_synced(draft, text)
         try:
             if read_cluster_file(draft) != settings:
@@ -206,7 +221,7 @@ class ClusterDirectory:
         finally:
             draft.unlink(missing_ok=True)
 
-    def require_local(self, advice: str) -> None:
+    def require_local_cluster(self, advice: str) -> None:
         """Raise UsageError if the nodes run on other hosts.
 
         ``advice`` ends the error message, and explains what to do instead.
@@ -214,32 +229,32 @@ class ClusterDirectory:
         if self.is_remote:
             raise UsageError(f"the nodes of {self.root} run on other hosts. {advice}")
 
-    def require_local_for(self, verb: WholeClusterCommand) -> None:
+    def require_local_cluster_for_command(self, verb: WholeClusterCommand) -> None:
         """Raise UsageError, with the remote equivalent of ``stele VERB``, for a remote cluster."""
         if self.is_remote:
-            self.require_local(self._remote_style.whole_cluster_advice(verb))
+            self.require_local_cluster(self._remote_command_style.advice_for_up_down_or_clean(verb))
 
     @contextmanager
-    def locked(self, *, create: bool = False) -> Iterator[None]:
+    def lock_local_cluster(self, *, create: bool = False) -> Iterator[None]:
         """Hold a lock that keeps other commands from changing a local cluster.
 
         If ``create`` is set, the cluster's directory is created first.
         """
-        self.require_local("This command works only on a local cluster.")
+        self.require_local_cluster("This command works only on a local cluster.")
         if create:
-            # If this fails, ``files_locked`` reports the error.
+            # If this fails, ``lock_cluster_files`` reports the error.
             with suppress(OSError):
                 self.root.mkdir(parents=True, exist_ok=True)
         elif not self.root.is_dir():
             raise UsageError(self._no_cluster_message())
-        with self.files_locked():
+        with self.lock_cluster_files():
             yield
 
     @contextmanager
-    def files_locked(self) -> Iterator[None]:
+    def lock_cluster_files(self) -> Iterator[None]:
         """Hold a lock that keeps other commands from changing the cluster's files.
 
-        Unlike ``locked``, this also works for a cluster that runs on other hosts.
+        Unlike ``lock_local_cluster``, this also works for a cluster that runs on other hosts.
         """
         try:
             descriptor = os.open(self.cluster_file.parent, os.O_RDONLY | os.O_DIRECTORY)
@@ -274,9 +289,9 @@ class ClusterDirectory:
         from kvnode.storage.disk import sync_directory, write_synced
 
         assert not self.has_cluster()
-        unfinished = self.root / _UNFINISHED_CLUSTER_FILE
+        unfinished = self.root / _CLUSTER_FILE_CREATION_TEMP_NAME
         present = [] if unfinished.exists() else [path.name for path in _list_entries(self.root)]
-        if present and set(present) <= set(_NAMES_CREATED_BY_STELE):
+        if present and set(present) <= set(_FILE_NAMES_CREATED_BY_STELE):
             raise UsageError(
                 f"{self.root} has {' and '.join(present)} but no {_CLUSTER_FILE}. Restore that "
                 "file, or delete the directory if you do not need its documents."
@@ -286,7 +301,7 @@ class ClusterDirectory:
                 f"{self.root} is not empty and holds no cluster. Pass an empty or new directory "
                 "with --var DIR."
             )
-        for name in _NAMES_CREATED_BY_STELE:
+        for name in _FILE_NAMES_CREATED_BY_STELE:
             _remove_path(self.root / name)
         write_synced(unfinished, render_cluster_file(settings))
         for name in ("nodes", "log", "run"):
@@ -317,7 +332,7 @@ class ClusterDirectory:
 
         Files that Stele did not create are kept, and so are the targets of symlinks.
         """
-        if not self.has_cluster() and not (self.root / _UNFINISHED_CLUSTER_FILE).exists():
+        if not self.has_cluster() and not (self.root / _CLUSTER_FILE_CREATION_TEMP_NAME).exists():
             raise UsageError(
                 f"{self.root} holds no cluster (no {_CLUSTER_FILE}), so nothing was removed."
             )
@@ -325,7 +340,7 @@ class ClusterDirectory:
         paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         kept = [path.resolve() for path in paths if path.is_symlink() and path.exists()]
         # The cluster file goes last, so that an interrupted removal can be repeated.
-        for name in reversed(_NAMES_CREATED_BY_STELE):
+        for name in reversed(_FILE_NAMES_CREATED_BY_STELE):
             _remove_path(self.root / name)
         # The directory stays if it has other files or is a mount point.
         with suppress(OSError):
@@ -336,16 +351,16 @@ class ClusterDirectory:
     def _no_cluster_message(self) -> str:
         return (
             f"there is no cluster in {self.root} (no {_CLUSTER_FILE}). Create one with "
-            f"{self.command('stele up')}, or pass another directory with --var DIR."
+            f"{self.command_for_cluster('stele up')}, or pass another directory with --var DIR."
         )
 
 
 def _list_entries(directory: Path) -> list[Path]:
     """List a directory, without file system entries such as ``lost+found``."""
-    from kvnode.storage.disk import FILESYSTEM_METADATA_ENTRIES
+    from kvnode.storage.disk import FILESYSTEM_OWNED_FILE_NAMES
 
     return sorted(
-        path for path in directory.iterdir() if path.name not in FILESYSTEM_METADATA_ENTRIES
+        path for path in directory.iterdir() if path.name not in FILESYSTEM_OWNED_FILE_NAMES
     )
 
 
@@ -377,9 +392,9 @@ def nodes_by_name(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSetti
             if name in nodes
             else [node_id for node_id in nodes if host_part_of_node_id(node_id) == name]
         )
-        if not matches and name == EDGE:
+        if not matches and name == LOAD_BALANCER_NAME:
             raise UsageError(
-                f"{EDGE} is the load balancer, not a node. Name one of the nodes: "
+                f"{LOAD_BALANCER_NAME} is the load balancer, not a node. Name one of the nodes: "
                 f"{', '.join(nodes)}."
             )
         if not matches:
@@ -408,7 +423,7 @@ def resolve_process_names(var: ClusterDirectory, names: Sequence[str]) -> list[s
     """
     resolved: list[str] = []
     for name in names:
-        if name == EDGE and not var.is_remote:
+        if name == LOAD_BALANCER_NAME and not var.is_remote:
             resolved.append(name)
         else:
             resolved += [node.id for node in nodes_by_name(var, [name])]

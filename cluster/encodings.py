@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from cluster.errors import UsageError
-from kvnode.config.encodings import UTF_8, Unreadable
+from kvnode.config.encodings import UTF_8, UnreadableFileError
 
 #: The default size limit of an input line, CSV row or JSON object. ``input_record_bytes_max``
 #: returns a higher limit if the cluster allows large documents.
@@ -23,7 +23,7 @@ INPUT_RECORD_BYTES_MAX: Final = 64 * 1024
 #: Reading fails if an oversized line continues for this many bytes without a line break.
 LINE_BREAK_SEARCH_BYTES_MAX: Final = 16 * 1024 * 1024
 #: A line's number, counted from 1, and its bytes.
-Line = tuple[int, bytes]
+NumberedLine = tuple[int, bytes]
 _SHOWN_VALUE_CHARS_MAX: Final = 40
 #: Python codecs that are not file encodings, or that would interpret escapes in the text.
 _CODECS_UNSUITABLE_FOR_FILES: Final = (
@@ -78,7 +78,7 @@ def to_utf_8(blocks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
         for text in codecs.iterdecode(blocks, encoding):
             yield text.encode()
     except UnicodeError as error:
-        raise Unreadable(
+        raise UnreadableFileError(
             f"part of the text is not valid {encoding}; check whether the file is truncated, or "
             "pass another --encoding"
         ) from error
@@ -98,7 +98,9 @@ def count_line_breaks(text: str) -> int:
     return text.count("\n") + text.count("\r") - text.count("\r\n")
 
 
-def split_lines(blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX) -> Iterator[Line]:
+def split_lines(
+    blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX
+) -> Iterator[NumberedLine]:
     """Split a text into numbered lines. Raises Unreadable if a line is far too long."""
     number = 1
     partial_line = b""
@@ -113,7 +115,7 @@ def split_lines(blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX) ->
             partial_line = line[: limit + 1]
             dropped += len(line) - len(partial_line)
             if dropped > LINE_BREAK_SEARCH_BYTES_MAX:
-                raise Unreadable(
+                raise UnreadableFileError(
                     f"no line break within {LINE_BREAK_SEARCH_BYTES_MAX:,} bytes; check that "
                     "this is a text file",
                     number,

@@ -11,7 +11,7 @@ import msgspec
 
 from cluster.errors import UsageError
 from kvnode.config.clusterfile import apply_config_file, override_settings, validate_settings
-from kvnode.config.ports import PORT_MAX, edge_ports, redis_ports
+from kvnode.config.ports import PORT_MAX, load_balancer_ports, redis_ports
 from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.settings import (
     NODES_MAX,
@@ -28,14 +28,14 @@ from kvnode.topology.settings import (
 DEFAULT_ZONE_COUNT: Final = 3
 REGION_NAMES: Final = "abcdefgh"
 #: The minimum number of partitions per node. Each partition has several replicas.
-_PARTITIONS_PER_NODE: Final = 2.5
+_PARTITIONS_PER_NODE_MIN: Final = 2.5
 #: Added to the port base to get the load balancer's first port, and the start of the nodes' ports.
 _EDGE_PORT_OFFSET, _NODE_PORT_OFFSET = 80, 100
 #: The minimum distance between the ports of two regions, and of two kinds of listener.
 _REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
 
 
-def format_up_option_name(name: str) -> str:
+def format_option_with_make_variable(name: str) -> str:
     """Format an option's name for a message, as ``--port-base (PORT_BASE for `make up`)``."""
     return f"--{name.replace('_', '-')} ({name.upper()} for `make up`)"
 
@@ -52,7 +52,7 @@ def plan_cluster(
     if not 1 <= regions <= REGIONS_MAX:
         raise UsageError(
             f"a cluster can have 1 to {REGIONS_MAX} regions, not {regions}. "
-            f"Change {format_up_option_name('regions')}."
+            f"Change {format_option_with_make_variable('regions')}."
         )
     nodes_max = NODES_MAX // regions
     if not 1 <= nodes <= nodes_max:
@@ -61,7 +61,7 @@ def plan_cluster(
         )
         raise UsageError(
             f"a region can have 1 to {nodes_max} nodes, not {nodes}{because_of_total_limit}. "
-            f"Change {format_up_option_name('nodes')}."
+            f"Change {format_option_with_make_variable('nodes')}."
         )
     block = _round_up(nodes + 1, _REGION_PORT_STRIDE)
     listener_offset = _round_up(_NODE_PORT_OFFSET + block * regions, _LISTENER_PORT_STRIDE)
@@ -69,7 +69,7 @@ def plan_cluster(
     if not 1 <= port_base <= highest:
         raise UsageError(
             f"with {regions} region(s) of {nodes} node(s) each, the port base must be from 1 to "
-            f"{highest}, not {port_base}. Change {format_up_option_name('port_base')}."
+            f"{highest}, not {port_base}. Change {format_option_with_make_variable('port_base')}."
         )
     first = port_base + _NODE_PORT_OFFSET
     members = [
@@ -102,7 +102,7 @@ def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> Cl
     # With fewer nodes than the default replication factor, the user wants a small cluster.
     copies = min(ReplicationSettings().copies, *sizes)
     partitions = ReplicationSettings().partitions
-    while partitions < PARTITIONS_MAX and partitions < _PARTITIONS_PER_NODE * max(sizes):
+    while partitions < PARTITIONS_MAX and partitions < _PARTITIONS_PER_NODE_MIN * max(sizes):
         partitions *= 2
     replication = ReplicationSettings(copies=copies, partitions=partitions)
     plan = msgspec.structs.replace(settings, replication=replication, initial_format=NEWEST_FORMAT)
@@ -145,12 +145,18 @@ def plan_new_node(
     host = host or region_nodes[-1].host
     same_host = [node for node in settings.node if node.host == host]
     taken = {port for node in same_host for port in node.ports}
-    taken |= {port for _, port, _ in (*redis_ports(settings, same_host), *edge_ports(settings))}
+    taken |= {
+        port for _, port, _ in (*redis_ports(settings, same_host), *load_balancer_ports(settings))
+    }
     # All hosts use the same ports. Several nodes on one host get consecutive ports.
     by_port = attrgetter("http_port")
     last = max((node for node in same_host if node in region_nodes), key=by_port, default=None)
     first = last or min(settings.node, key=by_port)
-    preferred_step = node_number(name) - node_number(first.id) if last and is_loopback(host) else 0
+    preferred_step = (
+        number_in_node_name(name) - number_in_node_name(first.id)
+        if last and is_loopback(host)
+        else 0
+    )
     http_port, rpc_port, ops_port = next(
         ports
         for step in chain([preferred_step], count())
@@ -172,7 +178,7 @@ def plan_new_node(
     return validate_settings(extended, f"node {name}").node[-1]
 
 
-def node_number(name: str) -> int:
+def number_in_node_name(name: str) -> int:
     """Return the number at the end of a node's name, or 0 if there is none."""
     return int(name[len(name.rstrip("0123456789")) :] or 0)
 
@@ -189,7 +195,7 @@ def reapply_host_overrides(
         after: The cluster's settings after the change.
         source: The name of the host's file, for error messages.
     """
-    old = before.tables
+    old = before.values_by_section
     kept = {
         name: {key: value for key, value in table.items() if value != old[name].get(key)}
         for name, table in own.items()

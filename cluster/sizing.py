@@ -21,7 +21,7 @@ from kvnode.topology.watching import FULL_MESH_NODES_MAX
 #: Each coefficient has its unit and its source: a row of ``make bench``, ``make growth`` (the
 #: difference between 12 and 3 nodes) or ``make repair-cost``, or the section on large databases in
 #: docs/internals/performance.md.
-COEFFICIENTS: Final = {
+RESOURCE_COST_COEFFICIENTS: Final = {
     "read": 52.0,  # us of CPU for a read on a replica; bench: read, R=1
     "hop": 249.0,  # us to forward a read to another node; growth
     "create": 225.0,  # us for a create, on all replicas together; bench: create, W=1
@@ -43,7 +43,7 @@ COEFFICIENTS: Final = {
 #: during which a second host should not fail.
 CPU_UTILISATION_MAX: Final = 0.6
 NETWORK_BYTES_PER_S_MAX: Final = 0.6 * 10e9 / 8
-REBUILD_S_MAX: Final = 86_400.0
+NODE_REBUILD_TIME_S_MAX: Final = 86_400.0
 #: LevelDB keeps at most 50,000 tables of 8 MB open.
 DISK_BYTES_MAX: Final = 400e9
 
@@ -59,7 +59,7 @@ class Workload(NamedTuple):
     copies: int = 3
     content_bytes: int = 1024
 
-    def per_cluster(self, clusters: int) -> "Workload":
+    def divided_among_clusters(self, clusters: int) -> "Workload":
         return self._replace(
             reads_per_s=self.reads_per_s / clusters,
             writes_per_s=self.writes_per_s / clusters,
@@ -85,7 +85,7 @@ class NodeUsage(NamedTuple):
             "CPU": self.cores / CPU_UTILISATION_MAX,
             "disk": self.disk_bytes / DISK_BYTES_MAX,
             "network": self.network_bytes / NETWORK_BYTES_PER_S_MAX,
-            "rebuilding": self.rebuild_s / REBUILD_S_MAX,
+            "rebuilding": self.rebuild_s / NODE_REBUILD_TIME_S_MAX,
         }
         return dict(sorted(fractions.items(), key=lambda share: -share[1]))
 
@@ -94,46 +94,46 @@ class NodeUsage(NamedTuple):
         return max(self.utilisation_by_resource.values()) <= 1
 
 
-class Plan(NamedTuple):
+class CapacityPlan(NamedTuple):
     """A deployment that is large enough for a workload."""
 
     clusters: int
     #: Nodes per region, in each cluster.
     nodes: int
     #: The resources that each node uses.
-    usage: NodeUsage
+    usage_per_node: NodeUsage
 
 
-def plan(workload: Workload) -> Plan:
+def plan_capacity(workload: Workload) -> CapacityPlan:
     """Return the smallest deployment for a workload: fewest clusters, then fewest nodes."""
     nodes_max = NODES_MAX // workload.regions
     highest_share = max(node_usage(workload, nodes_max).utilisation_by_resource.values())
     # Sharding does not divide the idle load, so a few more clusters may be needed.
     for clusters in count(max(1, int(highest_share))):
-        part = workload.per_cluster(clusters)
+        part = workload.divided_among_clusters(clusters)
         for nodes in range(workload.copies, nodes_max + 1):
             if (usage := node_usage(part, nodes)).is_within_limits:
-                return Plan(clusters, nodes, usage)
+                return CapacityPlan(clusters, nodes, usage)
     raise AssertionError("unreachable: the loop above ends only by returning")
 
 
 def node_usage(workload: Workload, nodes: int) -> NodeUsage:
     """Return the resources that each node uses, given the number of nodes per region."""
     documents = workload.documents * workload.copies / nodes
-    disk_bytes = documents * (workload.content_bytes + _coefficient("overhead"))
+    disk_bytes = documents * (workload.content_bytes + _cost_coefficient("overhead"))
     reads, created, _ = _node_request_rates(workload, nodes)
     response_bytes = reads * (
-        _coefficient("answer") + workload.content_bytes
-    ) + created * _coefficient("answer")
+        _cost_coefficient("answer") + workload.content_bytes
+    ) + created * _cost_coefficient("answer")
     return NodeUsage(
         cores=cpu_cores_per_node(workload, nodes),
-        memory_bytes=_coefficient("process")
-        + _coefficient("engine")
-        + _coefficient("index") * disk_bytes,
+        memory_bytes=_cost_coefficient("process")
+        + _cost_coefficient("engine")
+        + _cost_coefficient("index") * disk_bytes,
         disk_bytes=disk_bytes,
         network_bytes=response_bytes + peer_bytes_sent_per_s(workload, nodes),
         rebuild_s=max(
-            documents / _coefficient("rebuilt"), disk_bytes / _coefficient("repair rate")
+            documents / _cost_coefficient("rebuilt"), disk_bytes / _cost_coefficient("repair rate")
         ),
     )
 
@@ -148,21 +148,25 @@ def cpu_cores_per_node(workload: Workload, nodes: int) -> float:
     """
     reads, created, arriving = _node_request_rates(workload, nodes)
     work_us = (
-        reads * (_coefficient("read") + _coefficient("hop") * _forwarded_fraction(workload, nodes))
-        + created * _coefficient("create")
-        + arriving * _coefficient("ship")
+        reads
+        * (
+            _cost_coefficient("read")
+            + _cost_coefficient("hop") * _forwarded_read_fraction(workload, nodes)
+        )
+        + created * _cost_coefficient("create")
+        + arriving * _cost_coefficient("ship")
     )
     links = min(nodes * workload.regions, FULL_MESH_NODES_MAX) - 1
-    return work_us / 1e6 + _coefficient("rest") + _coefficient("link") * links
+    return work_us / 1e6 + _cost_coefficient("rest") + _cost_coefficient("link") * links
 
 
 def peer_bytes_sent_per_s(workload: Workload, nodes: int) -> float:
     """Return the bytes per second that a node sends to peers, for reads and replication."""
     reads, created, arriving = _node_request_rates(workload, nodes)
-    forwarded = reads * _forwarded_fraction(workload, nodes)
+    forwarded = reads * _forwarded_read_fraction(workload, nodes)
     copies = (created + arriving) * (workload.copies - 1)
-    shipped = created * (workload.regions - 1) * _coefficient("compressed")
-    return (forwarded + copies + shipped) * (workload.content_bytes + _coefficient("overhead"))
+    shipped = created * (workload.regions - 1) * _cost_coefficient("compressed")
+    return (forwarded + copies + shipped) * (workload.content_bytes + _cost_coefficient("overhead"))
 
 
 def _node_request_rates(workload: Workload, nodes: int) -> tuple[float, float, float]:
@@ -172,10 +176,10 @@ def _node_request_rates(workload: Workload, nodes: int) -> tuple[float, float, f
     return workload.reads_per_s / total_nodes, created, created * (workload.regions - 1)
 
 
-def _forwarded_fraction(workload: Workload, nodes: int) -> float:
+def _forwarded_read_fraction(workload: Workload, nodes: int) -> float:
     """Return the fraction of reads that a node forwards, because it does not store the document."""
     return max(0.0, 1 - workload.copies / nodes)
 
 
-def _coefficient(name: str) -> float:
-    return COEFFICIENTS[name]
+def _cost_coefficient(name: str) -> float:
+    return RESOURCE_COST_COEFFICIENTS[name]

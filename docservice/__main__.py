@@ -14,15 +14,15 @@ from typing import Any
 
 import msgspec
 
-from docservice.process import Process
-from kvnode.admin.health import INSECURE_WARNING, Check, CheckSeverity, failure_texts
+from docservice.process import DocumentServiceProcess
+from kvnode.admin.health import INSECURE_WARNING, Check, CheckSeverity, failed_check_messages
 from kvnode.admin.listener import Route
 from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.client import ClusterClient
 from kvnode.config.credentials import ProcessCredentials, read_credentials
 from kvnode.errors import ConfigError
 from kvnode.process import ProgramContext, run_program
-from kvnode.security.certificates import CHECK_INTERVAL_S
+from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S
 from kvnode.streams import protect_standard_streams
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import is_loopback
@@ -66,7 +66,9 @@ def _validated_listen_host(arguments: argparse.Namespace, credentials: ProcessCr
     return host
 
 
-def _create_cluster_client(process: Process, region: str, file: Path) -> ClusterClient:
+def _create_cluster_client(
+    process: DocumentServiceProcess, region: str, file: Path
+) -> ClusterClient:
     """Create the client through which this process forwards requests to a region's nodes.
 
     Raises ConfigError if the cluster file has no such region.
@@ -90,7 +92,9 @@ def _create_cluster_client(process: Process, region: str, file: Path) -> Cluster
     )
 
 
-def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -> list[Check]:
+def _health_checks(
+    process: DocumentServiceProcess, is_draining: bool, client: ClusterClient
+) -> list[Check]:
     certificates, settings, is_ready = process.certificates, process.settings, client.ready
     certificate_warning = (
         certificates.warning_text(process.clock.wall_ms() / 1000) if certificates else ""
@@ -101,7 +105,7 @@ def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -
             "quorum", CheckSeverity.UNREADY, "" if is_ready else "most of the ring is unreachable"
         ),
         Check("time", CheckSeverity.UNREADY, client.clock_guard.wrong_clock_message),
-        Check("capacity", CheckSeverity.WARNING, process.capacity.warning_text),
+        Check("capacity", CheckSeverity.WARNING, process.capacity.shortage_warning_text),
         Check("certificate", CheckSeverity.WARNING, certificate_warning),
         Check(
             "provider",
@@ -116,7 +120,9 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: ProgramCo
     file, log = arguments.cluster_file, program.log
     credentials = read_credentials(file, None, arguments.secret_file, log)
     host, certificates = _validated_listen_host(arguments, credentials), credentials.certificates
-    process = Process(program, credentials.settings, credentials.secret, certificates, tables=False)
+    process = DocumentServiceProcess(
+        program, credentials.settings, credentials.secret, certificates, tables=False
+    )
     settings = process.settings
     region = arguments.region or settings.node[0].region
     client = _create_cluster_client(process, region, file)
@@ -126,13 +132,13 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: ProgramCo
         return _health_checks(process, draining.is_set(), client)
 
     def status() -> dict[str, Any]:
-        reasons = failure_texts(health_checks(), CheckSeverity.UNREADY)
+        reasons = failed_check_messages(health_checks(), CheckSeverity.UNREADY)
         return {
             "region": region,
             "ready": not reasons,
             "reasons": reasons,
-            "warnings": failure_texts(health_checks(), CheckSeverity.WARNING),
-            "capacity": msgspec.to_builtins(process.capacity.view()),
+            "warnings": failed_check_messages(health_checks(), CheckSeverity.WARNING),
+            "capacity": msgspec.to_builtins(process.capacity.usage_report()),
         }
 
     name, peers = f"docservice-{arguments.port}", settings.region_nodes(region)
@@ -142,7 +148,9 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: ProgramCo
             client,
             client.access,
             TraceEndpoints(
-                tracer, client.requester(PEER_TIMEOUT_S), lambda: [node.node_id for node in peers]
+                tracer,
+                client.new_rpc_requester(PEER_TIMEOUT_S),
+                lambda: [node.node_id for node in peers],
             ),
             region=region,
             host=host,
@@ -159,7 +167,7 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: ProgramCo
             log.info("docservice.started", port=listener.port, **extra_fields)
             while not stop.is_set():
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(CHECK_INTERVAL_S):
+                    async with asyncio.timeout(FILE_CHANGE_CHECK_INTERVAL_S):
                         await stop.wait()
                 if certificates is not None:
                     certificates.reload_if_changed()

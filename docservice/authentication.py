@@ -7,13 +7,13 @@ from typing import Final
 
 from kvnode.capacity.tokenchecks import TokenCache, TooManyInvalidTokens
 from kvnode.errors import StoreError, Unavailable
-from kvnode.log import Log, Sampler
+from kvnode.log import Log, LogRateLimiter
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import (
     Grant,
-    Rejected,
     Scope,
+    TokenRejected,
     TokenRejectionReason,
     TokenUnverifiable,
     Verifier,
@@ -61,7 +61,7 @@ class Authenticator:
         self._token_cache = TokenCache(verifier, clock)
         self._clock = clock
         self._log = log
-        self._log_sampler = Sampler(_LOG_LINES_PER_S)
+        self._log_sampler = LogRateLimiter(_LOG_LINES_PER_S)
         #: The number of rejected requests by reason, for the metrics.
         self.rejection_counts = dict.fromkeys(
             [*map(str, TokenRejectionReason), _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY], 0
@@ -83,7 +83,7 @@ class Authenticator:
         except TooManyInvalidTokens:
             self._count_rejection(_REASON_TOO_MANY, address=address)
             raise TooManyTokens from None
-        except Rejected as error:
+        except TokenRejected as error:
             self._count_rejection(error.reason, error.name, address)
             raise Unauthorized(str(error)) from None
         if self.access.is_revoked(grant.name, grant.issued_s):

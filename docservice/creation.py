@@ -10,7 +10,7 @@ import msgspec
 from kvnode import native
 from kvnode.attributes import NO_ATTRIBUTES, Attributes, StoredAttributes, encode_attributes
 from kvnode.codec import encode
-from kvnode.record import FINGERPRINT_BYTES, NEVER_MS, V1_CONTENT_BYTES_MAX, Create, Record
+from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, V1_CONTENT_BYTES_MAX, Create, Record
 from kvnode.store import BATCH_RECORDS_MAX
 from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
@@ -23,7 +23,7 @@ from kvnode.topology.ids import (
 
 #: New documents in two forms. The first list is for the store, and alternates between a stored id
 #: and its encoded record. The second is for the response, and has the client-visible ids.
-BuiltRecords = tuple[list[bytes], list[tuple[DocumentId, Create]]]
+NewIdsAndRecords = tuple[list[bytes], list[tuple[DocumentId, Create]]]
 #: The size limit of a batch of creates, unless it has only one document.
 BATCH_BYTES_MAX: Final = BATCH_RECORDS_MAX * V1_CONTENT_BYTES_MAX
 
@@ -40,21 +40,22 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     key: str | None = None
     attributes: Attributes = NO_ATTRIBUTES
     #: If true, the create fails if the key is already in use, even by the same content.
-    exclusive: bool = False
+    fail_if_key_exists: bool = False
 
 
 def fits_record_v1(new: NewDocument) -> bool:
     """Return whether a document fits version 1 of the record format.
 
     The content must be a ``str`` of at most 2 KiB. The document must have no attributes, and must
-    not be a create-only write (``exclusive``). The native core builds only version 1 records.
+    not be a create-only write (``fail_if_key_exists``). The native core builds only version 1
+    records.
     """
     content = new.content
     return (
         isinstance(content, str)
         and (len(content) if content.isascii() else len(content.encode())) <= V1_CONTENT_BYTES_MAX
         and new.attributes is NO_ATTRIBUTES
-        and not new.exclusive
+        and not new.fail_if_key_exists
     )
 
 
@@ -68,7 +69,7 @@ def with_canonical_content(new: NewDocument) -> NewDocument:
     if (
         len(content) <= V1_CONTENT_BYTES_MAX
         and new.attributes == NO_ATTRIBUTES
-        and not new.exclusive
+        and not new.fail_if_key_exists
         and _is_utf8(content)
     ):
         return NewDocument(content.decode(), new.ttl_s, new.key)
@@ -108,13 +109,13 @@ def new_documents(
     cluster_id: bytes,
     tenant: str,
     mask: bytes,
-) -> BuiltRecords:
+) -> NewIdsAndRecords:
     """Build the ids and the encoded records of new documents.
 
     Args:
         random: UUID7_RANDOM_BYTES random bytes per document. A document without an idempotency key
-            uses them for its id. A create-only (``exclusive``) write uses them as a nonce, to
-            distinguish its own record from an identical one.
+            uses them for its id. A create-only (``fail_if_key_exists``) write uses them as a nonce,
+            to distinguish its own record from an identical one.
         partition: A document without an idempotency key gets an id in this partition.
         partitions: The number of partitions in the cluster.
         mask: The tenant's id mask. A stored id is the client-visible id XOR this mask.
@@ -124,7 +125,7 @@ def new_documents(
     for new in wanted:
         content, ttl_s, random_part = content_as_bytes(new.content), new.ttl_s or 0, b""
         checksum = hashlib.sha256(content).digest()
-        if new.key is None or new.exclusive:
+        if new.key is None or new.fail_if_key_exists:
             random_part, random = random[:UUID7_RANDOM_BYTES], random[UUID7_RANDOM_BYTES:]
         if new.key is None:
             document_id = uuid7(now_ms, random_part, PartitionId(partition), partitions)
@@ -137,7 +138,7 @@ def new_documents(
         if attributes or new.key is not None:
             fingerprint = _idempotency_fingerprint(checksum, ttl_s, attributes)
         stored_id = apply_tenant_mask(document_id, int.from_bytes(mask, "big"))
-        expires_at_ms = now_ms + 1000 * ttl_s if ttl_s else NEVER_MS
+        expires_at_ms = now_ms + 1000 * ttl_s if ttl_s else NEVER_EXPIRES_MS
         create = Create(content, now_ms, expires_at_ms, checksum, fingerprint, attributes)
         flat += stored_id, encode(stored_id, Record(create))
         built.append((document_id, create))
@@ -146,10 +147,12 @@ def new_documents(
 
 def _encode_new_attributes(new: NewDocument, content: bytes, random_part: bytes) -> bytes:
     """Encode the attributes field of a version 2 record for a new document."""
-    nonce = random_part if new.exclusive else b""
+    nonce = random_part if new.fail_if_key_exists else b""
     binary = not _is_utf8(content)
     return encode_attributes(
-        StoredAttributes.of(new.attributes, binary=binary, key=new.key, nonce=nonce)
+        StoredAttributes.from_client_attributes(
+            new.attributes, binary=binary, key=new.key, nonce=nonce
+        )
     )
 
 
@@ -171,7 +174,7 @@ def _idempotency_fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> 
     ).digest()
 
 
-def select_record_builder() -> Callable[..., BuiltRecords]:
+def select_record_builder() -> Callable[..., NewIdsAndRecords]:
     """Return the native implementation of ``new_documents`` if available, else the Python one.
 
     The native implementation supports only record version 1.

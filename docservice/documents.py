@@ -47,15 +47,15 @@ import msgspec
 
 from docservice.consistency import Quorums, consistency_to_quorums
 from docservice.creation import (
-    BuiltRecords,
     NewDocument,
+    NewIdsAndRecords,
     fits_record_v1,
     new_documents,
     select_record_builder,
     split_into_batches,
     with_canonical_content,
 )
-from docservice.events import DocumentEvents, GetLogFields
+from docservice.events import DocumentEventLogger, GetLogFields
 from docservice.session import Session, SessionEntry, deleted_entry, live_entry
 from docservice.tenants import TenantStore
 from kvnode import native
@@ -69,20 +69,20 @@ from kvnode.record import (
     Record,
     Status,
     Tombstone,
-    region_tag,
+    region_name_hash,
 )
 from kvnode.store import (
-    AckCounts,
     DocumentStore,
     EncodedRecords,
-    Fetched,
     LocalReplica,
     ReadOptions,
-    Result,
+    ReadResult,
     ResultCallback,
-    Stored,
-    UniformWriteResults,
+    ResultWithAckCounts,
     WriteOptions,
+    WriteResult,
+    WriteResultOrError,
+    WriteResultsWithSameAcks,
     deleted_or_expired_message,
     single_result_or_raise,
     start_batch_write,
@@ -101,7 +101,7 @@ from kvnode.tracing import CURRENT_SPAN
 from kvnode.work import run_concurrently
 
 #: A document to create, with its request's session and log fields.
-_CreateItem = tuple[NewDocument, Session, GetLogFields]
+_CreateBatchItem = tuple[NewDocument, Session, GetLogFields]
 _get_document_from_item: Final = itemgetter(0)
 
 #: The tenant of clients without a token, and of documents that predate tenants.
@@ -109,7 +109,7 @@ DEFAULT_TENANT: Final = ""
 #: The maximum number of cached per-tenant services.
 _CACHED_TENANTS_MAX: Final = 1024
 #: The UUID version of ids that are derived from a key (``uuid8_of_key``).
-_KEYED_UUID_VERSION: Final = 8
+_KEY_DERIVED_ID_UUID_VERSION: Final = 8
 
 
 class DocumentNotFound(StoreError):
@@ -139,7 +139,7 @@ class DocumentDeleted(StoreError):
         super().__init__(reason)
         self.acked, self.required = acked, required
         #: The deleted document, if the record still contains it. It is never shown to clients.
-        self.create = record.create if record is not None else None
+        self.stored_document = record.create if record is not None else None
         #: Whether the delete also dropped the content, so that it cannot be recovered.
         self.erased = (
             record is not None and record.tombstone is not None and record.tombstone.erased
@@ -172,27 +172,27 @@ class ContentTooLarge(StoreError):
         super().__init__(f"content is {found}, and the limit is {limit:,} bytes{remedy}")
 
 
-class Created(msgspec.Struct, frozen=True):
+class CreateSuccess(msgspec.Struct, frozen=True):
     """The result of a successful create.
 
     ``replayed`` is true if an earlier request with the same key had already created the document.
     """
 
     document_id: DocumentId
-    create: Create
-    acks: AckCounts
+    stored_document: Create
+    acks: ResultWithAckCounts
     replayed: bool
 
 
-class Found(msgspec.Struct, frozen=True, gc=False):
+class FoundDocument(msgspec.Struct, frozen=True, gc=False):
     """The result of a successful read.
 
     ``create`` is the document, in the form in which its create stored it. ``read_result`` is the
     store's response, which includes the number of replicas that responded.
     """
 
-    create: Create
-    read_result: Fetched
+    stored_document: Create
+    read_result: ReadResult
 
 
 class DocumentService:
@@ -216,7 +216,7 @@ class DocumentService:
         secret: bytes = b"",
         counts: CoordinatorMetrics | None = None,
         local_replica: LocalReplica | None = None,
-        events: DocumentEvents | None = None,
+        events: DocumentEventLogger | None = None,
     ) -> None:
         self._store = TenantStore(store, clock, counts)
         #: The tenant's name, and the mask that is XORed with its ids to get the stored ids.
@@ -234,7 +234,7 @@ class DocumentService:
         #: The minimum time from a document's creation to its purge, unless it has a TTL.
         self.purge_delay_min_ms = max(self._tombstone_retention_ms, self._clock_skew_ms)
         #: The two-byte hash of this region's name.
-        self.region_tag = region_tag(region)
+        self.region_tag = region_name_hash(region)
         self._secret = secret
         #: The number of copies of each document.
         self.copies = replication.copies
@@ -293,7 +293,7 @@ class DocumentService:
         deadline_s: float,
         session: Session,
         get_log_fields: GetLogFields,
-        done: ResultCallback[Created | StoreError],
+        done: ResultCallback[CreateSuccess | StoreError],
     ) -> None:
         """Create a document, and pass the result or the error to the callback ``done``.
 
@@ -307,7 +307,7 @@ class DocumentService:
         if new.key is not None:
             options, stored_id = (
                 _options_for_keyed_create(options),
-                self._store.stored_id(self.id_of_key(new.key)),
+                self._store.to_stored_document_id(self.id_of_key(new.key)),
             )
         if not fits_record_v1(new):
             new = with_canonical_content(new)
@@ -316,11 +316,13 @@ class DocumentService:
             self._store.batch(self._create_batch, creation, stored_id, options, deadline_s, done)
         elif len(new.content) <= V1_CONTENT_BYTES_MAX:
             self._store.batch(
-                self._create_version_2_batch, creation, stored_id, options, deadline_s, done
+                self._create_batch_of_v2_records, creation, stored_id, options, deadline_s, done
             )
         else:
             # Batching saves little here, and the store limits batches only by their count.
-            start_batch_write(self._create_version_2_batch, [creation], options, deadline_s, [done])
+            start_batch_write(
+                self._create_batch_of_v2_records, [creation], options, deadline_s, [done]
+            )
 
     async def create_all(
         self,
@@ -329,7 +331,7 @@ class DocumentService:
         deadline_s: float,
         session: Session,
         get_log_fields: GetLogFields = dict,
-    ) -> Sequence[Created | StoreError]:
+    ) -> Sequence[CreateSuccess | StoreError]:
         """Create several documents for one client, and return a result or an error for each.
 
         Args:
@@ -352,9 +354,9 @@ class DocumentService:
         by_index = dict(zip(chain.from_iterable(batches), results, strict=True))
         return [by_index[index] for index in range(len(wanted))]
 
-    async def _create_version_2_batch(
-        self, creations: list[_CreateItem], options: WriteOptions, deadline_s: float
-    ) -> Sequence[Created | StoreError]:
+    async def _create_batch_of_v2_records(
+        self, creations: list[_CreateBatchItem], options: WriteOptions, deadline_s: float
+    ) -> Sequence[CreateSuccess | StoreError]:
         """Create a batch of documents that need version 2 of the record format.
 
         This method only calls ``_create_batch``. It exists because the store keeps a separate batch
@@ -363,8 +365,8 @@ class DocumentService:
         return await self._create_batch(creations, options, deadline_s)
 
     async def _create_batch(
-        self, creations: list[_CreateItem], options: WriteOptions, deadline_s: float
-    ) -> Sequence[Created | StoreError]:
+        self, creations: list[_CreateBatchItem], options: WriteOptions, deadline_s: float
+    ) -> Sequence[CreateSuccess | StoreError]:
         """Validate and store a batch of documents, and return a result or an error for each.
 
         The documents must have passed through ``with_canonical_content``, and have the same record
@@ -372,7 +374,7 @@ class DocumentService:
         """
         rejections = {}
         # Short text without a key is never rejected early.
-        if options.keyed or not isinstance(creations[0][0].content, str):
+        if options.has_idempotency_key or not isinstance(creations[0][0].content, str):
             rejections = {
                 index: rejection
                 for index, (new, session, _) in enumerate(creations)
@@ -380,11 +382,11 @@ class DocumentService:
             }
         if rejections:
             creations = [item for index, item in enumerate(creations) if index not in rejections]
-        results: list[Created | StoreError] = []
+        results: list[CreateSuccess | StoreError] = []
         if creations:
             flat, built = self._build_ids_and_records([*map(_get_document_from_item, creations)])
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
-            results = self._finish_creates(creations, built, stored)
+            results = self._build_and_log_create_results(creations, built, stored)
         for index, rejection in rejections.items():
             results.insert(index, rejection)
         return results
@@ -397,13 +399,15 @@ class DocumentService:
         """
         if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
-        if new.key is not None and session.rows:
+        if new.key is not None and session.packed_entries:
             entry = session.entry_for(self.id_of_key(new.key))
             if entry is not None and entry.deleted and not self._may_be_purged(entry):
-                return KeyDeleted(deleted_or_expired_message(entry.until_ms, self._clock.wall_ms()))
+                return KeyDeleted(
+                    deleted_or_expired_message(entry.id_reuse_cutoff_ms, self._clock.wall_ms())
+                )
         return None
 
-    def _build_ids_and_records(self, wanted: list[NewDocument]) -> BuiltRecords:
+    def _build_ids_and_records(self, wanted: list[NewDocument]) -> NewIdsAndRecords:
         partition, random, is_text = 0, b"", isinstance(wanted[0].content, str)
         if wanted[0].key is None or not is_text:
             random = self._entropy.random_bytes(UUID7_RANDOM_BYTES * len(wanted))
@@ -424,29 +428,35 @@ class DocumentService:
             self.id_mask,
         )
 
-    def _finish_creates(
+    def _build_and_log_create_results(
         self,
-        creations: list[_CreateItem],
+        creations: list[_CreateBatchItem],
         built: list[tuple[DocumentId, Create]],
-        stored: Sequence[Result],
-    ) -> list[Created | StoreError]:
+        stored: Sequence[WriteResultOrError],
+    ) -> list[CreateSuccess | StoreError]:
         """Build the result of each create in a stored batch, add it to its session, and log it."""
         events, now_ms = self._events, self._wall_ms()
-        results: list[Created | StoreError]
-        if isinstance(stored, UniformWriteResults):
-            results = [Created(document_id, create, stored, False) for document_id, create in built]
-            if events is not None and events.skip_if_rate_limited(len(built)):
+        results: list[CreateSuccess | StoreError]
+        if isinstance(stored, WriteResultsWithSameAcks):
+            results = [
+                CreateSuccess(document_id, create, stored, False) for document_id, create in built
+            ]
+            if events is not None and events.skip_create_logs_if_rate_limited(len(built)):
                 events = None
         else:
             results = list(map(_to_create_result, built, stored))
         for (_, session, get_log_fields), (document_id, _), result in zip(
             creations, built, results, strict=True
         ):
-            if isinstance(result, Created):
-                self._record_in_session(session, document_id, result.create, now_ms)
+            if isinstance(result, CreateSuccess):
+                self._record_in_session(session, document_id, result.stored_document, now_ms)
                 if events is not None and not result.replayed:
                     events.log_create(
-                        self.tenant, document_id, result.create, result.acks, get_log_fields
+                        self.tenant,
+                        document_id,
+                        result.stored_document,
+                        result.acks,
+                        get_log_fields,
                     )
             elif isinstance(result, KeyDeleted):
                 session.add_entry(document_id, self._session_entry_for_deletion(None))
@@ -460,14 +470,16 @@ class DocumentService:
         The document must have an idempotency key. Its original create may have timed out after
         reaching only one replica. Raises StoreError.
         """
-        records = EncodedRecords.of([(self._store.stored_id(document_id), Record(create))])
+        records = EncodedRecords.of(
+            [(self._store.to_stored_document_id(document_id), Record(create))]
+        )
         single_result_or_raise(
             await self._store.create(records, _options_for_keyed_create(options), deadline_s)
         )
 
     def read_local(
         self, document_id: DocumentId, options: ReadOptions, session: Session
-    ) -> Found | None:
+    ) -> FoundDocument | None:
         """Try to read a document from this node's own database, using the native core.
 
         This fast path works only if the document is live, the read quorum is 1, and this node is a
@@ -478,7 +490,7 @@ class DocumentService:
         if (
             local_replica is None
             or options.quorum != 1
-            or options.each_region
+            or options.quorum_in_each_region
             or CURRENT_SPAN.get() is not None
         ):
             return None
@@ -486,27 +498,29 @@ class DocumentService:
         if database is None:
             return None
         started_s = self._clock.monotonic_s()
-        wanted = document_id, session.added_rows, session.received_rows
+        wanted = document_id, session.packed_added_entries, session.packed_received_entries
         live = self._native_read_live_document(database, self.id_mask, self._wall_ms(), wanted)
         if live is None or not local_replica.can_read_locally(live[0]):
             return None
-        _, create, session.added_rows = live
+        _, create, session.packed_added_entries = live
         if self._local_read_histogram is not None:
             self._local_read_histogram.add(self._clock.monotonic_s() - started_s)
-        return Found(create, Fetched(Record(create), 1, 1, self.copies))
+        return FoundDocument(create, ReadResult(Record(create), 1, 1, self.copies))
 
     async def read(
         self, document_id: DocumentId, options: ReadOptions, deadline_s: float, session: Session
-    ) -> Found:
+    ) -> FoundDocument:
         """Read a live document.
 
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         """
         entry = session.entry_for(document_id)
         if entry is not None and entry.deleted and not self._may_be_purged(entry):
-            raise DocumentDeleted(self._deleted_error_message(document_id, entry.until_ms))
+            raise DocumentDeleted(
+                self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
+            )
         if entry is not None:
-            options = msgspec.structs.replace(options, seen_by_client=entry.seen_create)
+            options = msgspec.structs.replace(options, version_seen_by_client=entry.seen_version)
         try:
             fetched = await self._store.read(document_id, options, deadline_s)
         except Unavailable as error:
@@ -527,14 +541,16 @@ class DocumentService:
         if record is None:
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
-        forbidden = entry is not None and create is not None and entry.must_hide(create)
+        forbidden = (
+            entry is not None and create is not None and entry.shows_document_was_deleted(create)
+        )
         if create is None or forbidden or record.status(self._clock.wall_ms()) is not Status.ACTIVE:
             seen = self._session_entry_for_deletion(record)
             session.add_entry(document_id, seen)
-            reason = self._deleted_error_message(document_id, seen.until_ms)
+            reason = self._deleted_error_message(document_id, seen.id_reuse_cutoff_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         self._record_in_session(session, document_id, create, self._wall_ms())
-        return Found(create, fetched)
+        return FoundDocument(create, fetched)
 
     async def delete(
         self,
@@ -546,7 +562,7 @@ class DocumentService:
         get_log_fields: GetLogFields = dict,
         *,
         erase: bool = False,
-    ) -> Stored:
+    ) -> WriteResult:
         """Delete a document by writing a tombstone, even if the document does not exist.
 
         Raises ConditionFailed or another StoreError. After WriteTimeout, the outcome is unknown.
@@ -564,7 +580,7 @@ class DocumentService:
         now_ms = self._clock.wall_ms()
         record = Record(tombstone=Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase))
         if await self._is_unused_future_id(document_id, now_ms, deadline_s):
-            stored = Stored(record, 0, quorums.write.quorum, self.copies, 0)
+            stored = WriteResult(record, 0, quorums.write.quorum, self.copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
             session.add_entry(document_id, self._session_entry_for_deletion(stored.record))
@@ -578,7 +594,7 @@ class DocumentService:
         deadline_s: float,
         session: Session,
         get_log_fields: GetLogFields = dict,
-    ) -> Found:
+    ) -> FoundDocument:
         """Read a document and erase it in one step, so that at most one caller gets it.
 
         Nothing is written if the document does not exist.
@@ -590,7 +606,9 @@ class DocumentService:
         if entry is not None and self._may_be_purged(entry):
             entry = None
         if entry is not None and entry.deleted:
-            raise DocumentDeleted(self._deleted_error_message(document_id, entry.until_ms))
+            raise DocumentDeleted(
+                self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
+            )
         now_ms = self._wall_ms()
         erasure = Record(
             tombstone=Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erased=True)
@@ -608,15 +626,17 @@ class DocumentService:
             raise DocumentNotFound(acked=acked, required=required)
         seen = self._session_entry_for_deletion(record)
         session.add_entry(document_id, seen)
-        if taken.create is None:
-            reason = self._deleted_error_message(document_id, seen.until_ms)
+        if taken.taken_document is None:
+            reason = self._deleted_error_message(document_id, seen.id_reuse_cutoff_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         if self._events is not None:
-            stored = Stored(record, acked, required, taken.copies, 0)
+            stored = WriteResult(record, acked, required, taken.copies, 0)
             self._events.log_delete(
                 self.tenant, document_id, stored, get_log_fields, erased=True, taken=True
             )
-        return Found(taken.create, Fetched(record, acked, required, taken.copies))
+        return FoundDocument(
+            taken.taken_document, ReadResult(record, acked, required, taken.copies)
+        )
 
     async def _is_unused_future_id(
         self, document_id: DocumentId, now_ms: int, deadline_s: float
@@ -663,13 +683,13 @@ class DocumentService:
                 ) from None
         except DocumentDeleted as gone:
             # Nothing is left of an erased document to compare, and nothing to protect.
-            if not gone.erased and not condition(None) and not condition(gone.create):
+            if not gone.erased and not condition(None) and not condition(gone.stored_document):
                 raise ConditionFailed(
                     "the document is already deleted, and the condition does not match the deleted "
                     "content"
                 ) from None
         else:
-            if not condition(found.create):
+            if not condition(found.stored_document):
                 raise ConditionFailed("the document does not match the condition")
 
     def _record_in_session(
@@ -678,10 +698,14 @@ class DocumentService:
         """Record in the session that the client has seen this document as live."""
         if self._native_record_in_session is not None:
             added_rows = self._native_record_in_session(
-                document_id, create, session.added_rows, session.received_rows, now_ms
+                document_id,
+                create,
+                session.packed_added_entries,
+                session.packed_received_entries,
+                now_ms,
             )
             if added_rows is not None:
-                session.added_rows = added_rows
+                session.packed_added_entries = added_rows
                 return
         limits = {
             "retention_ms": self._tombstone_retention_ms,
@@ -700,25 +724,32 @@ class DocumentService:
 
         If the document has an idempotency key, the message says when the key can be reused.
         """
-        if document_id[6] >> 4 != _KEYED_UUID_VERSION:
+        if document_id[6] >> 4 != _KEY_DERIVED_ID_UUID_VERSION:
             return "a client removed it, or it has expired"
         return deleted_or_expired_message(until_ms, self._clock.wall_ms())
 
     def _may_be_purged(self, entry: SessionEntry) -> bool:
         """Whether a session entry is so old that its document may already have been purged."""
-        return self._clock.wall_ms() > entry.until_ms + self._clock_skew_ms
+        return self._clock.wall_ms() > entry.id_reuse_cutoff_ms + self._clock_skew_ms
 
 
-def _to_create_result(built: tuple[DocumentId, Create], result: Result) -> Created | StoreError:
-    """Convert a successful write of a new document to ``Created``. Return an error unchanged."""
-    if not isinstance(result, Stored):
+def _to_create_result(
+    built: tuple[DocumentId, Create], result: WriteResultOrError
+) -> CreateSuccess | StoreError:
+    """Convert a successful write of a new document to ``CreateSuccess``.
+
+    An error is returned unchanged.
+    """
+    if not isinstance(result, WriteResult):
         return result
     # If the key was used before, the stored create is the original document.
     (document_id, submitted), create = built, result.record.create
     assert create is not None
     replayed = result.replayed or create.created_at_ms != submitted.created_at_ms
-    return Created(document_id, create, result, replayed)
+    return CreateSuccess(document_id, create, result, replayed)
 
 
 def _options_for_keyed_create(options: WriteOptions) -> WriteOptions:
-    return WriteOptions(options.quorum, options.sloppy, options.each_region, keyed=True)
+    return WriteOptions(
+        options.quorum, options.sloppy, options.quorum_in_each_region, has_idempotency_key=True
+    )

@@ -13,10 +13,10 @@ Rules
 
 from collections.abc import Callable, Mapping
 
-from kvnode.log import Log, Sampler
+from kvnode.log import Log, LogRateLimiter
 from kvnode.ports import Clock
-from kvnode.record import NEVER_MS, Create
-from kvnode.store import AckCounts, Stored
+from kvnode.record import NEVER_EXPIRES_MS, Create
+from kvnode.store import ResultWithAckCounts, WriteResult
 from kvnode.topology.ids import format_document_id
 
 #: Returns log fields that identify a request. It is called only if a line is written, and fields
@@ -24,18 +24,18 @@ from kvnode.topology.ids import format_document_id
 GetLogFields = Callable[[], Mapping[str, str | None]]
 
 
-class DocumentEvents:
+class DocumentEventLogger:
     """Writes the events ``document.created`` and ``document.deleted``."""
 
     def __init__(self, log: Log, clock: Clock, lines_per_s: int) -> None:
         self._log = log
         self._now_s = clock.monotonic_s
         self._create_log_sampler, self._delete_log_sampler = (
-            Sampler(lines_per_s),
-            Sampler(lines_per_s),
+            LogRateLimiter(lines_per_s),
+            LogRateLimiter(lines_per_s),
         )
 
-    def skip_if_rate_limited(self, count: int) -> bool:
+    def skip_create_logs_if_rate_limited(self, count: int) -> bool:
         """Return whether the log rate limit prevents logging a batch of ``count`` creates.
 
         If it does, the creates are counted as suppressed. The next line that is logged for a create
@@ -48,7 +48,7 @@ class DocumentEvents:
         tenant: str,
         document_id: bytes,
         create: Create,
-        acks: AckCounts,
+        acks: ResultWithAckCounts,
         get_log_fields: GetLogFields,
     ) -> None:
         """Log an acknowledged create."""
@@ -61,7 +61,7 @@ class DocumentEvents:
         self,
         tenant: str,
         document_id: bytes,
-        stored: Stored,
+        stored: WriteResult,
         get_log_fields: GetLogFields,
         *,
         erased: bool = False,
@@ -76,7 +76,11 @@ class DocumentEvents:
 
 
 def _common_log_fields(
-    tenant: str, document_id: bytes, acks: AckCounts, get_log_fields: GetLogFields, unlogged: int
+    tenant: str,
+    document_id: bytes,
+    acks: ResultWithAckCounts,
+    get_log_fields: GetLogFields,
+    unlogged: int,
 ) -> dict[str, object]:
     optional = {**get_log_fields(), "tenant": tenant, "unlogged": unlogged}
     return {
@@ -88,6 +92,6 @@ def _common_log_fields(
 
 
 def _size_and_expiry_fields(create: Create) -> dict[str, int]:
-    if create.expires_at_ms == NEVER_MS:
+    if create.expires_at_ms == NEVER_EXPIRES_MS:
         return {"size_bytes": len(create.content)}
     return {"size_bytes": len(create.content), "expires_at_ms": create.expires_at_ms}

@@ -11,24 +11,24 @@ import msgspec
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
-from docservice.documents import Created, DocumentDeleted, DocumentNotFound, DocumentService
+from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, DocumentService
 from docservice.events import GetLogFields
 from docservice.session import Session
-from kvnode.errors import KeyDeleted, KeyReused, StoreError
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
 from kvnode.record import Create
 from kvnode.store import ReadOptions, ResultCallback
 from kvnode.topology.ids import DocumentId
 from kvnode.work import start
 
 
-class Unchanged(msgspec.Struct, frozen=True, gc=False):
+class UnchangedPutResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a put that changed nothing, because the key already had the same content.
 
     The existing document is known to be stored on a write quorum of the replicas.
     """
 
     document_id: DocumentId
-    create: Create
+    stored_document: Create
 
 
 def with_majority_writes(quorums: Quorums, copies: int) -> Quorums:
@@ -49,21 +49,22 @@ def put(
     deadline_s: float,
     session: Session,
     get_log_fields: GetLogFields,
-    done: ResultCallback[Created | Unchanged | StoreError],
+    done: ResultCallback[CreateSuccess | UnchangedPutResult | StoreError],
 ) -> None:
     """Store a document under its key, and pass the result to the callback ``done``.
 
-    The result is KeyReused if the key already holds different content. With ``new.exclusive``, it
-    is KeyReused even if the content is the same. Other errors are as in ``DocumentService.create``.
+    The result is IdempotencyKeyReused if the key already holds different content. With
+    ``new.exclusive``, it is IdempotencyKeyReused even if the content is the same. Other errors are
+    as in ``DocumentService.create``.
     """
 
-    def on_created(result: Created | Exception) -> None:
-        if new.exclusive:
+    def on_created(result: CreateSuccess | Exception) -> None:
+        if new.fail_if_key_exists:
             # A replay has the same nonce, so it can only be this put, resent by the store.
             done(result)
-        elif isinstance(result, Created) and result.replayed:
-            done(Unchanged(result.document_id, result.create))
-        elif isinstance(result, KeyReused):
+        elif isinstance(result, CreateSuccess) and result.replayed:
+            done(UnchangedPutResult(result.document_id, result.stored_document))
+        elif isinstance(result, IdempotencyKeyReused):
             comparing = _compare_with_stored(documents, new, quorums, deadline_s, session, result)
             start(comparing, lambda compared: done(compared or result))
         else:
@@ -78,17 +79,17 @@ async def _compare_with_stored(
     quorums: Quorums,
     deadline_s: float,
     session: Session,
-    conflict: KeyReused,
-) -> Unchanged | Exception:
+    conflict: IdempotencyKeyReused,
+) -> UnchangedPutResult | Exception:
     """Resolve a key conflict by comparing the stored content with the new content.
 
     Returns Unchanged if they are equal, ``conflict`` if they differ, or the error of a failed step.
     """
     assert new.key is not None
     document_id, write = documents.id_of_key(new.key), quorums.write
-    options = ReadOptions(write.quorum, write.sloppy, write.each_region)
+    options = ReadOptions(write.quorum, write.sloppy, write.quorum_in_each_region)
     try:
-        create = (await documents.read(document_id, options, deadline_s, session)).create
+        create = (await documents.read(document_id, options, deadline_s, session)).stored_document
         if create.checksum != hashlib.sha256(content_as_bytes(new.content)).digest():
             return conflict
         await documents.rewrite_to_quorum(document_id, create, write, deadline_s)
@@ -99,4 +100,4 @@ async def _compare_with_stored(
         return KeyDeleted(str(deleted))
     except Exception as error:  # noqa: BLE001 (``done`` gets it)
         return error
-    return Unchanged(document_id, create)
+    return UnchangedPutResult(document_id, create)

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
 
 from docservice.authentication import Authenticator
-from docservice.http.providerkeys import identity_provider
+from docservice.http.providerkeys import open_identity_provider
 from docservice.http.server.listener import Listener
 from docservice.http.serving import serve_documents
 from docservice.redis.metrics import RedisMetrics
@@ -29,9 +29,9 @@ from kvnode.admin.traces import TraceEndpoints
 from kvnode.capacity.capacity import Capacity
 from kvnode.capacity.limits import (
     MemoryMonitor,
-    fit_to_file_limit,
+    cap_connections_to_file_limit,
     raise_file_limit,
-    rejection_slots_within_file_limit,
+    spare_connections_for_rejecting,
 )
 from kvnode.errors import CannotStart
 from kvnode.process import SHUTDOWN_GRACE_S, ProgramContext
@@ -47,7 +47,7 @@ from kvnode.views.rates import Traffic
 _PORT_MAX: Final = 65_535
 
 
-class Process:
+class DocumentServiceProcess:
     """The listeners and shared resources of a node or a standalone document service.
 
     Args:
@@ -70,7 +70,9 @@ class Process:
     ) -> None:
         open_files_max = raise_file_limit()
         self.log, self.events, self.signals = program
-        self.settings = fit_to_file_limit(settings, open_files_max, self.log, tables=tables)
+        self.settings = cap_connections_to_file_limit(
+            settings, open_files_max, self.log, tables=tables
+        )
         #: The cluster secret.
         self.secret = secret
         self.certificates = certificates
@@ -82,7 +84,7 @@ class Process:
             self.settings.http,
             self.clock.monotonic_s,
             MemoryMonitor().available_bytes,
-            rejection_slots_max=rejection_slots_within_file_limit(
+            rejection_slots_max=spare_connections_for_rejecting(
                 self.settings, open_files_max, tables=tables
             ),
         )
@@ -91,9 +93,9 @@ class Process:
         self.metrics = HttpMetrics(self.registry, self.clock)
         self._redis_metrics = RedisMetrics()
 
-    def traffic(self) -> Traffic:
+    def request_counts(self) -> Traffic:
         """Return the counts of document requests, summed over all protocols."""
-        return self._redis_metrics.add_redis_request_counts(self.metrics.traffic())
+        return self._redis_metrics.add_redis_request_counts(self.metrics.document_request_totals())
 
     @asynccontextmanager
     async def serving(
@@ -134,14 +136,14 @@ class Process:
         settings, tracer, certificates = self.settings, traces.tracer, self.certificates
         async with (
             export_spans(tracer, settings.trace, self.log) as exporter,
-            identity_provider(settings.auth, home, self.log, directory) as provider,
+            open_identity_provider(settings.auth, home, self.log, directory) as provider,
         ):
             common = self.events, self.capacity, tracer, exporter, certificates
             self.registry.register(MetricCollector(partial(process_metrics, *common)))
             authenticator = operators = None
             if certificates is not None:
                 if provider is not None:
-                    certificates.identity_provider_warning = lambda: provider.warning
+                    certificates.identity_provider_warning = lambda: provider.key_fetch_warning
                 verifier = Verifier(self.secret, settings.cluster_id, provider)
                 authenticator = Authenticator(verifier, access, clock=self.clock, log=self.log)
                 operators = OperatorAuthenticator(
@@ -175,16 +177,16 @@ class Process:
             host_names = frozenset((host, *(node.host for node in settings.node)))
             operations = AdminListenerConfig(
                 cluster_id=settings.cluster_id,
-                registry=self.registry,
-                checks=checks,
+                metrics_registry=self.registry,
+                run_health_checks=checks,
                 routes=routes,
                 jobs=jobs or Jobs(self.clock),
-                events=self.events,
-                traces=traces,
-                operators=operators,
+                log_event_buffer=self.events,
+                trace_endpoints=traces,
+                operator_authenticator=operators,
                 tls=certificates.contexts.ops_server_context if certificates else None,
                 allowed_hosts=host_names if settings.insecure else None,
-                add_pages=pages(operators) if pages else None,
+                add_console_routes=pages(operators) if pages else None,
             )
             admin = await AdminListener(operations).start(
                 host, ports[1], listener.log_failed_handshake

@@ -146,7 +146,7 @@ class Quotas:
         #: The usage of tenants, by metric label.
         self.usage = {DEFAULT_TENANT_LABEL: Usage(), OTHER_TENANTS_LABEL: Usage()}
 
-    def account(self, tenant: str) -> QuotaAccount:
+    def account_for_tenant(self, tenant: str) -> QuotaAccount:
         """Return the tracker of a tenant's remaining quota, and create it if necessary."""
         account = self._accounts.get(tenant)
         if account is None:

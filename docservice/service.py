@@ -1,9 +1,10 @@
 """The entry point for every protocol: authenticates a client and selects its tenant's documents.
 
-A protocol adapter, such as ``docservice.http``, parses a request and calls ``Service.admit``, which
-returns a ``Caller``. The adapter then calls a method of ``Caller.documents``, counts the bytes
-against the quota in ``Caller.account``, and formats the result. Every protocol thus gets
-authentication, quotas, tenants, sessions, events, metrics and batching.
+A protocol adapter, such as ``docservice.http``, parses a request and calls
+``Service.authorize_and_charge_quota``, which returns a ``Caller``. The adapter then calls a method
+of ``Caller.document_service``, counts the bytes against the quota in ``Caller.quota_account``, and
+formats the result. Every protocol thus gets authentication, quotas, tenants, sessions, events,
+metrics and batching.
 
 ``Caller`` objects are cached by token, and the least recently used are evicted first. An entry is
 valid until its token expires, or until revocations, quotas or an identity provider's keys change. A
@@ -18,7 +19,7 @@ import msgspec
 
 from docservice.authentication import Authenticator
 from docservice.documents import DocumentService
-from docservice.events import DocumentEvents
+from docservice.events import DocumentEventLogger
 from docservice.quotas import QuotaAccount, Quotas
 from docservice.session import SessionTokenCodec
 from kvnode.admin.metrics.requests import CoordinatorMetrics
@@ -40,9 +41,9 @@ class Caller(msgspec.Struct, frozen=True):
     ``grant`` (the permissions) and ``account`` (the quota) are None in a cluster without tokens.
     """
 
-    documents: DocumentService
-    grant: Grant | None = None
-    account: QuotaAccount | None = None
+    document_service: DocumentService
+    permissions: Grant | None = None
+    quota_account: QuotaAccount | None = None
 
 
 class Service:
@@ -90,7 +91,7 @@ class Service:
             secret=secret,
             counts=counts,
             local_replica=local_replica,
-            events=DocumentEvents(log, clock, settings.log.documents_per_s),
+            events=DocumentEventLogger(log, clock, settings.log.documents_per_s),
         )
         #: The caller of all requests in a cluster without tokens; otherwise None.
         self.anonymous_caller = Caller(self.documents) if authenticator is None else None
@@ -102,7 +103,9 @@ class Service:
             authenticator.access.change_callbacks.append(self._reset_callers_and_quotas)
             authenticator.verifier.key_change_callbacks.append(self._reset_callers_and_quotas)
 
-    def admit(self, token: str, scope: Scope | None, address: Callable[[], str]) -> Caller:
+    def authorize_and_charge_quota(
+        self, token: str, scope: Scope | None, address: Callable[[], str]
+    ) -> Caller:
         """Authenticate a request, check its permissions and count it against the tenant's quota.
 
         Raises Unauthorized, TooManyTokens, ScopeMissing, QuotaExceeded or Unavailable.
@@ -126,14 +129,14 @@ class Service:
 
     def require_scope(self, caller: Caller, scope: Scope) -> None:
         """Raise ScopeMissing unless the caller's token includes the scope."""
-        if self.authenticator is not None and caller.grant is not None:
-            self.authenticator.require_scope(caller.grant, scope)
+        if self.authenticator is not None and caller.permissions is not None:
+            self.authenticator.require_scope(caller.permissions, scope)
 
     def _authenticate(self, token: str, address: str) -> tuple[Caller, Grant, QuotaAccount]:
         assert self.authenticator is not None
         assert self.quotas is not None
         grant = self.authenticator.verify_token(token, address)
-        account = self.quotas.account(grant.tenant)
+        account = self.quotas.account_for_tenant(grant.tenant)
         cached = Caller(self.documents.for_tenant(grant.tenant), grant, account), grant, account
         self._callers_by_token.put(token, cached, len(token) + _BYTES_PER_CACHED_CALLER)
         return cached

@@ -38,25 +38,25 @@ from typing import Final, Self
 import msgspec
 
 from kvnode import native
-from kvnode.record import NEVER_MS, Create, Record, SeenVersion
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, VersionSeenByClient
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 #: The maximum number of documents that a session token lists.
 ENTRIES_MAX: Final = 32
 #: The limit on tokens in one request, which may combine those of several clients.
-TOKENS_MAX: Final = 32
+TOKENS_PER_REQUEST_MAX: Final = 32
 #: The first bytes of every session token, which identify its format.
 MAGIC: Final = b"\x5e\x01"
 #: The length of the truncated HMAC at the end of a token.
-TAG_BYTES: Final = 16
+HMAC_TAG_BYTES: Final = 16
 _KEY_DERIVATION_LABEL: Final = b"stele session token"
 _SHA256_BLOCK_BYTES: Final = 64
 _UINT32_SECONDS_MAX: Final = 2**32 - 1
 #: The binary layout of one entry in a token: the document id, then the fields of ``SessionEntry``.
-_ENTRY_ROW: Final = Struct(">16s?2sIQQ3s")
-_ROWS_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_ROW.size
+_ENTRY_STRUCT: Final = Struct(">16s?2sIQQ3s")
+_PACKED_ENTRIES_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_STRUCT.size
 #: How many bytes of older entries can be kept when a new entry is added.
-_ALL_BUT_ONE_ROW_BYTES: Final = _ROWS_BYTES_MAX - _ENTRY_ROW.size
+_OLDER_ENTRIES_BYTES_MAX: Final = _PACKED_ENTRIES_BYTES_MAX - _ENTRY_STRUCT.size
 
 
 class InvalidToken(Exception):
@@ -67,24 +67,25 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Whether one document was live or deleted when the client last read or wrote it."""
 
     deleted: bool
-    #: The region in which the client saw the document, hashed by ``kvnode.record.region_tag``.
+    #: The region in which the client saw the document, hashed by
+    #: ``kvnode.record.region_name_hash``.
     region: bytes
     #: When the client saw the document, in seconds since 1970.
     observed_at_s: int
     #: For a live document, the earliest time at which it can be purged. For a deleted document, a
     #: cutoff: a document with the same id counts as a new one only if it was created after this
     #: time.
-    until_ms: int
+    id_reuse_cutoff_ms: int
     #: The creation time and checksum prefix distinguish live documents that have the same id.
     created_at_ms: int = 0
-    checksum_prefix: bytes = bytes(SeenVersion.CHECKSUM_PREFIX_BYTES)
+    checksum_prefix: bytes = bytes(VersionSeenByClient.CHECKSUM_PREFIX_BYTES)
 
     @property
-    def seen_create(self) -> SeenVersion | None:
+    def seen_version(self) -> VersionSeenByClient | None:
         """The version of the document that the client has seen, or None if it saw a deletion."""
         if self.deleted:
             return None
-        return SeenVersion(self.created_at_ms, self.checksum_prefix, self.region)
+        return VersionSeenByClient(self.created_at_ms, self.checksum_prefix, self.region)
 
     def is_newer_than(self, record: Record | None) -> bool:
         """Return whether a replica's ``record`` is stale compared with what the client has seen.
@@ -92,15 +93,15 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         That is the case if the client saw a live document, and the record is missing or holds a
         superseded version of it.
         """
-        seen_create = self.seen_create
+        seen_create = self.seen_version
         return seen_create is not None and not seen_create.is_satisfied_by(record)
 
-    def must_hide(self, create: Create) -> bool:
+    def shows_document_was_deleted(self, create: Create) -> bool:
         """Return whether a read must hide ``create``, because the client has seen it deleted.
 
         A newer document that reuses the same idempotency key is not hidden.
         """
-        return self.deleted and create.created_at_ms <= self.until_ms
+        return self.deleted and create.created_at_ms <= self.id_reuse_cutoff_ms
 
 
 def live_entry(
@@ -108,9 +109,9 @@ def live_entry(
 ) -> SessionEntry:
     """Build the session entry for a live document that the client has read or created."""
     until_ms = create.created_at_ms + max(retention_ms, clock_skew_ms)
-    if create.expires_at_ms != NEVER_MS:
+    if create.expires_at_ms != NEVER_EXPIRES_MS:
         until_ms = min(until_ms, create.expires_at_ms)
-    head = create.checksum[: SeenVersion.CHECKSUM_PREFIX_BYTES]
+    head = create.checksum[: VersionSeenByClient.CHECKSUM_PREFIX_BYTES]
     return SessionEntry(
         False, region, _to_uint32_seconds(now_ms), until_ms, create.created_at_ms, head
     )
@@ -137,13 +138,15 @@ def deleted_entry(
 def merge_entries(a: SessionEntry, b: SessionEntry) -> SessionEntry:
     """Merge two session entries for the same document. The result is independent of their order."""
     for entry, other in ((a, b), (b, a)):
-        if entry.created_at_ms > other.until_ms:
+        if entry.created_at_ms > other.id_reuse_cutoff_ms:
             # The key was reused after the other document was purged; see rule 3.
             return entry
     if a.deleted != b.deleted:
         return a if a.deleted else b
     if a.deleted:
-        return min(a, b, key=lambda entry: (-entry.until_ms, *_newest_first_sort_key(entry)))
+        return min(
+            a, b, key=lambda entry: (-entry.id_reuse_cutoff_ms, *_newest_first_sort_key(entry))
+        )
     return min(
         a,
         b,
@@ -164,15 +167,15 @@ class Session(msgspec.Struct, gc=False, eq=False):
     """
 
     #: The encoded entries from the client's token, newest first.
-    received_rows: bytes = b""
+    packed_received_entries: bytes = b""
     #: The encoded entries that the current request has added, newest first. The native core calls
     #: them "noted".
-    added_rows: bytes = b""
+    packed_added_entries: bytes = b""
 
     def entry_for(self, document_id: bytes) -> SessionEntry | None:
         """Return the session's entry for a document, or None if it has none."""
-        for rows in (self.added_rows, self.received_rows):
-            if rows and (at := _find_row(rows, document_id)) >= 0:
+        for rows in (self.packed_added_entries, self.packed_received_entries):
+            if rows and (at := _find_entry_offset(rows, document_id)) >= 0:
                 return _unpack_entry(rows, at)
         return None
 
@@ -181,29 +184,29 @@ class Session(msgspec.Struct, gc=False, eq=False):
         before = self.entry_for(document_id)
         if before is not None:
             entry = merge_entries(before, entry)
-        row, rest = _pack_entry(document_id, entry), self.added_rows
-        self.added_rows = (
-            row + _without_row(rest, document_id)[:_ALL_BUT_ONE_ROW_BYTES] if rest else row
+        row, rest = _pack_entry(document_id, entry), self.packed_added_entries
+        self.packed_added_entries = (
+            row + _without_entry(rest, document_id)[:_OLDER_ENTRIES_BYTES_MAX] if rest else row
         )
 
     def merge(self, other: Self) -> None:
         """Merge the entries of another token from the same request into this session."""
         entries: dict[bytes, SessionEntry] = {}
-        for rows in (self.received_rows, other.received_rows):
-            for at in range(0, len(rows), _ENTRY_ROW.size):
+        for rows in (self.packed_received_entries, other.packed_received_entries):
+            for at in range(0, len(rows), _ENTRY_STRUCT.size):
                 document_id, entry = rows[at : at + DOCUMENT_ID_BYTES], _unpack_entry(rows, at)
                 before = entries.get(document_id)
                 entries[document_id] = entry if before is None else merge_entries(before, entry)
         newest = sorted(entries.items(), key=lambda item: (-item[1].observed_at_s, item[0]))
-        self.received_rows = b"".join(_pack_entry(*item) for item in newest)
+        self.packed_received_entries = b"".join(_pack_entry(*item) for item in newest)
 
     @property
-    def rows(self) -> bytes:
+    def packed_entries(self) -> bytes:
         """The encoded entries for the response's session token, newest first, up to ENTRIES_MAX."""
-        rows, added_rows = self.received_rows, self.added_rows
-        for at in range(0, len(added_rows), _ENTRY_ROW.size):
-            rows = _without_row(rows, added_rows[at : at + DOCUMENT_ID_BYTES])
-        return (added_rows + rows)[:_ROWS_BYTES_MAX]
+        rows, added_rows = self.packed_received_entries, self.packed_added_entries
+        for at in range(0, len(added_rows), _ENTRY_STRUCT.size):
+            rows = _without_entry(rows, added_rows[at : at + DOCUMENT_ID_BYTES])
+        return (added_rows + rows)[:_PACKED_ENTRIES_BYTES_MAX]
 
 
 class SessionTokenCodec:
@@ -221,9 +224,11 @@ class SessionTokenCodec:
     def write(self, session: Session) -> str:
         """Encode a session as a token."""
         if self._native_codec is not None:
-            token: str = self._native_codec.write(session.added_rows, session.received_rows)
+            token: str = self._native_codec.write(
+                session.packed_added_entries, session.packed_received_entries
+            )
             return token
-        body = MAGIC + session.rows
+        body = MAGIC + session.packed_entries
         return b2a_base64(body + self._hmac_tag(body), newline=False).decode()
 
     def read(self, tokens: str) -> Session:
@@ -231,7 +236,7 @@ class SessionTokenCodec:
         if "," not in tokens:
             return self._decode_token(tokens)
         parts = tokens.split(",")
-        if len(parts) > TOKENS_MAX:
+        if len(parts) > TOKENS_PER_REQUEST_MAX:
             raise InvalidToken
         session = Session()
         for part in parts:
@@ -249,10 +254,10 @@ class SessionTokenCodec:
             raw = a2b_base64(token, strict_mode=True)
         except ValueError as error:
             raise InvalidToken from error
-        body, tag = raw[:-TAG_BYTES], raw[-TAG_BYTES:]
+        body, tag = raw[:-HMAC_TAG_BYTES], raw[-HMAC_TAG_BYTES:]
         if not hmac.compare_digest(tag, self._hmac_tag(body)):
             raise InvalidToken
-        if not body.startswith(MAGIC) or (len(body) - len(MAGIC)) % _ENTRY_ROW.size:
+        if not body.startswith(MAGIC) or (len(body) - len(MAGIC)) % _ENTRY_STRUCT.size:
             raise InvalidToken
         return Session(body[len(MAGIC) :])
 
@@ -261,40 +266,40 @@ class SessionTokenCodec:
         inner.update(body)
         outer = self._hmac_outer.copy()
         outer.update(inner.digest())
-        return outer.digest()[:TAG_BYTES]
+        return outer.digest()[:HMAC_TAG_BYTES]
 
 
 def _newest_first_sort_key(entry: SessionEntry) -> tuple[int, int, bytes]:
-    return -entry.observed_at_s, entry.until_ms, entry.region
+    return -entry.observed_at_s, entry.id_reuse_cutoff_ms, entry.region
 
 
-def _find_row(rows: bytes, document_id: bytes) -> int:
+def _find_entry_offset(rows: bytes, document_id: bytes) -> int:
     """Return the byte offset of a document's entry in the encoded ``rows``, or -1 if absent."""
     at = rows.find(document_id)
-    while at > 0 and at % _ENTRY_ROW.size:
+    while at > 0 and at % _ENTRY_STRUCT.size:
         at = rows.find(document_id, at + 1)
     return at
 
 
-def _without_row(rows: bytes, document_id: bytes) -> bytes:
-    at = _find_row(rows, document_id)
-    return rows[:at] + rows[at + _ENTRY_ROW.size :] if at >= 0 else rows
+def _without_entry(rows: bytes, document_id: bytes) -> bytes:
+    at = _find_entry_offset(rows, document_id)
+    return rows[:at] + rows[at + _ENTRY_STRUCT.size :] if at >= 0 else rows
 
 
 def _pack_entry(document_id: bytes, entry: SessionEntry) -> bytes:
-    return _ENTRY_ROW.pack(
+    return _ENTRY_STRUCT.pack(
         document_id,
         entry.deleted,
         entry.region,
         entry.observed_at_s,
-        entry.until_ms,
+        entry.id_reuse_cutoff_ms,
         entry.created_at_ms,
         entry.checksum_prefix,
     )
 
 
 def _unpack_entry(rows: bytes, at: int) -> SessionEntry:
-    return SessionEntry(*_ENTRY_ROW.unpack_from(rows, at)[1:])
+    return SessionEntry(*_ENTRY_STRUCT.unpack_from(rows, at)[1:])
 
 
 def _to_uint32_seconds(now_ms: int) -> int:

@@ -33,15 +33,15 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope, Signer, Verifier
 from kvnode.store import (
     BatchWriteFunction,
-    Fetched,
     ReadOptions,
-    Result,
+    ReadResult,
     ResultCallback,
-    Stored,
-    Taken,
-    UniformWriteResults,
+    TakeResult,
     WriteOptions,
-    check_repeated_key,
+    WriteResult,
+    WriteResultOrError,
+    WriteResultsWithSameAcks,
+    check_repeated_idempotency_key,
     start_batch_write,
 )
 from kvnode.system import SystemClock, SystemEntropy
@@ -111,52 +111,56 @@ class MemoryStore:
 
     async def create(
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
-    ) -> Sequence[Result]:
+    ) -> Sequence[WriteResultOrError]:
         """Store new documents. An existing document with the same idempotency key is kept."""
         del deadline_s
         results = [self._create(*pair, options) for pair in records]
         first = results[0]
-        if isinstance(first, Stored) and not first.hints:
-            alike = UniformWriteResults(records, first.acked, first.required, first.copies)
+        if isinstance(first, WriteResult) and not first.hints:
+            alike = WriteResultsWithSameAcks(records, first.acked, first.required, first.copies)
             if list(alike) == results:
                 return alike
         return results
 
-    def _create(self, document_id: bytes, record: Record, options: WriteOptions) -> Result:
+    def _create(
+        self, document_id: bytes, record: Record, options: WriteOptions
+    ) -> WriteResultOrError:
         stored = self._stored_record(document_id)
-        if stored is None or not options.keyed:
+        if stored is None or not options.has_idempotency_key:
             return self._merge(document_id, record, options)
         assert record.create is not None
         try:
-            check_repeated_key(stored, record.create.fingerprint, record.create.created_at_ms)
+            check_repeated_idempotency_key(
+                stored, record.create.fingerprint, record.create.created_at_ms
+            )
         except StoreError as error:
             return error
         return msgspec.structs.replace(self._merge(document_id, stored, options), replayed=True)
 
-    async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
+    async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> ReadResult:
         del deadline_s
         required = options.quorum
-        return Fetched(self._stored_record(document_id), required, required, self.copies)
+        return ReadResult(self._stored_record(document_id), required, required, self.copies)
 
     async def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Stored:
+    ) -> WriteResult:
         del deadline_s
         return self._merge(document_id, record, options)
 
-    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
+    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> TakeResult:
         del deadline_s
         assert record.tombstone is not None
         stored, taken, majority = self._stored_record(document_id), None, self.copies // 2 + 1
         if stored is not None and stored.status(record.tombstone.deleted_at_ms) is Status.ACTIVE:
             taken, stored = stored.create, merge(stored, record)
             self.records[document_id] = stored
-        return Taken(taken, stored, majority, majority, self.copies)
+        return TakeResult(taken, stored, majority, majority, self.copies)
 
-    def _merge(self, document_id: bytes, record: Record, options: WriteOptions) -> Stored:
+    def _merge(self, document_id: bytes, record: Record, options: WriteOptions) -> WriteResult:
         stored = self._stored_record(document_id)
         merged = self.records[document_id] = record if stored is None else merge(stored, record)
-        return Stored(merged, options.quorum, options.quorum, self.copies, hints=0)
+        return WriteResult(merged, options.quorum, options.quorum, self.copies, hints=0)
 
     def _stored_record(self, document_id: bytes) -> Record | None:
         return self.records.get(document_id)

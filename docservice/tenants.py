@@ -19,13 +19,13 @@ from kvnode.record import Record
 from kvnode.store import (
     DocumentStore,
     EncodedRecords,
-    Fetched,
     ReadOptions,
-    Result,
-    Stored,
-    Taken,
-    UniformWriteResults,
+    ReadResult,
+    TakeResult,
     WriteOptions,
+    WriteResult,
+    WriteResultOrError,
+    WriteResultsWithSameAcks,
 )
 from kvnode.topology.ids import apply_tenant_mask, format_document_id
 from kvnode.tracing import CURRENT_SPAN, OpenSpan, use_span
@@ -63,23 +63,25 @@ class TenantStore:
         """Return a ``TenantStore`` for another tenant, on the same underlying store."""
         return TenantStore(self._store, self._clock, self._metrics, tenant, mask)
 
-    def stored_id(self, document_id: bytes) -> bytes:
+    def to_stored_document_id(self, document_id: bytes) -> bytes:
         """Return the id under which one of this tenant's documents is stored."""
         return apply_tenant_mask(document_id, self._id_mask) if self._id_mask else document_id
 
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
-    ) -> Sequence[Result]:
+    ) -> Sequence[WriteResultOrError]:
         """Store new documents. Their ids must already have the tenant's mask applied."""
         started_s = self._now_s()
-        creating: Awaitable[Sequence[Result]] = self._store.create(records, options, deadline_s)
+        creating: Awaitable[Sequence[WriteResultOrError]] = self._store.create(
+            records, options, deadline_s
+        )
         if CURRENT_SPAN.get() is not None:
             ids = [apply_tenant_mask(stored_id, self._id_mask) for stored_id in records.ids]
             creating = self._await_with_spans("create", ids, options, creating)
         results = await creating
         if self._metrics is not None:
             count, seconds = self._latency_histogram("create", options), self._now_s() - started_s
-            if isinstance(results, UniformWriteResults):
+            if isinstance(results, WriteResultsWithSameAcks):
                 count.add_all([seconds] * len(results))
             else:
                 for result in results:
@@ -88,24 +90,24 @@ class TenantStore:
 
     def read(
         self, document_id: bytes, options: ReadOptions, deadline_s: float
-    ) -> Coroutine[Any, Any, Fetched]:
+    ) -> Coroutine[Any, Any, ReadResult]:
         """Read a record, as ``DocumentStore.read`` does."""
-        stored_id = self.stored_id(document_id)
+        stored_id = self.to_stored_document_id(document_id)
         reading = self._store.read(stored_id, options, deadline_s)
         return self._await_with_metrics("read", document_id, options, reading)
 
     def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Coroutine[Any, Any, Stored]:
-        stored_id = self.stored_id(document_id)
+    ) -> Coroutine[Any, Any, WriteResult]:
+        stored_id = self.to_stored_document_id(document_id)
         deleting = self._store.delete(stored_id, record, options, deadline_s)
         return self._await_with_metrics("delete", document_id, options, deleting)
 
     def take(
         self, document_id: bytes, record: Record, deadline_s: float
-    ) -> Coroutine[Any, Any, Taken]:
+    ) -> Coroutine[Any, Any, TakeResult]:
         """Return a document once and erase it, as ``DocumentStore.take`` does."""
-        stored_id = self.stored_id(document_id)
+        stored_id = self.to_stored_document_id(document_id)
         taking = self._store.take(stored_id, record, deadline_s)
         return self._await_with_metrics("take", document_id, None, taking)
 
@@ -134,7 +136,7 @@ class TenantStore:
     def _latency_histogram(self, name: str, options: _ReadOrWriteOptions) -> DurationHistogram:
         counts = self._metrics
         assert counts is not None
-        if options is None or options.each_region:
+        if options is None or options.quorum_in_each_region:
             return counts.each_quorum_histograms[name]
         return counts.local_quorum_histograms[name][options.quorum]
 
@@ -162,20 +164,20 @@ class TenantStore:
     def _start_span(self, name: str, document_id: bytes, options: _ReadOrWriteOptions) -> OpenSpan:
         request = CURRENT_SPAN.get()
         assert request is not None, "a span can only be started within a traced request"
-        span = request.child(f"coordinator.{name}", document=format_document_id(document_id))
+        span = request.start_child(f"coordinator.{name}", document=format_document_id(document_id))
         if self._tenant:
             span.set_attributes(tenant=self._tenant)
         if options is None:
             return span
         if isinstance(options, ReadOptions):
             span.set_attributes(
-                read_quorum=options.quorum, session=options.seen_by_client is not None
+                read_quorum=options.quorum, session=options.version_seen_by_client is not None
             )
         else:
             span.set_attributes(write_quorum=options.quorum)
             if name == "create":
-                span.set_attributes(keyed=options.keyed)
-        span.set_attributes(sloppy=options.sloppy, each_region=options.each_region)
+                span.set_attributes(keyed=options.has_idempotency_key)
+        span.set_attributes(sloppy=options.sloppy, each_region=options.quorum_in_each_region)
         return span
 
 
@@ -193,15 +195,15 @@ def _end_span(span: OpenSpan, result: object) -> None:
     """
     error_code = ""
     match result:
-        case Stored():
+        case WriteResult():
             span.set_attributes(acked=result.acked, required=result.required)
             span.set_attributes(copies=result.copies, hints=result.hints)
-        case Fetched():
+        case ReadResult():
             span.set_attributes(answered=result.response_count, required=result.required)
             span.set_attributes(copies=result.copies, found=result.record is not None)
-        case Taken():
+        case TakeResult():
             span.set_attributes(acked=result.acked, required=result.required)
-            span.set_attributes(copies=result.copies, won=result.create is not None)
+            span.set_attributes(copies=result.copies, won=result.taken_document is not None)
         case StoreError():
             span.set_attributes(code=result.code, outcome=result.outcome)
             if isinstance(result, Unavailable):

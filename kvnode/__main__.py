@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from docservice.process import Process
+from docservice.process import DocumentServiceProcess
 from kvnode.admin.actions import admin_routes
 from kvnode.admin.console.pages import Console
 from kvnode.admin.health import run_checks
@@ -20,9 +20,9 @@ from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.config.clusterfile import find_node
-from kvnode.config.commands import LocalCommandStyle
+from kvnode.config.commands import LocalCommandRewriter
 from kvnode.config.credentials import read_credentials
-from kvnode.config.nodefile import sole_credentials_name
+from kvnode.config.nodefile import credentials_owner_name
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock
 from kvnode.log import Log
 from kvnode.node import Node
@@ -50,7 +50,7 @@ from kvnode.system import SystemClock, node_signals_blocked
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import StorageSettings
 from kvnode.views.nodes import DrainState
-from kvnode.views.pasting import RemoteCommandStyle
+from kvnode.views.pasting import RemoteCommandRewriter
 
 
 def _parse_arguments(argv: list[str]) -> argparse.Namespace:
@@ -75,7 +75,7 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def _open_engine(
+def _open_storage_engine(
     directory: Path, identity: Identity, storage: StorageSettings, disk: DiskGuard, log: Log
 ) -> LevelDBEngine:
     """Open the node's database, or replace it with an empty one if it is corrupt.
@@ -141,21 +141,21 @@ def _recover_database(
     directory: Path, identity: Identity, storage: StorageSettings, log: Log
 ) -> None:
     """Recover from a crash, or replace a corrupt database. Raises CannotStart."""
-    _check_tables_after_crash(directory, log)
+    _check_sstables_after_crash(directory, log)
     for cut in truncate_torn_writes(directory, synced=storage.fsync == "always"):
         detail = f"a write was in flight when this node last stopped; truncated {cut}"
         log.warning("database.mended", detail=detail)
     replaced = replace_if_corrupt(directory, identity, SystemClock().wall_ms())
     if replaced is not None:
         detail = (
-            f"the database was corrupt and has been moved to {directory / replaced.aside}; this "
-            "node starts with an empty one and is rebuilt from its peers; remove the old one once "
-            "all nodes are healthy"
+            "the database was corrupt and has been moved to "
+            f"{directory / replaced.old_database_directory}; this node starts with an empty one "
+            "and is rebuilt from its peers; remove the old one once all nodes are healthy"
         )
         log.error("database.replaced", reason=replaced.reason, detail=detail)
 
 
-def _check_tables_after_crash(directory: Path, log: Log) -> None:
+def _check_sstables_after_crash(directory: Path, log: Log) -> None:
     """Log a crash of the previous process, and check LevelDB's table files if it was a SIGBUS.
 
     SIGBUS can mean that a disk read failed. An unreadable table marks the database as corrupt.
@@ -209,7 +209,9 @@ async def _start_node(node: Node, directory: Path, log: Log) -> None:
         ) from error
 
 
-def _build_node(arguments: argparse.Namespace, process: Process, listen: str) -> Node:
+def _build_node(
+    arguments: argparse.Namespace, process: DocumentServiceProcess, listen: str
+) -> Node:
     """Open the node's database, and build the node on it. Raises CannotStart or ConfigError."""
     settings, log = process.settings, process.log
     own = find_node(settings, arguments.node)
@@ -223,7 +225,7 @@ def _build_node(arguments: argparse.Namespace, process: Process, listen: str) ->
         own,
         build_initial_rings(settings),
         process.secret,
-        engine=_open_engine(directory, identity, storage, disk, log),
+        engine=_open_storage_engine(directory, identity, storage, disk, log),
         disk=disk,
         clock=process.clock,
         entropy=process.entropy,
@@ -245,7 +247,9 @@ async def _run_node(arguments: argparse.Namespace, program: ProgramContext) -> N
     given = read_credentials(
         arguments.cluster_file, arguments.node, arguments.secret_file, program.log
     )
-    process = Process(program, given.settings, given.secret, given.certificates, tables=True)
+    process = DocumentServiceProcess(
+        program, given.settings, given.secret, given.certificates, tables=True
+    )
     node, home = _build_node(arguments, process, given.listen_host), arguments.cluster_file.parent
     settings = node.settings
     try:
@@ -256,9 +260,9 @@ async def _run_node(arguments: argparse.Namespace, program: ProgramContext) -> N
         process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)
         typing = (
-            RemoteCommandStyle("stele", "DIR", settings.node)
+            RemoteCommandRewriter("stele", "DIR", settings.node)
             if settings.secure
-            else LocalCommandStyle(home)
+            else LocalCommandRewriter(home)
         )
         async with process.serving(
             node.coordinator,
@@ -274,7 +278,9 @@ async def _run_node(arguments: argparse.Namespace, program: ProgramContext) -> N
             stop=node.request_stop,
             jobs=node.jobs,
             pages=lambda operators: (
-                Console(node, process.traffic, process.events, traces, typing, operators).add_routes
+                Console(
+                    node, process.request_counts, process.events, traces, typing, operators
+                ).add_routes
             ),
             directory=arguments.directory,
             counts=calls,
@@ -282,10 +288,10 @@ async def _run_node(arguments: argparse.Namespace, program: ProgramContext) -> N
         ) as data:
             draining = node.background.drain
             draining.get_request_counts = lambda: (
-                int(process.traffic().requests),
+                int(process.request_counts().requests),
                 data.requests_in_flight,
             )
-            draining.get_recent_client_addresses = data.lingering_addresses
+            draining.get_recent_client_addresses = data.clients_active_during_drain
             data.shed_clients_while(lambda: draining.state is not DrainState.SERVING)
             await node.run()
     finally:
@@ -297,7 +303,7 @@ def main() -> int:
     arguments = _parse_arguments(sys.argv[1:])
     # ``_run_node`` reports a file that can't be read.
     with suppress(ConfigError):
-        arguments.node = arguments.node or sole_credentials_name(arguments.cluster_file)
+        arguments.node = arguments.node or credentials_owner_name(arguments.cluster_file)
     serve = partial(_run_node, arguments)
     return run_program("node", arguments.node or "", serve, refusal=ConfigError)
 

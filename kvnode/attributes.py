@@ -52,7 +52,7 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     nonce: bytes = b""
 
     @classmethod
-    def of(
+    def from_client_attributes(
         cls, given: Attributes, *, binary: bool, key: str | None, nonce: bytes
     ) -> "StoredAttributes":
         """Build the stored attributes from a client's attributes and the internal fields."""

@@ -52,7 +52,7 @@ from kvnode.record import (
 )
 
 #: The newest record version that this release reads.
-VERSION: Final = 2
+NEWEST_RECORD_VERSION: Final = 2
 _FLAG_CREATE: Final = 1
 _FLAG_TOMBSTONE: Final = 2
 _FLAG_ERASED: Final = 4
@@ -60,30 +60,30 @@ _VALID_V2_FLAGS: Final = frozenset(
     {_FLAG_CREATE, _FLAG_CREATE | _FLAG_TOMBSTONE, _FLAG_TOMBSTONE | _FLAG_ERASED}
 )
 
-_CRC: Final = struct.Struct(">I")
+_CRC_STRUCT: Final = struct.Struct(">I")
 #: crc, version, flags
 _HEADER_PREFIX_STRUCT: Final = struct.Struct(">IBB")
 #: version, flags, created_at_ms, expires_at_ms, checksum, fingerprint, deleted_at_ms, purge_at_ms
 _HEADER_AFTER_CRC_STRUCT: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
-HEADER_BYTES: Final = _CRC.size + _HEADER_AFTER_CRC_STRUCT.size
-_FINGERPRINT_OFFSET: Final = _CRC.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
+HEADER_BYTES: Final = _CRC_STRUCT.size + _HEADER_AFTER_CRC_STRUCT.size
+_FINGERPRINT_OFFSET: Final = _CRC_STRUCT.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
 #: In version 2, the length of the attributes follows the header.
 _ATTRIBUTES_LENGTH_STRUCT: Final = struct.Struct(">H")
 _ATTRIBUTES_OFFSET: Final = HEADER_BYTES + _ATTRIBUTES_LENGTH_STRUCT.size
 V1_RECORD_BYTES_MAX: Final = HEADER_BYTES + V1_CONTENT_BYTES_MAX
 RECORD_BYTES_MAX: Final = _ATTRIBUTES_OFFSET + ATTRIBUTES_BYTES_MAX + CONTENT_BYTES_MAX
 #: The all-zero header fields that are encoded for a record that has no create.
-_NO_CREATE: Final = Create(b"", 0, 0, bytes(CHECKSUM_BYTES))
+_ZEROED_CREATE_FIELDS: Final = Create(b"", 0, 0, bytes(CHECKSUM_BYTES))
 #: The all-zero header fields that are encoded for a record that has no tombstone.
-_NO_TOMBSTONE: Final = Tombstone(0, 0)
+_ZEROED_TOMBSTONE_FIELDS: Final = Tombstone(0, 0)
 
 _crc32c = crc32c.crc32c
 
 
 def encode(document_id: bytes, record: Record) -> bytes:
     """Encode a record as bytes. ``document_id`` is not stored, but is included in the CRC."""
-    create = record.create or _NO_CREATE
-    tombstone = record.tombstone or _NO_TOMBSTONE
+    create = record.create or _ZEROED_CREATE_FIELDS
+    tombstone = record.tombstone or _ZEROED_TOMBSTONE_FIELDS
     flags = (_FLAG_CREATE if record.create is not None else 0) | (
         _FLAG_TOMBSTONE if record.tombstone is not None else 0
     )
@@ -108,7 +108,7 @@ def encode(document_id: bytes, record: Record) -> bytes:
         )
         + rest
     )
-    return _CRC.pack(_crc32c(body, _crc32c(document_id))) + body
+    return _CRC_STRUCT.pack(_crc32c(body, _crc32c(document_id))) + body
 
 
 def verify(document_id: bytes, encoded: bytes) -> None:
@@ -124,12 +124,12 @@ def verify(document_id: bytes, encoded: bytes) -> None:
         raise CorruptRecord(msg)
     crc, version, flags = _HEADER_PREFIX_STRUCT.unpack_from(encoded)
     # For a small record, copying the body costs a third as much as creating a memoryview.
-    computed = _crc32c(encoded[_CRC.size :], _crc32c(document_id))
+    computed = _crc32c(encoded[_CRC_STRUCT.size :], _crc32c(document_id))
     if computed != crc:
         msg = f"the record's stored CRC is {crc:08x}, but its bytes have CRC {computed:08x}"
         raise CorruptRecord(msg)
     if version != 1:
-        _verify_newer_version(version, flags, encoded)
+        _verify_non_v1_record(version, flags, encoded)
     elif not HEADER_BYTES <= size <= V1_RECORD_BYTES_MAX:
         msg = (
             f"the record has {size} bytes, but a version 1 record must have between "
@@ -141,12 +141,12 @@ def verify(document_id: bytes, encoded: bytes) -> None:
         raise CorruptRecord(msg)
 
 
-def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
+def _verify_non_v1_record(version: int, flags: int, encoded: bytes) -> None:
     """Validate a record whose version is not 1. The caller has already checked its CRC."""
-    if version > VERSION:
+    if version > NEWEST_RECORD_VERSION:
         msg = (
             f"the record has version {version}, but this release supports only versions up to "
-            f"{VERSION}: upgrade this node"
+            f"{NEWEST_RECORD_VERSION}: upgrade this node"
         )
         raise UnsupportedFormat(msg)
     size = len(encoded)
@@ -171,7 +171,7 @@ def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
 
 def version_of(encoded: bytes) -> int:
     """Return the format version of an encoded record. The CRC must have been checked."""
-    return encoded[_CRC.size]
+    return encoded[_CRC_STRUCT.size]
 
 
 def is_erased(encoded: bytes) -> bool:
@@ -211,7 +211,7 @@ def decode_verified(encoded: bytes) -> Record:
         fingerprint,
         deleted_at_ms,
         purge_at_ms,
-    ) = _HEADER_AFTER_CRC_STRUCT.unpack_from(encoded, _CRC.size)
+    ) = _HEADER_AFTER_CRC_STRUCT.unpack_from(encoded, _CRC_STRUCT.size)
     create = tombstone = None
     if flags & _FLAG_CREATE:
         if version == 1:
@@ -233,9 +233,9 @@ def header_of(encoded: bytes) -> bytes:
 
 
 #: flags, created_at_ms, expires_at_ms, (checksum, fingerprint), deleted_at_ms, purge_at_ms
-_FLAGS_AND_TIMESTAMPS: Final = struct.Struct(">BQQ48xQQ")
+_FLAGS_AND_TIMESTAMPS_STRUCT: Final = struct.Struct(">BQQ48xQQ")
 _FLAGS_OFFSET: Final = 5
-assert _FLAGS_OFFSET + _FLAGS_AND_TIMESTAMPS.size == HEADER_BYTES
+assert _FLAGS_OFFSET + _FLAGS_AND_TIMESTAMPS_STRUCT.size == HEADER_BYTES
 
 
 class Family(IntEnum):
@@ -266,7 +266,7 @@ class Lifetime(msgspec.Struct, frozen=True, gc=False):
 def lifetime_of(encoded: bytes) -> Lifetime:
     """Read the timestamps of an encoded record. The record must already have passed ``verify``."""
     flags, created_at_ms, expires_at_ms, deleted_at_ms, purge_at_ms = (
-        _FLAGS_AND_TIMESTAMPS.unpack_from(encoded, _FLAGS_OFFSET)
+        _FLAGS_AND_TIMESTAMPS_STRUCT.unpack_from(encoded, _FLAGS_OFFSET)
     )
     if flags & _FLAG_TOMBSTONE:
         return Lifetime(DELETED, purge_at_ms, created_at_ms, deleted_at_ms)

@@ -9,7 +9,7 @@ taken effect, or may do so later).
 from typing import ClassVar, Literal
 
 #: Whether a write that raised an error took effect.
-Outcome = Literal["not_applied", "unknown", "applied"]
+FailedWriteOutcome = Literal["not_applied", "unknown", "applied"]
 
 
 class StoreError(Exception):
@@ -17,7 +17,7 @@ class StoreError(Exception):
 
     code: ClassVar[str] = "internal"
     retryable: ClassVar[bool] = False
-    outcome: ClassVar[Outcome] = "not_applied"
+    outcome: ClassVar[FailedWriteOutcome] = "not_applied"
 
 
 class CorruptRecord(StoreError):
@@ -102,13 +102,13 @@ class DiskLow(StoreError):
     retryable = True
 
 
-class KeyReused(StoreError):
+class IdempotencyKeyReused(StoreError):
     """The idempotency key was already used for a document with a different body."""
 
     code = "key-reused"
 
 
-class VoteNotGranted(StoreError):
+class IdempotencyVoteNotGranted(StoreError):
     """A replica did not vote for this request, which creates a document with an idempotency key.
 
     Requests with different bodies may use the same key, so the replicas vote on which body to store
@@ -125,7 +125,7 @@ class KeyDeleted(StoreError):
     code = "deleted"
 
 
-class Fenced(StoreError):
+class ReplicaFenced(StoreError):
     """This replica of the partition may be stale, and is out of service until it is rebuilt."""
 
     code = "fenced"
@@ -149,11 +149,11 @@ class StaleCopy(StoreError):
     code = "late-copy"
 
 
-class Refused(Exception):
+class AdminRequestRefused(Exception):
     """This node cannot perform an operator's request. The message explains why."""
 
 
-class Malformed(Exception):
+class MalformedAdminRequest(Exception):
     """An operator's request is malformed. The message describes the problem."""
 
 

@@ -37,7 +37,7 @@ class LogFile:
 
     def __init__(self, descriptor: int = _STDERR) -> None:
         self._descriptor = descriptor
-        self._path = _path_of(descriptor)
+        self._path = _path_of_file_descriptor(descriptor)
         self._lost_line_count = 0
         #: Whether the last line was only partly written.
         self._is_last_line_partial = False
@@ -95,7 +95,7 @@ class LogFile:
         return ""
 
 
-def _path_of(descriptor: int) -> Path | None:
+def _path_of_file_descriptor(descriptor: int) -> Path | None:
     try:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             return None
@@ -139,7 +139,7 @@ def create_process_logger(
     return log
 
 
-class Sampler:
+class LogRateLimiter:
     """A rate limiter that admits ``per_s`` events per second, and counts the rest."""
 
     def __init__(self, per_s: int) -> None:

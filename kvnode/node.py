@@ -31,36 +31,39 @@ from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.placement import Latencies, Placement
-from kvnode.coordinator.regions import OtherRegions
-from kvnode.log import Log, Sampler
+from kvnode.coordinator.regions import CrossRegionReader
+from kvnode.log import Log, LogRateLimiter
 from kvnode.ports import Clock, Disk, Entropy
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation, restore_layouts
-from kvnode.replica.conflicts import Conflict, conflict_fields
+from kvnode.replica.conflicts import Conflict, conflict_to_dict
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Connection
-from kvnode.rpc.dispatch import Dispatch, RequestTasks
+from kvnode.rpc.dispatch import RequestTasks, RpcDispatcher
 from kvnode.rpc.frames import Message
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.rpc.transport import Transport
-from kvnode.security.certificates import CHECK_INTERVAL_S, Certificates
+from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S, Certificates
 from kvnode.security.tokens import Signer
-from kvnode.services.access import AccessSync
-from kvnode.services.background import BackgroundServices, create_budget
+from kvnode.services.access import AccessRegistrySync
+from kvnode.services.background import BackgroundServices, create_background_rate_limiter
 from kvnode.services.context import ServiceContext
 from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChanges
 from kvnode.services.layout.phases import LayoutProtocol
-from kvnode.services.membership.checkin import LEASE_FRACTION_OF_RETENTION, CheckIn
+from kvnode.services.membership.checkin import (
+    LEASE_TO_TOMBSTONE_RETENTION_RATIO,
+    DiskFreshnessCheckIn,
+)
 from kvnode.services.membership.clocks import ClockWatch
-from kvnode.services.membership.dismissal import Dismissal
+from kvnode.services.membership.dismissal import ReplacedNodeShutdown
 from kvnode.services.membership.gossip import Gossip
-from kvnode.services.membership.neighbours import DeferredConnectionPolicy
+from kvnode.services.membership.neighbours import StartupDialDelayPolicy
 from kvnode.services.membership.upgrade import Upgrade
-from kvnode.services.regions.links import RegionLinks
+from kvnode.services.regions.links import RegionStateSync
 from kvnode.services.regions.reachability import Reachability
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import TreeReader
@@ -71,7 +74,7 @@ from kvnode.storage.identity import (
     Identity,
     begin_incarnation,
     increase_incarnation,
-    pop_replacement_marker,
+    pop_replaced_database_marker,
 )
 from kvnode.topology.ids import DocumentId, NodeId, apply_tenant_mask, mask_of_tenant
 from kvnode.topology.layout import Layout
@@ -87,9 +90,9 @@ HINT_FLUSH_TIMEOUT_S: Final = 2.0
 DISK_CHECK_INTERVAL_S: Final = 1.0
 #: How often the node checks whether it must exit, because another host has replaced it or its peers
 #: reject its id.
-DISMISSAL_CHECK_INTERVAL_S: Final = 0.5
+NODE_REPLACED_CHECK_INTERVAL_S: Final = 0.5
 #: How often the read order of replicas is updated from the measured latencies.
-PLACEMENT_REFRESH_INTERVAL_S: Final = 5.0
+REPLICA_ORDER_REFRESH_INTERVAL_S: Final = 5.0
 
 
 class Node:
@@ -145,7 +148,7 @@ class Node:
         self._service_runner = Runner(clock, entropy, coalescing)
         # A key conflict discards a document's content, so a sample of conflicts is logged even if
         # document logging is off.
-        self._conflict_log_sampler = Sampler(max(1, settings.log.documents_per_s))
+        self._conflict_log_sampler = LogRateLimiter(max(1, settings.log.documents_per_s))
         #: Whether this node has ever been connected to all peers of its region at once. After that,
         #: a peer without a connection is down. Before that, it may just be slow to start.
         self.has_reached_all_peers = False
@@ -153,23 +156,23 @@ class Node:
         self._started_at_s = -inf
 
     @property
-    def signer(self) -> Signer:
+    def token_signer(self) -> Signer:
         """The signer of client tokens. All nodes use the same key."""
         return Signer(self._secret, self.settings.cluster_id)
 
     @property
-    def secret_id(self) -> str:
+    def cluster_secret_fingerprint(self) -> str:
         """A fingerprint that identifies the cluster secret without revealing it."""
         return hmac.digest(self._secret, b"stele backup", "sha256")[:8].hex()
 
     @property
-    def peers(self) -> list[NodeId]:
+    def peers_in_region(self) -> list[NodeId]:
         """The other nodes of this node's region."""
         return [
             node for node in self.rings.nodes_of(self.region) if node != self.own_settings.node_id
         ]
 
-    def stored_id(self, document_id: DocumentId, tenant: str) -> DocumentId:
+    def tenant_scoped_document_id(self, document_id: DocumentId, tenant: str) -> DocumentId:
         """Return the id under which a tenant's document is stored."""
         return apply_tenant_mask(document_id, mask_of_tenant(self._secret, tenant))
 
@@ -190,7 +193,7 @@ class Node:
         """
         incarnation_id = self.entropy.random_bytes(INCARNATION_ID_BYTES)
         identity = await self._begin_incarnation(incarnation_id)
-        self.disk.check()
+        self.disk.refresh_free_space()
         restore_layouts(self._engine, self.rings)
         # Time 0 keeps all entries. They are expired later, once the clock has been checked.
         self.access.restore(0)
@@ -199,13 +202,13 @@ class Node:
             self.log.warning("trees.rebuilt", reason="they don't match their stored total")
             await self.replica.rebuild_trees()
         self.background.ledger.layout_changed()
-        self.replica.incarnations.detect_copy(
-            self.disk.file_identity(), self.clock.wall_ms(), identity.incarnation
+        self.replica.incarnations.detect_copied_disk(
+            self.disk.copy_detection_id(), self.clock.wall_ms(), identity.incarnation
         )
         gone = self.replica.region_states.gone_regions
         self.replica.outbox.restore(is_new=identity.incarnation == 1, gone=gone)
         await self._fence_if_database_replaced()
-        self.dismissal.check_replaced()
+        self.dismissal.check_if_node_was_replaced()
         self._started_at_s = self.clock.monotonic_s()
         await self.transport.listen(self.listen_host, self.own_settings.rpc_port)
         self.transport.dial_all()
@@ -218,14 +221,20 @@ class Node:
             *self.background.services(),
             PeriodicService("disk", DISK_CHECK_INTERVAL_S, self._check_disk),
             PeriodicService(
-                "dismissal", DISMISSAL_CHECK_INTERVAL_S, self.dismissal.exit_if_dismissed
+                "dismissal",
+                NODE_REPLACED_CHECK_INTERVAL_S,
+                self.dismissal.exit_if_replaced_or_rejected,
             ),
-            PeriodicService("placement", PLACEMENT_REFRESH_INTERVAL_S, self.placement.refresh),
+            PeriodicService(
+                "placement", REPLICA_ORDER_REFRESH_INTERVAL_S, self.placement.refresh_cached_plans
+            ),
         ]
         if self.certificates is not None:
             services.append(
                 PeriodicService(
-                    "certificates", CHECK_INTERVAL_S, self.certificates.reload_if_changed
+                    "certificates",
+                    FILE_CHANGE_CHECK_INTERVAL_S,
+                    self.certificates.reload_if_changed,
                 )
             )
         self._check_disk()
@@ -253,7 +262,7 @@ class Node:
         if self._services_task is not None:
             await asyncio.gather(self._services_task, return_exceptions=True)
             await self.background.flush_hints(
-                HINT_FLUSH_TIMEOUT_S, self.peers if self.dismissal.reason else []
+                HINT_FLUSH_TIMEOUT_S, self.peers_in_region if self.dismissal.reason else []
             )
             await self._request_tasks.close()
             await self.transport.close()
@@ -274,12 +283,12 @@ class Node:
 
     async def _fence_if_database_replaced(self) -> None:
         """If the database is an empty replacement, serve no partition until it is rebuilt."""
-        replaced = pop_replacement_marker(self._engine)
+        replaced = pop_replaced_database_marker(self._engine)
         if replaced is None:
             return
         self.background.ledger.fence_all()
         self.replica.outbox.schedule_full_repair()
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
         self.log.warning("node.fenced", reason=f"its database is new: {replaced.reason}")
 
     def _build_components(self, identity: Identity, incarnation_id: bytes) -> None:
@@ -294,7 +303,7 @@ class Node:
             self._engine,
             self.clock,
             settings,
-            self.placement.owns,
+            self.placement.owns_partition,
             region=self.region,
             regions=self.rings.other_regions(self.own_settings.node_id),
             on_conflict=self._log_key_conflict,
@@ -315,7 +324,7 @@ class Node:
         #: For each other region, the time up to which its writes have arrived here.
         self.watermarks = Watermarks(self.rings, self.own_settings.node_id)
         slack_ms = round(settings.lifecycle.clock_skew_max_s * 1000)
-        self.other_regions = OtherRegions(
+        self.other_regions = CrossRegionReader(
             requests, self.watermarks, slack_ms + settings.http.request_timeout_ms
         )
         other_regions = self.other_regions if self.watermarks.regions else None
@@ -324,7 +333,7 @@ class Node:
             self._build_service_context(Incarnation(identity.incarnation, incarnation_id)),
             partial(increase_incarnation, self._engine, identity, incarnation_id),
         )
-        self._dispatch = self._new_dispatch()
+        self._dispatch = self._new_rpc_dispatcher()
 
     def _build_services(
         self, context: ServiceContext, increase_incarnation: Callable[[int], None]
@@ -332,24 +341,27 @@ class Node:
         #: Compares this node's clock with its peers' clocks.
         self.clocks = ClockWatch(context, self.watermarks)
         self.access.certainly_passed_s = lambda: (
-            self.replica.clock_guard.certainly_passed_ms() / 1000
+            self.replica.clock_guard.earliest_possible_now_ms() / 1000
         )
-        self.gossip = Gossip(context, self.placement.refresh, self.clocks.observe)
-        self.access_sync = AccessSync(context, self.access)
+        self.gossip = Gossip(
+            context, self.placement.refresh_cached_plans, self.clocks.record_peer_clock_reading
+        )
+        self.access_sync = AccessRegistrySync(context, self.access)
         self.access.change_callbacks.append(self._apply_address_overrides)
         self.upgrade = Upgrade(context)
         ledger = RepairLedger(context)
         #: Blocks communication with regions that an operator has declared permanently lost.
-        self.region_links = RegionLinks(context, fence_all=ledger.fence_all)
+        self.region_links = RegionStateSync(context, fence_all=ledger.fence_all)
         #: Stops this node if another host has replaced it, or if its peers reject its id.
-        self.dismissal = Dismissal(
+        self.dismissal = ReplacedNodeShutdown(
             context, self.access, self.certificates, fence_all=ledger.fence_all
         )
         #: Has other replicas confirm that this node's disk is not an old copy.
-        self.checkin = CheckIn(
+        self.checkin = DiskFreshnessCheckIn(
             context,
             increase_incarnation=increase_incarnation,
-            lease_s=LEASE_FRACTION_OF_RETENTION * self.settings.lifecycle.tombstone_retention_s,
+            lease_s=LEASE_TO_TOMBSTONE_RETENTION_RATIO
+            * self.settings.lifecycle.tombstone_retention_s,
             grace_s=PEER_CONNECT_GRACE_S,
         )
         #: Exchanges layouts with peers, and advances a layout change through its phases.
@@ -357,8 +369,8 @@ class Node:
             context,
             adopted=self._on_layout_adopted,
             is_done=self._is_partition_transfer_done,
-            neighbours=lambda: self.gossip.neighbours.all,
-            accepts_from=self.region_links.accepts_from,
+            neighbours=lambda: self.gossip.neighbours.monitored_peers,
+            accepts_from=self.region_links.accepts_requests_from,
         )
         self.background = BackgroundServices(
             context,
@@ -375,7 +387,7 @@ class Node:
             context, self.layouts, self.background.transfer, ledger, self._connect_to_new_node
         )
 
-    def _new_dispatch(self) -> Dispatch:
+    def _new_rpc_dispatcher(self) -> RpcDispatcher:
         self._request_tasks = RequestTasks()
         coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._request_tasks)
         components = (
@@ -388,7 +400,7 @@ class Node:
         handlers = {
             op: handler for component in components for op, handler in component.handlers().items()
         }
-        return Dispatch(handlers, self.tracer)
+        return RpcDispatcher(handlers, self.tracer)
 
     def _new_transport(self, incarnation_id: bytes) -> Transport:
         return Transport(
@@ -403,7 +415,8 @@ class Node:
             on_peer_change=self._on_peer_change,
             on_linked=self._on_handshake_completed,
             may_communicate=lambda peer: (
-                self.region_links.may_communicate(peer) and self.layouts.may_communicate(peer)
+                self.region_links.may_communicate(peer)
+                and self.layouts.is_layout_recent_enough_for(peer)
             ),
             on_refused=lambda peer, why: self.log.warning(
                 "peer.refused", peer=peer or "unknown", reason=why
@@ -412,7 +425,7 @@ class Node:
             tls=self.certificates.contexts if self.certificates else None,
             release=self._release,
             coalescing=self._timer_coalescing,
-            may_go_idle=DeferredConnectionPolicy(self.rings, self.own_settings.node_id),
+            may_go_idle=StartupDialDelayPolicy(self.rings, self.own_settings.node_id),
             process=incarnation_id,
         )
 
@@ -424,16 +437,16 @@ class Node:
             rings=self.rings,
             replica=self.replica,
             transport=self.transport,
-            merges=self.coordinator.context.merges,
+            merge_batcher=self.coordinator.context.merges,
             requester=Requester(self.transport, self.clock),
-            budget=create_budget(self.settings),
+            background_throttle=create_background_rate_limiter(self.settings),
             jobs=self.jobs,
             tracer=self.tracer,
             clock=self.clock,
             entropy=self.entropy,
             log=self.log,
-            is_up=self.is_up,
-            is_down_beyond_retention=self._is_down_beyond_retention,
+            is_node_up=self.is_up,
+            is_down_past_tombstone_retention=self._is_down_beyond_tombstone_retention,
             set_writes_allowed=self._set_writes_allowed,
         )
 
@@ -452,7 +465,7 @@ class Node:
             return False
         return self.rings.region_of[node] != self.region or node in self.gossip.membership.up
 
-    def _is_down_beyond_retention(self, node: NodeId) -> bool:
+    def _is_down_beyond_tombstone_retention(self, node: NodeId) -> bool:
         """Return whether a node has been unreachable for longer than the tombstone retention."""
         if self.transport.connected(node):
             return False
@@ -472,10 +485,10 @@ class Node:
         self.gossip.peer_unresponsive(peer)
 
     def _on_handshake_completed(self, peer: NodeId, versions: list[LayoutVersion]) -> None:
-        self.upgrade.peer_linked(peer)
-        self.region_links.peer_linked(peer)
-        self.layouts.peer_linked(peer, versions)
-        self.access_sync.peer_linked(peer)
+        self.upgrade.send_data_format_to_new_peer(peer)
+        self.region_links.send_region_states_to_new_peer(peer)
+        self.layouts.record_handshake_layout_versions(peer, versions)
+        self.access_sync.send_registry_to_new_peer(peer)
 
     def _on_peer_change(self, peer: NodeId, connected: bool, reason: str) -> None:
         if connected:
@@ -483,7 +496,7 @@ class Node:
                 self.log.info("peer.connected", peer=peer)
             if self.transport.has_usable_link(peer):
                 self.has_reached_all_peers = self.has_reached_all_peers or all(
-                    map(self.transport.connected, self.peers)
+                    map(self.transport.connected, self.peers_in_region)
                 )
                 self.clocks.peer_connected(peer)
                 self.gossip.peer_connected(peer)
@@ -505,14 +518,16 @@ class Node:
         unlogged = self._conflict_log_sampler.admit(self.clock.monotonic_s())
         if unlogged is not None:
             unlogged_field = {"unlogged": unlogged} if unlogged else {}
-            self.log.warning("document.key_conflict", **conflict_fields(conflict), **unlogged_field)
+            self.log.warning(
+                "document.key_conflict", **conflict_to_dict(conflict), **unlogged_field
+            )
 
     def _check_disk(self) -> None:
-        self.disk.check()
-        if self.disk.low != self.replica.disk_low:
-            event = "disk.low_reached" if self.disk.low else "disk.low_cleared"
+        self.disk.refresh_free_space()
+        if self.disk.is_low_on_space != self.replica.disk_low:
+            event = "disk.low_reached" if self.disk.is_low_on_space else "disk.low_cleared"
             self.log.warning(event, free_bytes=self.disk.free_bytes)
-        self.replica.disk_low = self.disk.low
+        self.replica.disk_low = self.disk.is_low_on_space
 
     # Layout changes.
 
@@ -544,18 +559,18 @@ class Node:
         self.transport.add_addresses(self._rpc_addresses())
         self.gossip.layout_changed()
         if layout.region == self.region:
-            self._on_own_layout_adopted(before, layout)
+            self._on_own_region_layout_adopted(before, layout)
         self.watermarks.update_members()
         self.reachability.layout_changed(self.clock.wall_ms())
         self.background.layout_changed()
 
-    def _on_own_layout_adopted(self, before: Layout, layout: Layout) -> None:
+    def _on_own_region_layout_adopted(self, before: Layout, layout: Layout) -> None:
         """Apply a new layout of this node's region, and fence partitions that may be stale."""
         owned_before = before.ring().partitions_of(self.own_settings.node_id)
         owned_now = layout.ring().partitions_of(self.own_settings.node_id)
         lost = [partition for partition in owned_before if partition not in owned_now]
         suspect = [partition for partition in lost if not self.replica.is_readable(partition)]
-        self.placement.adopt(self.rings.by_region[self.region], layout.zones)
+        self.placement.switch_to_ring(self.rings.by_region[self.region], layout.zones)
         for partition in suspect:
             self.replica.set_fenced(partition, True)
         self.checkin.layout_changed()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
 #: A page of a record scan ends once its values reach this total size.
-PAGE_BYTES: Final = 2 * 1024 * 1024
+SCAN_PAGE_BYTES: Final = 2 * 1024 * 1024
 
 
 class Clock(Protocol):
@@ -25,7 +25,7 @@ class Clock(Protocol):
         its peers, and its requests keep their remaining time.
         """
 
-    def elapsed_s(self) -> float:
+    def monotonic_with_suspend_s(self) -> float:
         """Return monotonic time that includes periods in which the machine was suspended.
 
         Use it for intervals in which other nodes may act, such as a lease
@@ -43,36 +43,37 @@ class Entropy(Protocol):
         """Return a number in [low, high), for jitter."""
 
 
-class SalvageResult(NamedTuple):
+class CorruptionTolerantScanResult(NamedTuple):
     """The key-value pairs that could be read from a key range, and the gaps left by corruption."""
 
     #: The key-value pairs in key order, each with the key's newest value.
-    pairs: list[tuple[bytes, bytes]]
-    #: Ranges (start, stop) in which keys may be missing from ``pairs``.
-    gaps: list[tuple[bytes, bytes]]
+    key_value_pairs: list[tuple[bytes, bytes]]
+    #: Ranges (start, stop) in which keys may be missing from ``key_value_pairs``.
+    lost_key_ranges: list[tuple[bytes, bytes]]
 
 
 def is_last_page(page: Sequence[tuple[bytes, bytes]], limit: int) -> bool:
     """Return whether a page of scan results is the last one in its key range.
 
-    It is the last if it has fewer than ``limit`` entries and its values total less than PAGE_BYTES.
+    It is the last if it has fewer than ``limit`` entries and its values total less than
+    SCAN_PAGE_BYTES.
     """
-    return len(page) < limit and sum(len(value) for _, value in page) < PAGE_BYTES
+    return len(page) < limit and sum(len(value) for _, value in page) < SCAN_PAGE_BYTES
 
 
 class Disk(Protocol):
     """The disk space of a node (``kvnode.storage.disk``)."""
 
-    #: The free space at the last ``check``.
+    #: The free space at the last ``refresh_free_space``.
     free_bytes: int
     #: Whether free space is so low that creates must be rejected.
-    low: bool
+    is_low_on_space: bool
 
-    def file_identity(self) -> bytes:
+    def copy_detection_id(self) -> bytes:
         """Return an identifier that changes when the node's files are copied.
 
         It is empty if the file system offers no way to detect a copy.
         """
 
-    def check(self) -> None:
+    def refresh_free_space(self) -> None:
         """Measure free space, and create or delete the ballast file (an emergency reserve)."""

@@ -116,7 +116,7 @@ class ProgramContext(NamedTuple):
 
     log: Log
     #: The latest lines of the log.
-    events: EventRing
+    recent_log_events: EventRing
     signals: Signals
 
 
@@ -159,12 +159,12 @@ def run_program(
         fatal, rest = group.split(CannotStart)
         if fatal is None or rest is not None:
             raise
-        log.error(failed, detail=f"this {kind} is exiting: {_first_error(fatal)}")
+        log.error(failed, detail=f"this {kind} is exiting: {_first_error_in_group(fatal)}")
         return 1
     return 0
 
 
-def _first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _first_error_in_group(group: BaseExceptionGroup[BaseException]) -> BaseException:
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

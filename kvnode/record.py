@@ -35,10 +35,10 @@ V1_CONTENT_BYTES_MAX: Final = 2048
 ATTRIBUTES_BYTES_MAX: Final = 4096
 CHECKSUM_BYTES: Final = 32
 FINGERPRINT_BYTES: Final = 16
-#: The length of the hash of a region's name (``region_tag``).
-REGION_TAG_BYTES: Final = 2
+#: The length of the hash of a region's name (``region_name_hash``).
+REGION_NAME_HASH_BYTES: Final = 2
 #: ``expires_at_ms`` of a document that never expires.
-NEVER_MS: Final = 0
+NEVER_EXPIRES_MS: Final = 0
 
 
 class Status(Enum):
@@ -94,12 +94,12 @@ class Record(msgspec.Struct, frozen=True, gc=False):
         if self.tombstone is not None or self.create is None:
             return Status.DELETED
         expires_at_ms = self.create.expires_at_ms
-        if expires_at_ms != NEVER_MS and expires_at_ms <= now_ms:
+        if expires_at_ms != NEVER_EXPIRES_MS and expires_at_ms <= now_ms:
             return Status.DELETED
         return Status.ACTIVE
 
 
-class SeenVersion(msgspec.Struct, frozen=True, gc=False):
+class VersionSeenByClient(msgspec.Struct, frozen=True, gc=False):
     """Identifies the version of a document that a client has read, to detect stale later reads."""
 
     CHECKSUM_PREFIX_BYTES: ClassVar[int] = 3
@@ -108,13 +108,14 @@ class SeenVersion(msgspec.Struct, frozen=True, gc=False):
     #: A prefix of the checksum. It matters only if an idempotency key was used with two bodies in
     #: the same millisecond.
     checksum_prefix: bytes
-    #: The hash of the name of the region in which the client read this version (``region_tag``).
-    region: bytes = b""
+    #: The hash of the name of the region in which the client read this version
+    #: (``region_name_hash``).
+    region_hash: bytes = b""
 
     @property
-    def fields(self) -> list[int | bytes]:
+    def rpc_fields(self) -> list[int | bytes]:
         """The fields as they are sent in RPC messages."""
-        return [self.created_at_ms, self.checksum_prefix, self.region]
+        return [self.created_at_ms, self.checksum_prefix, self.region_hash]
 
     def is_satisfied_by(self, record: Record | None) -> bool:
         """Return whether ``record`` is at least as new as the version that the client has read."""
@@ -128,9 +129,9 @@ class SeenVersion(msgspec.Struct, frozen=True, gc=False):
         return create.checksum[: self.CHECKSUM_PREFIX_BYTES] <= self.checksum_prefix
 
 
-def region_tag(region: str) -> bytes:
+def region_name_hash(region: str) -> bytes:
     """Return a two-byte hash of a region's name."""
-    return hashlib.blake2b(region.encode(), digest_size=REGION_TAG_BYTES).digest()
+    return hashlib.blake2b(region.encode(), digest_size=REGION_NAME_HASH_BYTES).digest()
 
 
 def merge(a: Record, b: Record) -> Record:

@@ -5,8 +5,8 @@ It is implemented by ``kvnode.coordinator.coordinator.Coordinator`` inside a nod
 tests (``docservice.standin``). To use a different distributed database, implement this interface
 for it.
 
-This module also defines the options and results of the calls. ``check_repeated_key`` validates a
-create whose idempotency key was used before.
+This module also defines the options and results of the calls. ``check_repeated_idempotency_key``
+validates a create whose idempotency key was used before.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -16,8 +16,8 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from kvnode.codec import decode_verified, encode
-from kvnode.errors import KeyDeleted, KeyReused, StoreError
-from kvnode.record import Create, Record, SeenVersion, Status
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.record import Create, Record, Status, VersionSeenByClient
 from kvnode.topology.ids import PartitionId
 from kvnode.work import start
 
@@ -38,13 +38,13 @@ class ReadOptions(msgspec.Struct, frozen=True):
     #: Whether fallback nodes are queried too.
     sloppy: bool
     #: Whether the quorum is required in every region, not only in this one.
-    each_region: bool = False
+    quorum_in_each_region: bool = False
     #: The version of the document that the client has already read. The read returns an older
     #: version only if all replicas have responded and none has a newer one.
-    seen_by_client: SeenVersion | None = None
+    version_seen_by_client: VersionSeenByClient | None = None
     #: The peer request that a failed ``LocalReplica.confirm_with_peer`` has already sent. This
     #: read reuses it.
-    reusable_peer_request: object = None
+    already_sent_peer_request: object = None
 
 
 class WriteOptions(msgspec.Struct, frozen=True, gc=False):
@@ -55,12 +55,12 @@ class WriteOptions(msgspec.Struct, frozen=True, gc=False):
     #: Whether hints on fallback nodes count towards the quorum.
     sloppy: bool
     #: Whether the quorum is required in every region, not only in this one.
-    each_region: bool = False
+    quorum_in_each_region: bool = False
     #: Whether the id is derived from an idempotency key, so the document may already exist.
-    keyed: bool = False
+    has_idempotency_key: bool = False
 
 
-class Stored(msgspec.Struct, frozen=True, gc=False):
+class WriteResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a write that reached its quorum."""
 
     #: The merged record of the responding replicas. For a repeated idempotency key, it has the
@@ -79,7 +79,7 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     replayed: bool = False
 
 
-class Fetched(msgspec.Struct, frozen=True, gc=False):
+class ReadResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a read that reached its quorum. ``record`` is None for an absent document."""
 
     record: Record | None
@@ -91,11 +91,11 @@ class Fetched(msgspec.Struct, frozen=True, gc=False):
     copies: int
 
 
-class Taken(msgspec.Struct, frozen=True, gc=False):
+class TakeResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a take (read-once). ``create`` is set only if the caller got the document."""
 
     #: The document, which only the winner gets.
-    create: Create | None
+    taken_document: Create | None
     #: The document's state afterwards, which is deleted or expired. None means that the document is
     #: absent, and that nothing was written.
     record: Record | None
@@ -142,7 +142,7 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
         return self.flat[2 * index], decode_verified(self.flat[2 * index + 1])
 
 
-class UniformWriteResults(Sequence[Stored]):
+class WriteResultsWithSameAcks(Sequence[WriteResult]):
     """The results of a batch write in which every record was stored unchanged.
 
     All records have the same acknowledgement counts, so the counts are kept only once.
@@ -157,16 +157,18 @@ class UniformWriteResults(Sequence[Stored]):
     def __len__(self) -> int:
         return len(self._records)
 
-    def __getitem__(self, index: int) -> Stored:  # type: ignore[override]
-        return Stored(self._records[index][1], self.acked, self.required, self.copies, self.hints)
+    def __getitem__(self, index: int) -> WriteResult:  # type: ignore[override]
+        return WriteResult(
+            self._records[index][1], self.acked, self.required, self.copies, self.hints
+        )
 
 
 #: A result that has the acknowledgement counts ``acked``, ``required``, ``copies`` and ``hints``.
-AckCounts = Stored | UniformWriteResults
+ResultWithAckCounts = WriteResult | WriteResultsWithSameAcks
 #: The outcome of one write in a batch. An error is returned here instead of being raised.
-Result = Stored | StoreError
+WriteResultOrError = WriteResult | StoreError
 #: A function that reads a document as ``DocumentStore.read`` does, perhaps from fewer nodes.
-ReadDocument = Callable[[bytes, ReadOptions, float], Awaitable[Fetched]]
+ReadDocumentFunction = Callable[[bytes, ReadOptions, float], Awaitable[ReadResult]]
 #: Writes a batch of items with the same options and deadline, and returns each item's result.
 BatchWriteFunction = Callable[[list[T], WriteOptions, float], Awaitable[Sequence[R]]]
 #: Receives one item's result, or the exception that its batch raised. It must not raise.
@@ -195,7 +197,7 @@ def start_batch_write(
     start(run(), lambda _: None)
 
 
-def single_result_or_raise(results: Sequence[Result]) -> Stored:
+def single_result_or_raise(results: Sequence[WriteResultOrError]) -> WriteResult:
     """Return the result of a single write, or raise it if it is an error."""
     (result,) = results
     if isinstance(result, StoreError):
@@ -213,9 +215,9 @@ class CoordinatorCounts(msgspec.Struct):
     #: Read repairs that were sent, one for each stale replica.
     read_repairs: int = 0
     #: Creates that repeated an idempotency key with the same body.
-    key_replays: int = 0
+    idempotency_key_replays: int = 0
     #: Creates that reused an idempotency key with a different body.
-    key_conflicts: int = 0
+    idempotency_key_conflicts: int = 0
 
 
 def deleted_or_expired_message(until_ms: int, now_ms: int) -> str:
@@ -233,7 +235,7 @@ def deleted_or_expired_message(until_ms: int, now_ms: int) -> str:
     return f"a client removed it; its key can be reused after {until:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def check_repeated_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:
+def check_repeated_idempotency_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:
     """Check a create that repeats an idempotency key, and return the key's original document.
 
     The tombstone is checked first, so that the result is the same whether or not this replica also
@@ -241,13 +243,13 @@ def check_repeated_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:
 
     Raises:
         KeyDeleted: The key's document was deleted or has expired.
-        KeyReused: The key's document has a different body.
+        IdempotencyKeyReused: The key's document has a different body.
     """
     if held.tombstone is not None:
         raise KeyDeleted(deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms))
     assert held.create is not None
     if held.create.fingerprint != fingerprint:
-        raise KeyReused("the key was already used with a different body")
+        raise IdempotencyKeyReused("the key was already used with a different body")
     if held.status(now_ms) is not Status.ACTIVE:
         raise KeyDeleted(deleted_or_expired_message(held.create.expires_at_ms, now_ms))
     return held.create
@@ -323,13 +325,13 @@ class DocumentStore(Protocol):
 
     async def create(
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
-    ) -> Sequence[Result]:
+    ) -> Sequence[WriteResultOrError]:
         """Store records durably, and return the result of each. Errors are returned, not raised.
 
         If ``options.keyed`` is set, the ids come from idempotency keys, so a document may already
         exist. If its body is the same, the existing record is written again, so that a retry also
-        reaches the write quorum. If its body differs, the result is KeyReused. If it is deleted or
-        expired, the result is KeyDeleted.
+        reaches the write quorum. If its body differs, the result is IdempotencyKeyReused. If it is
+        deleted or expired, the result is KeyDeleted.
 
         WriteTimeout means that too few replicas acknowledged in time, so the outcome is unknown.
 
@@ -338,11 +340,11 @@ class DocumentStore(Protocol):
                 is set, all must be in one partition.
         """
 
-    async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
+    async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> ReadResult:
         """Read a document, merging the replicas' responses.
 
-        ``Fetched.record`` is None only if a majority of the replicas report it as absent. A local
-        read may complete without suspending.
+        ``ReadResult.record`` is None only if a majority of the replicas report it as absent. A
+        local read may complete without suspending.
 
         Raises:
             ReadTimeout: Too few replicas responded in time.
@@ -350,14 +352,14 @@ class DocumentStore(Protocol):
 
     async def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Stored:
+    ) -> WriteResult:
         """Store a record that has only a tombstone, without reading the document first.
 
         Raises:
             WriteTimeout: Fewer than W replicas acknowledged in time, so the outcome is unknown.
         """
 
-    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
+    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> TakeResult:
         """Return a document to at most one caller, and erase it.
 
         This always needs a majority of the replicas in every region. If nothing fails during the

@@ -16,7 +16,7 @@ _RANDOM_BUFFER_BYTES: Final = 4096
 _GC_THRESHOLD: Final = 50_000
 TERMINATION_SIGNALS: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 #: Signals for log rotation and certificate reloads. They kill a process that has no handler yet.
-_MAINTENANCE_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_LOG_AND_CERT_RELOAD_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class SystemClock:
@@ -30,7 +30,7 @@ class SystemClock:
 
     #: Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME advances while the machine is suspended
     #: (clock_gettime(2)).
-    elapsed_s = staticmethod(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
+    monotonic_with_suspend_s = staticmethod(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
 
 
 def exit_immediately(code: int) -> NoReturn:
@@ -48,7 +48,7 @@ def node_signals_blocked() -> Iterator[None]:
     for which that process has no handler (pid_namespaces(7)).
     """
     lost = TERMINATION_SIGNALS if os.getpid() == 1 else ()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, (*_MAINTENANCE_SIGNALS, *lost))
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, (*_LOG_AND_CERT_RELOAD_SIGNALS, *lost))
     try:
         yield
     finally:

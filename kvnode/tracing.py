@@ -30,14 +30,14 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from kvnode.log import Sampler
+from kvnode.log import LogRateLimiter
 from kvnode.ports import Clock, Entropy
 from kvnode.recent import RecentCache
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import TraceSettings
 
 #: Limits the mean number of requests between two sampled ones, which must fit a machine word.
-_SAMPLING_GAP_MAX: Final = 2**60
+_REQUESTS_BETWEEN_SAMPLES_MAX: Final = 2**60
 TRACE_ID_BYTES: Final = 16
 SPAN_ID_BYTES: Final = 8
 #: A context is a trace id followed by a span id. It is propagated to other nodes.
@@ -45,11 +45,11 @@ SPAN_CONTEXT_BYTES: Final = TRACE_ID_BYTES + SPAN_ID_BYTES
 #: The limit on contexts per message. A batch may hold records of many traces.
 SPAN_CONTEXTS_PER_MESSAGE_MAX: Final = 256
 #: The limits on spans in each of a ``TraceStore``'s two buffers, and in one trace.
-BUFFER_SPANS_MAX: Final = 8192
+SPANS_PER_BUFFER_MAX: Final = 8192
 TRACE_SPANS_MAX: Final = 512
 #: Room for the contexts of about 2,000 outbox entries. A region that is down for a day must not
 #: exhaust memory.
-_OUTBOX_CONTEXTS_BYTES_MAX: Final = 48 * 1024
+_OUTBOX_SPAN_CONTEXTS_BYTES_MAX: Final = 48 * 1024
 #: Smaller offsets between the clocks are ignored, because the wall clock is read in milliseconds.
 _CLOCK_OFFSET_TOLERANCE_US: Final = 2000
 
@@ -110,7 +110,7 @@ class OpenSpan:
     def span_id(self) -> bytes:
         return self.context[TRACE_ID_BYTES:]
 
-    def child(
+    def start_child(
         self, name: str, kind: SpanKind = "internal", **attributes: AttributeValue
     ) -> "OpenSpan":
         """Start a child span on this node. It may outlive its parent."""
@@ -172,7 +172,7 @@ class Tracer:
         self.entropy = entropy
         self.store = TraceStore()
         #: The context of the span that appended each outbox entry, by sequence number.
-        self.outbox_span_contexts: RecentCache[bytes] = RecentCache(_OUTBOX_CONTEXTS_BYTES_MAX)
+        self.outbox_span_contexts: RecentCache[bytes] = RecentCache(_OUTBOX_SPAN_CONTEXTS_BYTES_MAX)
         #: Called with every finished span.
         self.export: Callable[[Span], None] | None = None
         self.slow_threshold_s = settings.slow_ms / 1000
@@ -184,8 +184,8 @@ class Tracer:
         self.should_sample: Callable[[], bool] = chain.from_iterable(
             self._sampling_decisions()
         ).__next__
-        self._trace_limiter = Sampler(settings.per_s_max)
-        self._unsampled_span_limiter = Sampler(settings.per_s_max)
+        self._trace_limiter = LogRateLimiter(settings.per_s_max)
+        self._unsampled_span_limiter = LogRateLimiter(settings.per_s_max)
         self.span_count = 0
 
     def _sampling_decisions(self) -> Iterator[Iterable[bool]]:
@@ -196,7 +196,7 @@ class Tracer:
         """
         if not self._sample_ratio:
             yield repeat(False)
-        mean_gap = min(1 / self._sample_ratio, _SAMPLING_GAP_MAX)
+        mean_gap = min(1 / self._sample_ratio, _REQUESTS_BETWEEN_SAMPLES_MAX)
         gap = round(mean_gap)
         while True:
             yield repeat(False, gap - 1)
@@ -217,7 +217,7 @@ class Tracer:
         """
         return self._unsampled_span_limiter.admit(self.clock.monotonic_s()) is not None
 
-    def begin(
+    def begin_span(
         self,
         name: str,
         kind: SpanKind,
@@ -258,7 +258,7 @@ class Tracer:
             )
         starts = range(0, len(contexts), SPAN_CONTEXT_BYTES)
         parents = (contexts[start : start + SPAN_CONTEXT_BYTES] for start in starts)
-        return [self.begin(name, "server", parent=parent) for parent in parents]
+        return [self.begin_span(name, "server", parent=parent) for parent in parents]
 
     def record_span(self, span: Span) -> None:
         self.span_count += 1
@@ -278,7 +278,7 @@ class _TraceBuffer(dict[bytes, list[Span]]):
         self.setdefault(trace_id, []).extend(spans)
         self.span_count += len(spans)
         removed = {}
-        while self.span_count > BUFFER_SPANS_MAX:
+        while self.span_count > SPANS_PER_BUFFER_MAX:
             oldest = next(iter(self))
             removed[oldest] = self.pop(oldest)
             self.span_count -= len(removed[oldest])
@@ -310,14 +310,14 @@ class TraceStore:
         )
         if keep and buffer is self._recent_traces:
             self._trace_ids_to_retain.add(span.trace_id)
-        if len(self.trace(span.trace_id)) >= TRACE_SPANS_MAX:
+        if len(self.spans_of_trace(span.trace_id)) >= TRACE_SPANS_MAX:
             return
         for trace_id, spans in buffer.put(span.trace_id, [span]).items():
             if buffer is self._recent_traces and trace_id in self._trace_ids_to_retain:
                 self._trace_ids_to_retain.remove(trace_id)
                 self._slow_or_failed_traces.put(trace_id, spans)
 
-    def trace(self, trace_id: bytes) -> list[Span]:
+    def spans_of_trace(self, trace_id: bytes) -> list[Span]:
         return self._slow_or_failed_traces.get(trace_id) or self._recent_traces.get(trace_id, [])
 
     def traces(self) -> list[list[Span]]:
@@ -356,7 +356,7 @@ def find_requested_spans(tracer: Tracer, fields: list[Any]) -> list[Span]:
         raise TypeError(
             f"a TRACES request must have at most {TRACE_IDS_PER_REQUEST_MAX} trace ids, as bytes"
         )
-    found = [tracer.store.trace(trace_id) for trace_id in trace_ids]
+    found = [tracer.store.spans_of_trace(trace_id) for trace_id in trace_ids]
     if document_id:
         found += tracer.store.traces_of_document(format_document_id(document_id))
     return [span for spans in found for span in spans][:RESPONSE_SPANS_MAX]

@@ -22,7 +22,7 @@ import typer
 from cluster.backup.exporting import live_documents
 from cluster.backup.manifest import BackupError
 from cluster.backup.reading import Backup, open_backup
-from kvnode.views.backup import Line
+from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_time
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
@@ -44,7 +44,7 @@ def differences(expected: Backup, found: Backup, now_ms: int) -> Iterator[str]:
     """
     merged = heapq.merge(_partitions(expected, 0), _partitions(found, 1), key=itemgetter(0))
     for _, sides in groupby(merged, key=itemgetter(0)):
-        lines: tuple[dict[str, Line], dict[str, Line]] = ({}, {})
+        lines: tuple[dict[str, BackupLine], dict[str, BackupLine]] = ({}, {})
         for _, side, side_lines in sides:
             lines[side].update(side_lines)
         wanted, restored = lines
@@ -54,8 +54,8 @@ def differences(expected: Backup, found: Backup, now_ms: int) -> Iterator[str]:
         yield from (f"{line.id} is missing" for line in live_documents(wanted.values(), now_ms))
 
 
-def _partitions(backup: Backup, side: int) -> Iterator[tuple[int, int, dict[str, Line]]]:
-    for partition, lines in backup.by_partition():
+def _partitions(backup: Backup, side: int) -> Iterator[tuple[int, int, dict[str, BackupLine]]]:
+    for partition, lines in backup.newest_records_by_partition():
         yield partition, side, {line.id: line for line in live_documents(lines, 0)}
 
 

@@ -29,16 +29,16 @@ from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import peer_subject
-from kvnode.topology.ids import CLUSTER_HEADER
+from kvnode.topology.ids import CLUSTER_ID_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 
 _RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: A longer cluster id in a response is truncated for the error message.
-_CLUSTER_ID_CHARS_MAX: Final = 32
+_SHOWN_CLUSTER_ID_CHARS_MAX: Final = 32
 _REJECTION_STATUSES: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
 _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
 #: The text of a 401 or 403 response is truncated to this length for the error message.
-_REASON_CHARS_MAX: Final = 200
+_AUTH_ERROR_TEXT_CHARS_MAX: Final = 200
 _Response = TypeVar("_Response")
 #: Sends a request to one node, with a timeout in seconds. Raises NoResponse or Rejected.
 Request = Callable[[NodeSettings, float], _Response]
@@ -52,7 +52,7 @@ class _TLSContexts(NamedTuple):
     """The TLS contexts with which an operator connects to a node."""
 
     #: The context for the operations port, which serves the admin API.
-    operations_context: ssl.SSLContext
+    admin_api_context: ssl.SSLContext
     #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
     http_api_context: ssl.SSLContext
 
@@ -98,7 +98,7 @@ def copy_node_settings(node: NodeSettings, **changes: object) -> NodeSettings:
     return other
 
 
-def is_secure(node: NodeSettings) -> bool:
+def uses_tls(node: NodeSettings) -> bool:
     """Return whether a node is reached over TLS."""
     return _TLS_CONTEXTS_ATTRIBUTE in node.__dict__
 
@@ -111,7 +111,7 @@ def client_tls_context(node: NodeSettings) -> ssl.SSLContext | None:
 
 def base_url(node: NodeSettings, port: int) -> str:
     """Return the base URL of one of a node's ports."""
-    return f"{'https' if is_secure(node) else 'http'}://{host_and_port(node.host, port)}"
+    return f"{'https' if uses_tls(node) else 'http'}://{host_and_port(node.host, port)}"
 
 
 def connect(node: NodeSettings, port: int, timeout_s: float) -> http.client.HTTPConnection:
@@ -119,11 +119,11 @@ def connect(node: NodeSettings, port: int, timeout_s: float) -> http.client.HTTP
     contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
     if contexts is None:
         return http.client.HTTPConnection(node.host, port, timeout=timeout_s)
-    if port == node.http_port and contexts.http_api_context is not contexts.operations_context:
+    if port == node.http_port and contexts.http_api_context is not contexts.admin_api_context:
         return http.client.HTTPSConnection(
             node.host, port, timeout=timeout_s, context=contexts.http_api_context
         )
-    return _NodeConnection(node, port, timeout_s, contexts.operations_context)
+    return _NodeConnection(node, port, timeout_s, contexts.admin_api_context)
 
 
 class ResponseTimeout(TimeoutError):
@@ -202,14 +202,14 @@ def open_response(
     """
     connection = reuse or connect(node, node.ops_port, timeout_s)
     keep_open = False
-    headers = {CLUSTER_HEADER: node.cluster_id} if node.cluster_id else {}
+    headers = {CLUSTER_ID_HEADER: node.cluster_id} if node.cluster_id else {}
     try:
         connection.request(method, path, body, headers)
         response = connection.getresponse()
         # Nodes of older releases don't name their cluster.
-        cluster_id = response.getheader(CLUSTER_HEADER)
+        cluster_id = response.getheader(CLUSTER_ID_HEADER)
         if cluster_id and node.cluster_id and cluster_id != node.cluster_id:
-            raise WrongCluster(node, cluster_id[:_CLUSTER_ID_CHARS_MAX])
+            raise WrongCluster(node, cluster_id[:_SHOWN_CLUSTER_ID_CHARS_MAX])
         if response.status in (*_AUTH_ERROR_STATUSES, *_REJECTION_STATUSES):
             reason = response.read(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
             # Imported late, because the module imports asyncio.
@@ -219,7 +219,7 @@ def open_response(
                 raise AccessDenied(node, "it takes only TLS")
             if response.status in _REJECTION_STATUSES:
                 raise Rejected(reason)
-            reason = reason[:_REASON_CHARS_MAX].rstrip(".") or str(response.status)
+            reason = reason[:_AUTH_ERROR_TEXT_CHARS_MAX].rstrip(".") or str(response.status)
             raise AccessDenied(node, f"it does not accept this operator: {reason}")
         yield response
         keep_open = reuse is not None

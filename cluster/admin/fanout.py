@@ -7,7 +7,7 @@ from typing import Final, Generic, TypeVar
 from cluster.admin.api import AccessDenied, NoResponse, Request, WrongCluster, post
 from cluster.errors import EXIT_UNREACHABLE, CommandError
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.rejections import remedy
+from kvnode.views.rejections import advice_for_rejection
 
 _Result = TypeVar("_Result")
 _Item = TypeVar("_Item")
@@ -89,7 +89,7 @@ def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Un
                 "clusters different ports."
             )
         if isinstance(reason, AccessDenied):
-            return Unreachable(f"{reason}; {remedy(reason.reason)}.")
+            return Unreachable(f"{reason}; {advice_for_rejection(reason.reason)}.")
     tried = ", ".join(node.id for node in nodes)
     return Unreachable(f"no node responds (tried {tried}). Check the cluster with `stele status`.")
 

@@ -11,11 +11,11 @@ from typing import Final
 
 from cluster.admin.api import ResponseTimeout, WrongNode
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.catalog import Code
+from kvnode.views.catalog import FindingCode
 from kvnode.views.findings import Finding, make_finding
 
 #: The finding code for each type of request error. The first match counts.
-_FINDING_CODES: Final[Mapping[type[Exception], Code]] = {
+_FINDING_CODE_BY_ERROR_TYPE: Final[Mapping[type[Exception], FindingCode]] = {
     ConnectionRefusedError: "down",
     WrongNode: "moved",
     ResponseTimeout: "swallowed",
@@ -26,10 +26,10 @@ _FINDING_CODES: Final[Mapping[type[Exception], Code]] = {
 }
 
 
-def connection_finding(node: NodeSettings, error: BaseException | None) -> Finding:
+def diagnose_connection_error(node: NodeSettings, error: BaseException | None) -> Finding:
     """Return the problem that ``stele doctor`` reports after a request to a remote node failed."""
-    codes = (code for kind, code in _FINDING_CODES.items() if isinstance(error, kind))
-    code: Code = next(codes, "silent")
+    codes = (code for kind, code in _FINDING_CODE_BY_ERROR_TYPE.items() if isinstance(error, kind))
+    code: FindingCode = next(codes, "silent")
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
         code = "no-route"
     reason = str(error or "reason unknown")

@@ -52,9 +52,10 @@ def newest_layout_view(views: Sequence[LayoutView]) -> LayoutView:
     Each view is one node's report. Views from nodes that are not members of the region are used
     only if no member responded.
     """
-    members = [view for view in views if view.node in view.own_layout.ids]
+    members = [view for view in views if view.node in view.own_region_layout.ids]
     return max(
-        members or views, key=lambda view: (view.own_layout.epoch, len(view.own_layout.members))
+        members or views,
+        key=lambda view: (view.own_region_layout.epoch, len(view.own_region_layout.members)),
     )
 
 
@@ -77,7 +78,7 @@ def fetch_layout_views(settings: ClusterSettings, region: str) -> list[LayoutVie
 
 def layout_change_initiator(settings: ClusterSettings, region: str) -> NodeSettings:
     """Return the node that starts a region's layout changes. Raises Unreachable or UsageError."""
-    return find_node(settings, fetch_current_layout(settings, region).initiating_node)
+    return find_node(settings, fetch_current_layout(settings, region).change_initiator_node)
 
 
 def follow_layout_change(
@@ -92,7 +93,7 @@ def follow_layout_change(
     def poll_progress() -> JobProgress | None:
         views = fetch_layout_views(settings, region)
         view = newest_layout_view(views)
-        if view.own_layout.is_stable and view.own_layout.epoch > after:
+        if view.own_region_layout.is_stable and view.own_region_layout.epoch > after:
             return None
         total = max(view.moves_total for view in views)
         return f"region {region}: {describe_phase(view)}", count_moved_replicas(views), total

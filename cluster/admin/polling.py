@@ -7,8 +7,8 @@ import time
 
 from cluster.admin.api import NoResponse, get
 from cluster.admin.fanout import map_in_threads, try_request
-from cluster.admin.findings import connection_finding
-from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX, Snapshot
+from cluster.admin.findings import diagnose_connection_error
+from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX, NodeStatusSnapshot
 from kvnode.views.poller import PolledNode, Poller
 
 
@@ -24,7 +24,7 @@ def poll_events(poller: Poller) -> tuple[dict[str, list[str]], dict[str, NoRespo
     lines: dict[str, list[str]] = {name: [] for name in poller.nodes}
 
     def fetch_pages(polled: PolledNode) -> NoResponse | None:
-        while isinstance(response := _poll_node(poller, polled), Snapshot):
+        while isinstance(response := _poll_node(poller, polled), NodeStatusSnapshot):
             lines[polled.node.id] += [event.line for event in response.events]
             if len(response.events) < EVENTS_PER_RESPONSE_MAX:
                 return None
@@ -34,10 +34,10 @@ def poll_events(poller: Poller) -> tuple[dict[str, list[str]], dict[str, NoRespo
     return lines, {name: error for name, error in errors if error is not None}
 
 
-def _poll_node(poller: Poller, polled: PolledNode) -> Snapshot | NoResponse:
-    response = try_request(polled.node, get(poller.request_path(polled), Snapshot))
+def _poll_node(poller: Poller, polled: PolledNode) -> NodeStatusSnapshot | NoResponse:
+    response = try_request(polled.node, get(poller.request_path(polled), NodeStatusSnapshot))
     if isinstance(response, NoResponse):
-        polled.clear(connection_finding(polled.node, response.__cause__))
+        polled.discard_snapshot(diagnose_connection_error(polled.node, response.__cause__))
     else:
-        polled.record(response, time.monotonic())
+        polled.record_snapshot(response, time.monotonic())
     return response

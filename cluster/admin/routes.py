@@ -6,19 +6,19 @@ from urllib.parse import quote
 
 from cluster.admin.api import Request, get, post
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.backup import Entry
+from kvnode.views.backup import AccessEntry
 from kvnode.views.layout import LayoutView
 from kvnode.views.nodes import (
-    AccessView,
+    DocumentReplicasView,
     HintsView,
     NodeStatus,
-    OwnersView,
     Quota,
     Readiness,
     RecoveredDocumentView,
     RegionsView,
     RingView,
     Token,
+    TokensAndQuotasView,
 )
 from kvnode.views.traces import TracesView
 
@@ -33,9 +33,9 @@ ring_request = get("/admin/ring", RingView)
 #: The node's view of every region's layout.
 layout_request = get("/admin/layout", LayoutView)
 #: The node's view of regions that were declared gone or readmitted.
-regions_request = get("/admin/regions", RegionsView)
+region_states_request = get("/admin/regions", RegionsView)
 #: Issued and revoked tokens, and tenant quotas.
-tokens_and_quotas_request = get("/admin/tokens", AccessView)
+tokens_and_quotas_request = get("/admin/tokens", TokensAndQuotasView)
 
 
 def fetch_node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) -> NodeStatus:
@@ -57,16 +57,18 @@ def traces_request(query: str) -> Request[TracesView]:
     return get(f"/admin/traces{query}", TracesView)
 
 
-def owners_request(document_id: str, tenant: str) -> Request[OwnersView]:
+def document_replicas_request(document_id: str, tenant: str) -> Request[DocumentReplicasView]:
     """Build the request that lists a document's replicas.
 
     If ``tenant`` is given, ``document_id`` is the id that the tenant's clients use. Otherwise it is
     the internal id under which the nodes store the document.
     """
-    return get(_tenant_path(tenant, "owners", document_id), OwnersView)
+    return get(_tenant_path(tenant, "owners", document_id), DocumentReplicasView)
 
 
-def recover_request(document_id: str, tenant: str, user: str) -> Request[RecoveredDocumentView]:
+def recover_document_request(
+    document_id: str, tenant: str, user: str
+) -> Request[RecoveredDocumentView]:
     """Build the request to recover a deleted document. ``user`` is recorded in the log."""
     return post(_tenant_path(tenant, "recover", document_id), RecoveredDocumentView, {"by": user})
 
@@ -81,16 +83,16 @@ def new_token_request(name: str, allow: Sequence[str], tenant: str, days: float)
     return post("/admin/tokens", Token, body)
 
 
-def revoke_token_request(name: str) -> Request[AccessView]:
+def revoke_token_request(name: str) -> Request[TokensAndQuotasView]:
     """Build the request that revokes all tokens with this name."""
-    return post(f"/admin/tokens/{quote(name, safe='')}", AccessView, method="DELETE")
+    return post(f"/admin/tokens/{quote(name, safe='')}", TokensAndQuotasView, method="DELETE")
 
 
-def set_quota_request(tenant: str, quota: Quota) -> Request[AccessView]:
+def set_quota_request(tenant: str, quota: Quota) -> Request[TokensAndQuotasView]:
     """Build the request that sets a tenant's rate limits."""
-    return post(f"/admin/tenants/{quote(tenant, safe='')}", AccessView, quota)
+    return post(f"/admin/tenants/{quote(tenant, safe='')}", TokensAndQuotasView, quota)
 
 
-def restore_tokens_and_quotas_request(entries: Sequence[Entry]) -> Request[dict[str, Any]]:
+def restore_tokens_and_quotas_request(entries: Sequence[AccessEntry]) -> Request[dict[str, Any]]:
     """Build the request that restores tokens and tenant quotas from a backup."""
     return post("/admin/access", dict[str, Any], entries)

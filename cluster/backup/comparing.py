@@ -56,39 +56,39 @@ from msgspec.structs import replace
 
 from cluster.backup.index import ERASED_IDS_FAMILY, Index, RecordDigests
 from cluster.backup.manifest import describe_cluster_mismatch
-from cluster.backup.nodes import NodeFailed, Nodes
-from cluster.backup.reading import Backup, decode_line
+from cluster.backup.nodes import NodeConnectionPool, NodeFailed
+from cluster.backup.reading import Backup, decode_backup_line
 from cluster.backup.storage import BackupError
-from kvnode.codec import VERSION
+from kvnode.codec import NEWEST_RECORD_VERSION
 from kvnode.topology.ids import format_document_id, partition_of
 from kvnode.views.backup import (
     DELETED,
     EXPIRING,
     IDS_PER_REQUEST_MAX,
     LASTING,
+    BackupLine,
+    BackupPage,
+    BackupPageRequest,
+    BackupRow,
     HintedWritesRequest,
-    Line,
-    PageRequest,
+    MerkleTreeDigests,
+    MerkleTreeRange,
+    MerkleTreesRequest,
+    MerkleTreesResponse,
     RecordsRequest,
-    Row,
-    Rows,
-    Tree,
-    TreeRange,
-    Trees,
-    TreesRequest,
 )
 
 _DIGEST_BYTES: Final = 8
 #: The limit on tree ranges per request.
 _RANGES_PER_REQUEST_MAX: Final = 1024
 #: The allowance for clock error in the timestamps of records, which nodes assign.
-CLOCK_SKEW_MS: Final = 10_000
+CLOCK_SKEW_ALLOWANCE_MS: Final = 10_000
 #: The time at which backed-up documents are assumed to have been live if no run has read their
 #: partition completely. It is one day after the Unix epoch: earlier than any delete, but still
 #: positive after a request timeout is subtracted.
 _TIME_BEFORE_ANY_DELETE_MS: Final = 86_400_000
 #: The number of partitions that ``compare_with_cluster`` processes at a time.
-_PARTITIONS_PER_GROUP: Final = 16
+_PARTITIONS_PER_COMPARISON: Final = 16
 #: The limit on missing documents that are listed by id.
 _LISTED_MISSING_IDS_MAX: Final = 10
 
@@ -97,27 +97,28 @@ _LISTED_MISSING_IDS_MAX: Final = 10
 class Comparison:
     """Compares some partitions of a backup with the cluster.
 
-    Each record that the backup lacks is passed to ``write_line``.
+    Each record that the backup lacks is passed to ``write_record_json``.
     """
 
-    nodes: Nodes
+    nodes: NodeConnectionPool
     #: The backup's index before this run.
-    index: Index
+    backup_index: Index
     partitions: Sequence[int]
     #: Receives the partition and the JSON of each new line.
-    write_line: Callable[[int, bytes], None]
+    write_record_json: Callable[[int, bytes], None]
 
     def __post_init__(self) -> None:
         self._cluster_info = self.nodes.cluster_info
         self._digests_by_partition = {
-            partition: self.index.range_digests(partition) for partition in self.partitions
+            partition: self.backup_index.tree_range_digests(partition)
+            for partition in self.partitions
         }
-        self._records_by_range: dict[TreeRange, RecordDigests] = {}
+        self._records_by_range: dict[MerkleTreeRange, RecordDigests] = {}
         #: The ids of the tombstones in the loaded tree ranges.
         self._deleted_ids: set[bytes] = set()
         #: The subset of ``_deleted_ids`` that was erased.
         self._erased_ids: set[bytes] = set()
-        self._changed_ranges: set[TreeRange] = set()
+        self._changed_ranges: set[MerkleTreeRange] = set()
         #: The number of the oldest time bucket that no replica has dropped, by partition and kind
         #: of bucket (EXPIRING or DELETED).
         self._oldest_retained_time_bucket: Counter[tuple[int, int]] = Counter()
@@ -126,20 +127,20 @@ class Comparison:
         #: The nodes that could not be read completely, each with the reason.
         self.errors_by_node: dict[str, str] = {}
         #: For each tree range and backed-up document id, the number of nodes that lack the record.
-        self._nodes_lacking_record_counts: defaultdict[TreeRange, Counter[bytes]] = defaultdict(
-            Counter
+        self._nodes_lacking_record_counts: defaultdict[MerkleTreeRange, Counter[bytes]] = (
+            defaultdict(Counter)
         )
         #: The ids of expired documents that were not added to the backup (rule 5).
         self._expired_ids: set[bytes] = set()
         #: The tree range of each record that nodes returned in this run.
-        self._current_range_by_id: dict[bytes, TreeRange] = {}
+        self._current_range_by_id: dict[bytes, MerkleTreeRange] = {}
         #: The ids of documents that the cluster has lost (rule 4).
         self.lost_ids: set[bytes] = set()
         #: The partitions with documents whose state the replicas could not determine.
         self.partitions_with_unresolved_documents: set[int] = set()
 
     async def run(self) -> None:
-        """Compare the backup with the nodes, and pass each new line to ``write_line``.
+        """Compare the backup with the nodes, and pass each new line to ``write_record_json``.
 
         Call it again to retry after a node has failed.
         """
@@ -153,8 +154,10 @@ class Comparison:
             trees[node] = [tree for tree in node_trees if tree.is_serving]
             if any(tree.is_fenced for tree in node_trees):
                 self.errors_by_node[node] = "its replicas are suspect and are being repaired"
-        self._drop_past_buckets([tree for node_trees in trees.values() for tree in node_trees])
-        await self._read_new_partitions(trees)
+        self._drop_expired_time_buckets(
+            [tree for node_trees in trees.values() for tree in node_trees]
+        )
+        await self._download_partitions_not_in_backup(trees)
         for node, node_trees in trees.items():
             with self._catch_node_failure(node):
                 await self._compare_with_node(node, node_trees)
@@ -192,7 +195,7 @@ class Comparison:
             if partition in self.partitions_with_unresolved_documents or not has_quorum(read)
         ]
 
-    def changed_ranges(self) -> dict[TreeRange, RecordDigests]:
+    def changed_tree_ranges(self) -> dict[MerkleTreeRange, RecordDigests]:
         """Return the Merkle tree ranges that this run changed, sorted, each with its records."""
         return {
             tree_range: {
@@ -213,20 +216,22 @@ class Comparison:
         except NodeFailed as error:
             self.errors_by_node[node] = str(error)
 
-    async def _fetch_trees(self, *, leaves: bool) -> dict[str, list[Tree]]:
-        trees: dict[str, list[Tree]] = {node: [] for node in self.nodes.available_nodes()}
-        request = TreesRequest(list(self._digests_by_partition), leaves)
+    async def _fetch_trees(self, *, leaves: bool) -> dict[str, list[MerkleTreeDigests]]:
+        trees: dict[str, list[MerkleTreeDigests]] = {
+            node: [] for node in self.nodes.available_nodes()
+        }
+        request = MerkleTreesRequest(list(self._digests_by_partition), leaves)
 
         async def fetch(node: str) -> None:
             with self._catch_node_failure(node):
-                trees[node] = (await self.nodes.query(node, request, Trees)).trees
+                trees[node] = (await self.nodes.query(node, request, MerkleTreesResponse)).trees
 
         await asyncio.gather(*map(fetch, trees))
         return trees
 
-    async def _fetch_hinted_records(self) -> dict[str, list[Row]]:
+    async def _fetch_hinted_records(self) -> dict[str, list[BackupRow]]:
         """Fetch from each node the records that it stores as hints for other nodes."""
-        hinted: defaultdict[str, list[Row]] = defaultdict(list)
+        hinted: defaultdict[str, list[BackupRow]] = defaultdict(list)
         for node, trees in (await self._fetch_trees(leaves=False)).items():
             for tree in trees:
                 if tree.has_hints:
@@ -237,18 +242,18 @@ class Comparison:
                             hinted[node] += [
                                 row
                                 for row in page
-                                if self._is_current_range(self._range_of_row(row))
+                                if self._is_tree_range_retained(self._tree_range_of_record(row))
                             ]
         return hinted
 
     async def _fetch_pages(
-        self, node: str, request: HintedWritesRequest | PageRequest
-    ) -> AsyncIterator[list[Row]]:
+        self, node: str, request: HintedWritesRequest | BackupPageRequest
+    ) -> AsyncIterator[list[BackupRow]]:
         """Yield all pages of the response to a request. Raises NodeFailed."""
         while True:
-            response = await self.nodes.query(node, request, Rows)
+            response = await self.nodes.query(node, request, BackupPage)
             yield response.rows
-            if isinstance(request, PageRequest) and response.remaining_ranges:
+            if isinstance(request, BackupPageRequest) and response.remaining_ranges:
                 request = replace(
                     request, tree_ranges=response.remaining_ranges, after=response.after
                 )
@@ -259,7 +264,7 @@ class Comparison:
 
     # Comparing ----------------------------------------------------------------------------------
 
-    def _drop_past_buckets(self, trees: Iterable[Tree]) -> None:
+    def _drop_expired_time_buckets(self, trees: Iterable[MerkleTreeDigests]) -> None:
         """Remove past time buckets from the backup's index (rule 5).
 
         A time bucket groups records by their expiry or purge time. It is removed as soon as any
@@ -276,30 +281,32 @@ class Comparison:
                 )
         for digests in self._digests_by_partition.values():
             for tree_range in [
-                tree_range for tree_range in digests if not self._is_current_range(tree_range)
+                tree_range for tree_range in digests if not self._is_tree_range_retained(tree_range)
             ]:
                 self._records_by_range[tree_range] = {}
                 self._changed_ranges.add(tree_range)
                 del digests[tree_range]
-                if tree_range.family == DELETED and self.index.record_count(
-                    erased_range := _erased_ids_range_for(tree_range)
+                if tree_range.family == DELETED and self.backup_index.record_count(
+                    erased_range := _index_range_of_erased_ids(tree_range)
                 ):
                     self._records_by_range[erased_range] = {}
                     self._changed_ranges.add(erased_range)
 
-    def _is_current_range(self, tree_range: TreeRange) -> bool:
+    def _is_tree_range_retained(self, tree_range: MerkleTreeRange) -> bool:
         """Return False for a time bucket that the nodes have dropped, and True for other ranges."""
         return (
-            tree_range.number
+            tree_range.first_leaf_or_bucket
             >= self._oldest_retained_time_bucket[tree_range.partition, tree_range.family]
         )
 
-    async def _read_new_partitions(self, trees: dict[str, list[Tree]]) -> None:
+    async def _download_partitions_not_in_backup(
+        self, trees: dict[str, list[MerkleTreeDigests]]
+    ) -> None:
         """Download each partition that is not in the backup yet from one of its replicas.
 
         Different partitions come from different replicas, to spread the load.
         """
-        owners: defaultdict[int, list[tuple[str, Tree]]] = defaultdict(list)
+        owners: defaultdict[int, list[tuple[str, MerkleTreeDigests]]] = defaultdict(list)
         for node, node_trees in trees.items():
             for tree in node_trees:
                 if not self._digests_by_partition[tree.partition]:
@@ -307,24 +314,27 @@ class Comparison:
         for partition, candidates in owners.items():
             node, tree = candidates[partition % len(candidates)]
             width = len(tree.leaf_digests) // _DIGEST_BYTES
-            ranges = [TreeRange(partition, LASTING, partition * width, width)]
+            ranges = [MerkleTreeRange(partition, LASTING, partition * width, width)]
             ranges += [
                 tree_range
-                for tree_range in self._range_digests(tree)
+                for tree_range in self._digests_by_tree_range(tree)
                 if tree_range.family != LASTING
             ]
             with self._catch_node_failure(node):
                 async for rows in self._fetch_pages(
-                    node, PageRequest(ranges, include_lines=True, record_version=VERSION)
+                    node,
+                    BackupPageRequest(
+                        ranges, include_json_lines=True, record_version=NEWEST_RECORD_VERSION
+                    ),
                 ):
                     for row in rows:
                         self._add_record(row)
 
-    async def _compare_with_node(self, node: str, trees: Iterable[Tree]) -> None:
-        differing: list[TreeRange] = []
+    async def _compare_with_node(self, node: str, trees: Iterable[MerkleTreeDigests]) -> None:
+        differing: list[MerkleTreeRange] = []
         for tree in trees:
             node_digests, backup_digests = (
-                self._range_digests(tree),
+                self._digests_by_tree_range(tree),
                 self._digests_by_partition[tree.partition],
             )
             differing += [
@@ -338,10 +348,10 @@ class Comparison:
                 self._load_backup_records(tree_range)
         for start in range(0, len(differing), _RANGES_PER_REQUEST_MAX):
             ranges = differing[start : start + _RANGES_PER_REQUEST_MAX]
-            listed: dict[TreeRange, RecordDigests] = {tree_range: {} for tree_range in ranges}
-            async for rows in self._fetch_pages(node, PageRequest([*ranges])):
+            listed: dict[MerkleTreeRange, RecordDigests] = {tree_range: {} for tree_range in ranges}
+            async for rows in self._fetch_pages(node, BackupPageRequest([*ranges])):
                 for row in rows:
-                    listed.setdefault(self._range_of_row(row), {})[row.id] = row.digest
+                    listed.setdefault(self._tree_range_of_record(row), {})[row.id] = row.digest
             differing_ids: list[bytes] = []
             for tree_range, on_node in listed.items():
                 in_backup = self._load_backup_records(tree_range)
@@ -363,13 +373,13 @@ class Comparison:
         """
         #: The ids to query, by node and by the time up to which the backup has every deletion.
         queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
-        old_ranges_by_id: defaultdict[bytes, list[TreeRange]] = defaultdict(list)
+        old_ranges_by_id: defaultdict[bytes, list[MerkleTreeRange]] = defaultdict(list)
         for tree_range, absence_counts in self._nodes_lacking_record_counts.items():
             read = self.nodes_read_by_partition[tree_range.partition]
             # Purged content is removed from the backup, so a cluster that has lost its disks must
             # not be mistaken for one that has purged, even without a complete layer.
             alive_ms = max(
-                self.index.deletions_complete_to_ms(tree_range.partition),
+                self.backup_index.deletions_complete_to_ms(tree_range.partition),
                 _TIME_BEFORE_ANY_DELETE_MS,
             )
             if tree_range.family == DELETED:
@@ -395,25 +405,27 @@ class Comparison:
             if (is_replaced or document_id in purged) and any(
                 tree_range.family != DELETED for tree_range in ranges
             ):
-                line = Line(format_document_id(document_id), purged=True)
-                self.write_line(self._partition_of(document_id), msgspec.json.encode(line))
+                line = BackupLine(format_document_id(document_id), purged=True)
+                self.write_record_json(self._partition_of(document_id), msgspec.json.encode(line))
             current_range = self._current_range_by_id.get(document_id)
             for tree_range in ranges:
                 is_gone = document_id in purged or current_range not in (None, tree_range)
                 if is_gone and document_id in self._load_backup_records(tree_range):
                     self._set_record_digest(tree_range, document_id, None)
 
-    def _range_digests(self, tree: Tree) -> dict[TreeRange, int]:
+    def _digests_by_tree_range(self, tree: MerkleTreeDigests) -> dict[MerkleTreeRange, int]:
         """Return a digest for each non-empty leaf and current time bucket of a Merkle tree."""
         width = len(tree.leaf_digests) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaf_digests)
         leaves = enumerate(digests, tree.partition * width)
         ranges = {
-            TreeRange(tree.partition, LASTING, leaf): digest for leaf, digest in leaves if digest
+            MerkleTreeRange(tree.partition, LASTING, leaf): digest
+            for leaf, digest in leaves
+            if digest
         }
-        for family, number, digest in tree.buckets:
-            tree_range = TreeRange(tree.partition, family, number)
-            if self._is_current_range(tree_range):
+        for family, number, digest in tree.time_bucket_digests:
+            tree_range = MerkleTreeRange(tree.partition, family, number)
+            if self._is_tree_range_retained(tree_range):
                 ranges[tree_range] = digest
         return ranges
 
@@ -433,16 +445,18 @@ class Comparison:
         start = 0
         while start < len(differing_ids):
             ids = differing_ids[start : start + IDS_PER_REQUEST_MAX]
-            response = await self.nodes.query(node, RecordsRequest([*ids], alive_ms, VERSION), Rows)
+            response = await self.nodes.query(
+                node, RecordsRequest([*ids], alive_ms, NEWEST_RECORD_VERSION), BackupPage
+            )
             ids = ids[: len(ids) - response.skipped_id_count]
             start += len(ids)
             absent.update(response.absent_ids)
-            self.lost_ids.update(response.lost_ids)
+            self.lost_ids.update(response.lost_document_ids)
             for row in response.rows:
                 self._add_record(row)
             resolved = {
                 *response.absent_ids,
-                *response.lost_ids,
+                *response.lost_document_ids,
                 *(row.id for row in response.rows),
             }
             self.partitions_with_unresolved_documents |= {
@@ -457,32 +471,32 @@ class Comparison:
     def _partition_of(self, document_id: bytes) -> int:
         return partition_of(document_id, self._cluster_info.partitions)
 
-    def _range_of_row(self, row: Row) -> TreeRange:
-        return TreeRange(self._partition_of(row.id), row.family, row.number)
+    def _tree_range_of_record(self, row: BackupRow) -> MerkleTreeRange:
+        return MerkleTreeRange(self._partition_of(row.id), row.family, row.leaf_or_bucket_number)
 
-    def _load_backup_records(self, tree_range: TreeRange) -> RecordDigests:
+    def _load_backup_records(self, tree_range: MerkleTreeRange) -> RecordDigests:
         """Return the backup's records in a Merkle tree range, loading them on first use.
 
         The result is the cached dictionary, which the caller may modify.
         """
         if tree_range not in self._records_by_range:
-            self._records_by_range[tree_range] = self.index.records(tree_range)
+            self._records_by_range[tree_range] = self.backup_index.records(tree_range)
             if tree_range.family == DELETED:
                 self._deleted_ids.update(self._records_by_range[tree_range])
                 self._erased_ids.update(
-                    self._load_backup_records(_erased_ids_range_for(tree_range))
+                    self._load_backup_records(_index_range_of_erased_ids(tree_range))
                 )
         return self._records_by_range[tree_range]
 
-    def _is_in_backup(self, row: Row) -> bool:
-        return self._load_backup_records(self._range_of_row(row)).get(row.id) == row.digest
+    def _is_in_backup(self, row: BackupRow) -> bool:
+        return self._load_backup_records(self._tree_range_of_record(row)).get(row.id) == row.digest
 
-    def _add_record(self, row: Row) -> None:
+    def _add_record(self, row: BackupRow) -> None:
         """Add a record to the backup, unless the backup has it already or has a newer state."""
-        tree_range = self._range_of_row(row)
+        tree_range = self._tree_range_of_record(row)
         if tree_range.family != DELETED and row.id in self._deleted_ids:
             return
-        is_erased = tree_range.family == DELETED and decode_line(row.line).erased
+        is_erased = tree_range.family == DELETED and decode_backup_line(row.json_line).erased
         is_known = self._is_in_backup(row)
         if row.id in self._erased_ids and not (is_erased or is_known):
             return
@@ -494,26 +508,31 @@ class Comparison:
             self._expired_ids.add(row.id)
             self._set_record_digest(tree_range, row.id, row.digest, changed=False)
             return
-        self.write_line(tree_range.partition, row.line)
-        if self._is_current_range(tree_range):
+        self.write_record_json(tree_range.partition, row.json_line)
+        if self._is_tree_range_retained(tree_range):
             self._set_record_digest(tree_range, row.id, row.digest)
             if is_erased:
                 self._erased_ids.add(row.id)
-                self._load_backup_records(_erased_ids_range_for(tree_range))[row.id] = 0
-                self._changed_ranges.add(_erased_ids_range_for(tree_range))
+                self._load_backup_records(_index_range_of_erased_ids(tree_range))[row.id] = 0
+                self._changed_ranges.add(_index_range_of_erased_ids(tree_range))
 
-    def _is_expired_and_not_in_backup(self, row: Row) -> bool:
+    def _is_expired_and_not_in_backup(self, row: BackupRow) -> bool:
         """Return whether a document has expired and is not in the backup yet."""
         now_ms = self._cluster_info.now_ms
         if (
-            row.number > now_ms // self._cluster_info.bucket_ms
-            or row.id in self._load_backup_records(self._range_of_row(row))
+            row.leaf_or_bucket_number > now_ms // self._cluster_info.bucket_ms
+            or row.id in self._load_backup_records(self._tree_range_of_record(row))
         ):
             return False
-        return decode_line(row.line).expires_at_ms <= now_ms
+        return decode_backup_line(row.json_line).expires_at_ms <= now_ms
 
     def _set_record_digest(
-        self, tree_range: TreeRange, document_id: bytes, digest: int | None, *, changed: bool = True
+        self,
+        tree_range: MerkleTreeRange,
+        document_id: bytes,
+        digest: int | None,
+        *,
+        changed: bool = True,
     ) -> None:
         """Set a record's digest in a Merkle tree range. If ``digest`` is None, remove the record.
 
@@ -534,7 +553,7 @@ class Comparison:
             self._changed_ranges.add(tree_range)
 
 
-def _erased_ids_range_for(bucket: TreeRange) -> TreeRange:
+def _index_range_of_erased_ids(bucket: MerkleTreeRange) -> MerkleTreeRange:
     """Return the index range that lists which tombstones in ``bucket`` are of erased documents."""
     return replace(bucket, family=ERASED_IDS_FAMILY)
 
@@ -559,7 +578,7 @@ class Differences(msgspec.Struct):
 
 
 async def compare_with_cluster(
-    nodes: Nodes, backup: Backup, report: Callable[[int], None] = lambda _: None
+    nodes: NodeConnectionPool, backup: Backup, report: Callable[[int], None] = lambda _: None
 ) -> Differences:
     """Compare a backup with the live cluster, without changing either.
 
@@ -575,10 +594,10 @@ async def compare_with_cluster(
             f"{mismatch}. Use --cluster to select the cluster that this backup was taken from."
         )
     index = Index(backup.storage, manifest.layers)
-    known_to_ms = manifest.complete_to_ms - CLOCK_SKEW_MS
+    known_to_ms = manifest.complete_to_ms - CLOCK_SKEW_ALLOWANCE_MS
 
     def count_difference(_: int, text: bytes) -> None:
-        line = decode_line(text)
+        line = decode_backup_line(text)
         if line.purged:
             differences.purged += 1
         elif max(line.created_at_ms, line.deleted_at_ms or 0) >= known_to_ms:
@@ -588,8 +607,8 @@ async def compare_with_cluster(
             if len(differences.first) < _LISTED_MISSING_IDS_MAX:
                 differences.first.append(line.id)
 
-    for first in range(0, manifest.partitions, _PARTITIONS_PER_GROUP):
-        partitions = range(first, min(first + _PARTITIONS_PER_GROUP, manifest.partitions))
+    for first in range(0, manifest.partitions, _PARTITIONS_PER_COMPARISON):
+        partitions = range(first, min(first + _PARTITIONS_PER_COMPARISON, manifest.partitions))
         comparison = Comparison(nodes, index, partitions, count_difference)
         await comparison.run()
         differences.lost += len(comparison.lost_ids)

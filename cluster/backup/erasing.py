@@ -33,15 +33,21 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import ERASED_IDS_FAMILY, Index, IndexWriter, RecordDigests, read_ranges
-from cluster.backup.manifest import File, Layer, Manifest, Part
-from cluster.backup.reading import Backup, check_file, document_id_of, read_lines
+from cluster.backup.index import (
+    ERASED_IDS_FAMILY,
+    Index,
+    IndexWriter,
+    RecordDigests,
+    read_tree_ranges,
+)
+from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest
+from cluster.backup.reading import Backup, document_id_of, read_lines, verify_size_and_checksum
 from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, BackupError, Storage
 from cluster.backup.writing import commit_file, earliest_nonzero_time, write_file
 from cluster.zstd import zstd
-from kvnode.replica.hashtree import digest_of, tail_of
+from kvnode.replica.hashtree import digest_of, leaf_number_of
 from kvnode.services.backup.lines import line_to_record
-from kvnode.views.backup import DELETED, EXPIRING, LASTING, Line, TreeRange
+from kvnode.views.backup import DELETED, EXPIRING, LASTING, BackupLine, MerkleTreeRange
 
 _FILE_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
 _NO_DIGESTS: Final[frozenset[int]] = frozenset()
@@ -49,16 +55,20 @@ _NO_DIGESTS: Final[frozenset[int]] = frozenset()
 
 def remove_obsolete_content(
     storage: Storage, manifest: Manifest, now_ms: int
-) -> tuple[list[Layer], int]:
+) -> tuple[list[BackupLayer], int]:
     """Remove the content of erased, expired and purged documents from a backup's files.
 
     Returns the updated layers for the manifest, and the number of records whose content was
     removed.
     """
     erasure = _ObsoleteContentRemover(storage, manifest, now_ms)
-    erasure.plan()
+    erasure.find_obsolete_content()
     layers = [
-        replace(layer, parts=[*map(erasure.rewrite_part, layer.parts)], erasure_applied=True)
+        replace(
+            layer,
+            parts=[*map(erasure.rewrite_data_and_index_files, layer.parts)],
+            erasure_applied=True,
+        )
         if layer.kind == "records"
         else layer
         for layer in manifest.layers
@@ -69,8 +79,8 @@ def remove_obsolete_content(
 class _ObsoleteContentRemover:
     """Removes erased, expired and purged content from a backup.
 
-    Call ``plan`` once to find that content. Then call ``rewrite_part`` for each ``Part`` (a data
-    file and its index file).
+    Call ``find_obsolete_content`` once to find that content. Then call
+    ``rewrite_data_and_index_files`` for each ``LayerPart`` (a data file and its index file).
     """
 
     def __init__(self, storage: Storage, manifest: Manifest, now_ms: int) -> None:
@@ -89,27 +99,29 @@ class _ObsoleteContentRemover:
         #: The data files and index files that hold expired or purged records.
         self._files_to_rewrite: set[str] = set()
         #: For each data file that was read, the next time at which a document in it may expire or
-        #: be purged. This time becomes ``Part.review_at_ms``.
+        #: be purged. This time becomes ``LayerPart.review_at_ms``.
         self._next_expiry_check_ms_by_data_file: dict[str, int] = {}
         self.removed_content_count = 0
 
-    def plan(self) -> None:
+    def find_obsolete_content(self) -> None:
         """Find the files that hold erased, expired or purged content, without changing any."""
         pending = [*dropwhile(lambda layer: layer.erasure_applied, self._layers)]
         changed = {part.index.name for layer in pending for part in layer.parts}
         new = Backup(self._storage, replace(self._manifest, layers=pending))
-        for partition, lines in new.by_partition():
+        for partition, lines in new.newest_records_by_partition():
             keep: dict[bytes, frozenset[int]] = {}
             is_removal = False
             for line in lines:
-                if (digests := _digests_to_keep(line)) is not None:
+                if (digests := _version_digests_to_keep(line)) is not None:
                     keep[document_id_of(line)] = digests
                     is_removal |= line.content is None
                 if line.purged:
                     self._digests_to_keep_by_id[document_id_of(line)] = _NO_DIGESTS
             # A superseded record has left its tree range, so a new layer changed that range. But a
             # replica that missed an erasure keeps the live record in its bucket.
-            buckets = self._index.time_buckets(partition, None if is_removal else changed)
+            buckets = self._index.expiry_and_purge_buckets(
+                partition, None if is_removal else changed
+            )
             self._mark_outdated_index_files(partition, keep, buckets)
         for part in (part for layer in self._layers for part in layer.parts):
             if part.review_at_ms is None or 0 < part.review_at_ms <= self._now_ms:
@@ -117,7 +129,7 @@ class _ObsoleteContentRemover:
         self._mark_index_files_with_expired_records()
 
     def _mark_outdated_index_files(
-        self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[TreeRange]
+        self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[MerkleTreeRange]
     ) -> None:
         """Find the index files that list an outdated version of a document, to rewrite them later.
 
@@ -127,15 +139,17 @@ class _ObsoleteContentRemover:
             buckets: The time buckets to search. The documents' Merkle tree leaves are always
                 searched.
         """
-        leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in keep}
+        leaves = {
+            MerkleTreeRange(partition, LASTING, leaf_number_of(document_id)) for document_id in keep
+        }
         for tree_range in [*leaves, *buckets] if keep else ():
-            for name, records in self._index.range_history(tree_range):
+            for name, records in self._index.tree_range_versions(tree_range):
                 for document_id in records.keys() & keep.keys():
                     if records[document_id] not in keep[document_id]:
                         self._digests_to_keep_by_id[document_id] = keep[document_id]
                         self._outdated_index_files.add(name)
 
-    def _mark_expired_and_purged_documents(self, part: Part) -> None:
+    def _mark_expired_and_purged_documents(self, part: LayerPart) -> None:
         """Read a part's data file, and mark its expired and purged documents for removal."""
         bucket_ms, review_at_ms = self._manifest.bucket_ms, 0
         lines = read_lines(self._storage, part.data, self._manifest.partitions)
@@ -165,8 +179,11 @@ class _ObsoleteContentRemover:
 
     def _mark_versions_of_purged_documents(self, partition: int, purged: set[bytes]) -> None:
         """Mark for removal all backed-up versions of documents whose tombstones were purged."""
-        buckets = self._index.time_buckets(partition)
-        leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in purged}
+        buckets = self._index.expiry_and_purge_buckets(partition)
+        leaves = {
+            MerkleTreeRange(partition, LASTING, leaf_number_of(document_id))
+            for document_id in purged
+        }
         for tree_range in [*leaves, *buckets]:
             # A document that is still in the index has a key that was reused.
             purged.difference_update(self._index.records(tree_range))
@@ -174,40 +191,43 @@ class _ObsoleteContentRemover:
 
     def _mark_index_files_with_expired_records(self) -> None:
         for partition in range(self._manifest.partitions):
-            for tree_range in self._index.time_buckets(partition):
-                if self._is_obsolete_bucket(tree_range):
+            for tree_range in self._index.expiry_and_purge_buckets(partition):
+                if self._is_expired_or_purged_bucket(tree_range):
                     self._files_to_rewrite.update(self._index.index_files_with_records(tree_range))
                 elif self._expired_ids and self._is_current_expiry_bucket(tree_range):
-                    for name, records in self._index.range_history(tree_range):
+                    for name, records in self._index.tree_range_versions(tree_range):
                         if not self._expired_ids.isdisjoint(records):
                             self._files_to_rewrite.add(name)
 
-    def _is_expired_or_purged(self, partition: int, line: Line) -> bool:
+    def _is_expired_or_purged(self, partition: int, line: BackupLine) -> bool:
         """Return whether a backed-up document has expired, or its tombstone was purged."""
         if not 0 < line.removable_at_ms <= self._now_ms:
             return False
         bucket = line.removable_at_ms // self._manifest.bucket_ms
-        return line.deleted_at_ms is None or self._is_obsolete_bucket(
-            TreeRange(partition, DELETED, bucket)
+        return line.deleted_at_ms is None or self._is_expired_or_purged_bucket(
+            MerkleTreeRange(partition, DELETED, bucket)
         )
 
-    def _is_obsolete_bucket(self, tree_range: TreeRange) -> bool:
+    def _is_expired_or_purged_bucket(self, tree_range: MerkleTreeRange) -> bool:
         """Return whether a range is a past time bucket whose records all expired or were purged."""
         if (
             tree_range.family not in (EXPIRING, DELETED)
-            or tree_range.number >= self._current_bucket
+            or tree_range.first_leaf_or_bucket >= self._current_bucket
         ):
             return False
         return tree_range.family == EXPIRING or not self._index.record_count(tree_range)
 
-    def _is_current_expiry_bucket(self, tree_range: TreeRange) -> bool:
-        return tree_range.family == EXPIRING and tree_range.number == self._current_bucket
+    def _is_current_expiry_bucket(self, tree_range: MerkleTreeRange) -> bool:
+        return (
+            tree_range.family == EXPIRING
+            and tree_range.first_leaf_or_bucket == self._current_bucket
+        )
 
-    def rewrite_part(self, part: Part) -> Part:
-        """Remove the content that ``plan`` found from one part (a data file and its index file).
+    def rewrite_data_and_index_files(self, part: LayerPart) -> LayerPart:
+        """Remove the content that ``find_obsolete_content`` found from one part.
 
-        Files that change are written under new names. Returns the part's new entry for the
-        manifest.
+        A part is a data file and its index file. Files that change are written under new names.
+        Returns the part's new entry for the manifest.
         """
         review_at_ms = self._next_expiry_check_ms_by_data_file.get(
             part.data.name, part.review_at_ms
@@ -217,12 +237,14 @@ class _ObsoleteContentRemover:
         if part.data.name in self._files_to_rewrite or (
             has_outdated_index and self._has_obsolete_content(part)
         ):
-            part = self._rewrite_data(part)
+            part = self._rewrite_data_file(part)
         if has_outdated_index or part.index.name in self._files_to_rewrite:
             part = replace(part, index=self._rewrite_index(part.index))
         return part
 
-    def _lines_with_obsolete_flag(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
+    def _lines_with_obsolete_flag(
+        self, part: LayerPart
+    ) -> Iterator[tuple[BackupLine, bytes, bool]]:
         """Yield (decoded line, raw JSON, is_obsolete) for each line of a backup's data file.
 
         ``is_obsolete`` is True if the line's document content must be removed.
@@ -237,13 +259,13 @@ class _ObsoleteContentRemover:
             )
             yield line, text, is_obsolete
 
-    def _has_obsolete_content(self, part: Part) -> bool:
+    def _has_obsolete_content(self, part: LayerPart) -> bool:
         return any(is_obsolete for _, _, is_obsolete in self._lines_with_obsolete_flag(part))
 
-    def _rewrite_data(self, part: Part) -> Part:
-        self._require_intact(part.data)
-        name, count = _next_revision_name(part.data.name, DATA_FILE_SUFFIX), 0
-        with self._storage.create(name) as file:
+    def _rewrite_data_file(self, part: LayerPart) -> LayerPart:
+        self._verify_file_checksum(part.data)
+        name, count = _next_file_revision_name(part.data.name, DATA_FILE_SUFFIX), 0
+        with self._storage.create_file(name) as file:
             compressor = zstd.ZstdCompressor()
             for line, text, is_obsolete in self._lines_with_obsolete_flag(part):
                 self.removed_content_count += is_obsolete
@@ -253,18 +275,20 @@ class _ObsoleteContentRemover:
             file.write(compressor.flush())
             return replace(part, lines=count, data=commit_file(self._storage, name, file))
 
-    def _rewrite_index(self, index: File) -> File:
-        self._require_intact(index)
+    def _rewrite_index(self, index: BackupFile) -> BackupFile:
+        self._verify_file_checksum(index)
         writer = IndexWriter()
-        for tree_range, records in read_ranges(self._storage, index):
+        for tree_range, records in read_tree_ranges(self._storage, index):
             writer.add({tree_range: self._records_to_keep(tree_range, records)})
-        name = _next_revision_name(index.name, INDEX_SUFFIX)
+        name = _next_file_revision_name(index.name, INDEX_SUFFIX)
         return write_file(self._storage, name, writer.content())
 
-    def _records_to_keep(self, tree_range: TreeRange, records: RecordDigests) -> RecordDigests:
+    def _records_to_keep(
+        self, tree_range: MerkleTreeRange, records: RecordDigests
+    ) -> RecordDigests:
         if tree_range.family == ERASED_IDS_FAMILY:
             return records
-        if self._is_obsolete_bucket(tree_range):
+        if self._is_expired_or_purged_bucket(tree_range):
             return {}
         expired = self._expired_ids if self._is_current_expiry_bucket(tree_range) else ()
         return {
@@ -274,12 +298,12 @@ class _ObsoleteContentRemover:
             and digest in self._digests_to_keep_by_id.get(document_id, (digest,))
         }
 
-    def _require_intact(self, file: File) -> None:
+    def _verify_file_checksum(self, file: BackupFile) -> None:
         """Raise BackupError if a file is corrupt.
 
         Rewriting the file would give it a valid checksum, and so hide the corruption.
         """
-        if corruption_found := check_file(self._storage, file):
+        if corruption_found := verify_size_and_checksum(self._storage, file):
             raise BackupError(
                 f"{self._storage}/{file.name} {corruption_found}, so erased and expired content "
                 "can't be removed from it. Restore that file from a copy, or start a new backup "
@@ -287,7 +311,7 @@ class _ObsoleteContentRemover:
             )
 
 
-def _digests_to_keep(newest: Line) -> frozenset[int] | None:
+def _version_digests_to_keep(newest: BackupLine) -> frozenset[int] | None:
     """Return the digests of the versions of a document that may stay in the backup.
 
     ``newest`` is the document's latest backed-up state. Returns None, meaning all versions, if that
@@ -303,7 +327,7 @@ def _digests_to_keep(newest: Line) -> frozenset[int] | None:
     return frozenset({_record_digest(newest), _record_digest(replace(newest, deleted_at_ms=None))})
 
 
-def _record_digest(line: Line) -> int:
+def _record_digest(line: BackupLine) -> int:
     try:
         return digest_of(*line_to_record(line))
     except ValueError as error:
@@ -312,18 +336,20 @@ def _record_digest(line: Line) -> int:
         ) from error
 
 
-def _tombstone_json(line: Line) -> bytes:
+def _tombstone_json(line: BackupLine) -> bytes:
     """Return the JSON line of a deleted document's tombstone, which has no content.
 
     Returns b"" if the document is not deleted.
     """
     if line.deleted_at_ms is None:
         return b""
-    tombstone = Line(line.id, deleted_at_ms=line.deleted_at_ms, delete_at_ms=line.delete_at_ms)
+    tombstone = BackupLine(
+        line.id, deleted_at_ms=line.deleted_at_ms, delete_at_ms=line.delete_at_ms
+    )
     return msgspec.json.encode(tombstone) + b"\n"
 
 
-def _next_revision_name(name: str, suffix: str) -> str:
+def _next_file_revision_name(name: str, suffix: str) -> str:
     """Return the next name of a rewritten file: 000.index, then 000.r1.index, then 000.r2.index."""
     match = _FILE_REVISION_PATTERN.fullmatch(name.removesuffix(suffix))
     assert match is not None

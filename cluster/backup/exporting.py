@@ -23,12 +23,12 @@ from typing import Final, TextIO
 
 import msgspec
 
-from cluster.loading.documents import DOCUMENT_FIELDS, Document, Position
-from cluster.loading.files import Source, read_lines
+from cluster.loading.documents import DOCUMENT_FIELDS, Document, FilePosition
+from cluster.loading.files import InputFile, read_lines
 from kvnode.attributes import NO_ATTRIBUTES, decode_attributes
-from kvnode.config.encodings import Unreadable
+from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.ids import parse_document_id
-from kvnode.views.backup import Line
+from kvnode.views.backup import BackupLine
 
 _BYTE_ORDER_MARK: Final = "\ufeff"
 
@@ -43,33 +43,33 @@ class ExportFormat(StrEnum):
 
 
 #: Writes a document and returns True, or returns False if the format cannot hold it.
-DocumentWriter = Callable[[Line], bool]
+DocumentWriter = Callable[[BackupLine], bool]
 
 
 def live_documents(
-    lines: Iterable[Line], now_ms: int, since_ms: int = 0, until_ms: int | None = None
-) -> Iterator[Line]:
+    lines: Iterable[BackupLine], now_ms: int, since_ms: int = 0, until_ms: int | None = None
+) -> Iterator[BackupLine]:
     """Yield the documents that are neither deleted nor expired.
 
     Only those created at or after ``since_ms``, and before ``until_ms``, are included.
     """
     for line in lines:
-        if not is_live(line, now_ms) or line.created_at_ms < since_ms:
+        if not is_live_document(line, now_ms) or line.created_at_ms < since_ms:
             continue
         if until_ms is None or line.created_at_ms < until_ms:
             yield line
 
 
-def is_live(line: Line, now_ms: int) -> bool:
+def is_live_document(line: BackupLine, now_ms: int) -> bool:
     """Return whether a document is readable: neither deleted nor expired."""
     if line.deleted_at_ms is not None or line.content is None:
         return False
     return not line.expires_at_ms or line.expires_at_ms > now_ms
 
 
-def read_exported_lines(sources: Iterable[Source]) -> Iterator[Line]:
+def read_exported_lines(sources: Iterable[InputFile]) -> Iterator[BackupLine]:
     """Yield the lines of files from ``stele export --with-ids``. Raises Unreadable."""
-    decode = msgspec.json.Decoder(Line).decode
+    decode = msgspec.json.Decoder(BackupLine).decode
     for source in sources:
         for number, text in read_lines(source):
             if not text.strip():
@@ -83,8 +83,10 @@ def read_exported_lines(sources: Iterable[Source]) -> Iterator[Line]:
                     yield line
                     continue
                 reason = "the id or the content is missing"
-            position = Position(source.name, number)
-            raise Unreadable(f"{position} is not a line from `stele export --with-ids`: {reason}")
+            position = FilePosition(source.name, number)
+            raise UnreadableFileError(
+                f"{position} is not a line from `stele export --with-ids`: {reason}"
+            )
 
 
 @contextmanager
@@ -136,8 +138,8 @@ def _create_stream_writer(
 ) -> DocumentWriter:
     if file_format is ExportFormat.JSONL:
 
-        def write_json(line: Line) -> bool:
-            value: object = line if with_ids else _to_load_format(line, now_ms)
+        def write_json(line: BackupLine) -> bool:
+            value: object = line if with_ids else _to_importable_json(line, now_ms)
             stream.write(msgspec.json.encode(value).decode() + "\n")
             return True
 
@@ -147,8 +149,8 @@ def _create_stream_writer(
     rows = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_ALL)
     rows.writerow(DOCUMENT_FIELDS)
 
-    def write_row(line: Line) -> bool:
-        fields, content = _to_load_format(line, now_ms), line.content or ""
+    def write_row(line: BackupLine) -> bool:
+        fields, content = _to_importable_json(line, now_ms), line.content or ""
         if not _is_plain_text(line) or (content[0] == " " and content.lstrip().startswith('"')):
             return False
         rows.writerow([fields.get(name, "") for name in DOCUMENT_FIELDS])
@@ -157,7 +159,7 @@ def _create_stream_writer(
     return write_row
 
 
-def _write_text_file(directory: Path, line: Line) -> bool:
+def _write_text_file(directory: Path, line: BackupLine) -> bool:
     content = line.content or ""
     if not _is_plain_text(line) or content.startswith(_BYTE_ORDER_MARK):
         return False
@@ -165,19 +167,19 @@ def _write_text_file(directory: Path, line: Line) -> bool:
     return True
 
 
-def _to_load_format(line: Line, now_ms: int) -> dict[str, object]:
+def _to_importable_json(line: BackupLine, now_ms: int) -> dict[str, object]:
     """Return a document as the JSON object that ``cluster.loading`` reads."""
     stored = decode_attributes(line.attributes)
-    content = line.data if line.encoding else line.content or ""
+    content = line.content_bytes if line.encoding else line.content or ""
     ttl_s = max(1, (line.expires_at_ms - now_ms) // 1000) if line.expires_at_ms else None
     key, attributes = (
         stored.key or f"export-{line.id}",
         msgspec.to_builtins(stored.client_attributes),
     )
-    return Document(Position(""), content, key, ttl_s, attributes).as_json()
+    return Document(FilePosition(""), content, key, ttl_s, attributes).as_json()
 
 
-def _is_plain_text(line: Line) -> bool:
+def _is_plain_text(line: BackupLine) -> bool:
     """Return whether a document is non-blank plain text without attributes.
 
     Only such documents can be exported as CSV or as text files without loss.

@@ -30,48 +30,50 @@ from functools import reduce
 from operator import xor
 from typing import Final, NamedTuple
 
-from cluster.backup.manifest import File, Layer, make_deletions_complete_to_lookup
+from cluster.backup.manifest import BackupFile, BackupLayer, deletes_backed_up_until_lookup
 from cluster.backup.storage import BackupError, Storage
-from kvnode.views.backup import DELETED, EXPIRING, LASTING, TreeRange
+from kvnode.views.backup import DELETED, EXPIRING, LASTING, MerkleTreeRange
 
-#: The ``TreeRange.family`` (kind of range) of the index entries that list the ids of erased
+#: The ``MerkleTreeRange.family`` (kind of range) of the index entries that list the ids of erased
 #: documents. It exists only in backups, not in the nodes' Merkle trees (rule 4).
 ERASED_IDS_FAMILY: Final = 3
 _RANGE_COUNT_STRUCT: Final = struct.Struct(">I")
-_RANGE_STRUCT: Final = struct.Struct(">BHQQI")
-_RECORD_STRUCT: Final = struct.Struct(">16sQ")
+_TREE_RANGE_ENTRY_STRUCT: Final = struct.Struct(">BHQQI")
+_ID_AND_DIGEST_STRUCT: Final = struct.Struct(">16sQ")
 
 #: Record digests by document id.
 RecordDigests = dict[bytes, int]
 
 
-class _RangeEntry(NamedTuple):
+class _TreeRangeEntry(NamedTuple):
     """An index file's entry for one Merkle tree range: digest, record count and file position."""
 
     digest: int
     record_count: int
-    file: str
+    index_file_name: str
     offset: int
     #: The entry that this one supersedes.
-    previous: "_RangeEntry | None" = None
+    superseded_entry: "_TreeRangeEntry | None" = None
 
 
 class Index:
     """The ids and digests of a backup's records. Raises BackupError if an index file is corrupt."""
 
-    def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
+    def __init__(self, storage: Storage, layers: Sequence[BackupLayer]) -> None:
         self._storage = storage
-        self._entries_by_partition: dict[int, dict[TreeRange, _RangeEntry]] = {}
+        self._entries_by_partition: dict[int, dict[MerkleTreeRange, _TreeRangeEntry]] = {}
         #: A function that takes a partition, and returns the time up to which the backup has every
         #: delete in that partition.
-        self.deletions_complete_to_ms = make_deletions_complete_to_lookup(layers)
+        self.deletions_complete_to_ms = deletes_backed_up_until_lookup(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
             for tree_range, entry in _read_entries(storage, part.index):
                 entries = self._entries_by_partition.setdefault(tree_range.partition, {})
                 previous = entries.get(tree_range)
-                entries[tree_range] = entry._replace(previous=previous) if previous else entry
+                entries[tree_range] = (
+                    entry._replace(superseded_entry=previous) if previous else entry
+                )
 
-    def range_digests(self, partition: int) -> dict[TreeRange, int]:
+    def tree_range_digests(self, partition: int) -> dict[MerkleTreeRange, int]:
         """Return the digest of each non-empty Merkle tree range in a partition."""
         return {
             tree_range: entry.digest
@@ -79,7 +81,9 @@ class Index:
             if entry.record_count and tree_range.family != ERASED_IDS_FAMILY
         }
 
-    def records_by_range(self, partitions: Iterable[int]) -> dict[TreeRange, RecordDigests]:
+    def record_digests_by_tree_range(
+        self, partitions: Iterable[int]
+    ) -> dict[MerkleTreeRange, RecordDigests]:
         """Return all Merkle tree ranges of these partitions, sorted, each with its records."""
         return {
             tree_range: self.records(tree_range)
@@ -87,9 +91,9 @@ class Index:
             for tree_range in sorted(self._entries_by_partition.get(partition, ()))
         }
 
-    def time_buckets(
+    def expiry_and_purge_buckets(
         self, partition: int, changed_in: Collection[str] | None = None
-    ) -> list[TreeRange]:
+    ) -> list[MerkleTreeRange]:
         """Return a partition's time buckets, including empty ones.
 
         A time bucket groups documents by expiry time, or tombstones by purge time.
@@ -102,34 +106,38 @@ class Index:
             tree_range
             for tree_range, entry in self._entries_by_partition.get(partition, {}).items()
             if tree_range.family in (EXPIRING, DELETED)
-            and (changed_in is None or entry.file in changed_in)
+            and (changed_in is None or entry.index_file_name in changed_in)
         ]
 
-    def record_count(self, tree_range: TreeRange) -> int:
+    def record_count(self, tree_range: MerkleTreeRange) -> int:
         """Return the number of records in a Merkle tree range."""
         return next((entry.record_count for entry in self._entries_newest_first(tree_range)), 0)
 
-    def records(self, tree_range: TreeRange) -> RecordDigests:
+    def records(self, tree_range: MerkleTreeRange) -> RecordDigests:
         """Return the records in a Merkle tree range. Raises BackupError if they are corrupt."""
         entry = next(self._entries_newest_first(tree_range), None)
         return {} if entry is None else _read_records(self._storage, entry)
 
-    def range_history(self, tree_range: TreeRange) -> Iterator[tuple[str, RecordDigests]]:
+    def tree_range_versions(
+        self, tree_range: MerkleTreeRange
+    ) -> Iterator[tuple[str, RecordDigests]]:
         """Yield each version of a Merkle tree range, newest first, as (index file, records)."""
         for entry in self._entries_newest_first(tree_range):
-            yield entry.file, _read_records(self._storage, entry)
+            yield entry.index_file_name, _read_records(self._storage, entry)
 
-    def index_files_with_records(self, tree_range: TreeRange) -> list[str]:
+    def index_files_with_records(self, tree_range: MerkleTreeRange) -> list[str]:
         """Return the names of the index files that list any record in a Merkle tree range."""
         return [
-            entry.file for entry in self._entries_newest_first(tree_range) if entry.record_count
+            entry.index_file_name
+            for entry in self._entries_newest_first(tree_range)
+            if entry.record_count
         ]
 
-    def _entries_newest_first(self, tree_range: TreeRange) -> Iterator[_RangeEntry]:
+    def _entries_newest_first(self, tree_range: MerkleTreeRange) -> Iterator[_TreeRangeEntry]:
         entry = self._entries_by_partition.get(tree_range.partition, {}).get(tree_range)
         while entry is not None:
             yield entry
-            entry = entry.previous
+            entry = entry.superseded_entry
 
     def count_documents_and_tombstones(self, first_expiring: int = 0) -> tuple[int, int]:
         """Return the numbers of documents and of tombstones in the backup.
@@ -145,51 +153,60 @@ class Index:
                 if tree_range.family == DELETED:
                     deletions += entry.record_count
                 elif tree_range.family == LASTING or (
-                    tree_range.family == EXPIRING and tree_range.number >= first_expiring
+                    tree_range.family == EXPIRING
+                    and tree_range.first_leaf_or_bucket >= first_expiring
                 ):
                     documents += entry.record_count
         return documents, deletions
 
 
-def read_ranges(storage: Storage, file: File) -> Iterator[tuple[TreeRange, RecordDigests]]:
+def read_tree_ranges(
+    storage: Storage, file: BackupFile
+) -> Iterator[tuple[MerkleTreeRange, RecordDigests]]:
     """Yield each Merkle tree range in an index file with its records. Raises BackupError."""
     for tree_range, entry in _read_entries(storage, file):
         yield tree_range, _read_records(storage, entry)
 
 
-def _read_entries(storage: Storage, file: File) -> list[tuple[TreeRange, _RangeEntry]]:
+def _read_entries(
+    storage: Storage, file: BackupFile
+) -> list[tuple[MerkleTreeRange, _TreeRangeEntry]]:
     try:
         (count,) = _RANGE_COUNT_STRUCT.unpack(
             storage.read_at(file.name, 0, _RANGE_COUNT_STRUCT.size)
         )
         table = storage.read_at(
-            file.name, _RANGE_COUNT_STRUCT.size, min(count * _RANGE_STRUCT.size, file.bytes)
+            file.name,
+            _RANGE_COUNT_STRUCT.size,
+            min(count * _TREE_RANGE_ENTRY_STRUCT.size, file.bytes),
         )
-        rows = list(_RANGE_STRUCT.iter_unpack(table))
+        rows = list(_TREE_RANGE_ENTRY_STRUCT.iter_unpack(table))
         has_size = len(storage.read_at(file.name, max(0, file.bytes - 1), 2)) == 1
     except (FileNotFoundError, struct.error) as error:
         raise _unusable_index_error(storage, file.name, f"can't be read ({error})") from error
-    entries, offset = [], _RANGE_COUNT_STRUCT.size + count * _RANGE_STRUCT.size
+    entries, offset = [], _RANGE_COUNT_STRUCT.size + count * _TREE_RANGE_ENTRY_STRUCT.size
     for family, partition, number, digest, records in rows:
-        tree_range = TreeRange(partition, family, number)
-        entries.append((tree_range, _RangeEntry(digest, records, file.name, offset)))
-        offset += records * _RECORD_STRUCT.size
+        tree_range = MerkleTreeRange(partition, family, number)
+        entries.append((tree_range, _TreeRangeEntry(digest, records, file.name, offset)))
+        offset += records * _ID_AND_DIGEST_STRUCT.size
     if not has_size or offset != file.bytes:
         raise _unusable_index_error(storage, file.name, "is corrupt")
     return entries
 
 
-def _read_records(storage: Storage, entry: _RangeEntry) -> RecordDigests:
+def _read_records(storage: Storage, entry: _TreeRangeEntry) -> RecordDigests:
     if not entry.record_count:
         return {}
-    packed = storage.read_at(entry.file, entry.offset, entry.record_count * _RECORD_STRUCT.size)
-    records = dict(_RECORD_STRUCT.iter_unpack(packed))
-    if len(records) != entry.record_count or range_digest(records) != entry.digest:
-        raise _unusable_index_error(storage, entry.file, "is corrupt")
+    packed = storage.read_at(
+        entry.index_file_name, entry.offset, entry.record_count * _ID_AND_DIGEST_STRUCT.size
+    )
+    records = dict(_ID_AND_DIGEST_STRUCT.iter_unpack(packed))
+    if len(records) != entry.record_count or tree_range_digest(records) != entry.digest:
+        raise _unusable_index_error(storage, entry.index_file_name, "is corrupt")
     return records
 
 
-def range_digest(records: RecordDigests) -> int:
+def tree_range_digest(records: RecordDigests) -> int:
     """Return the digest of a Merkle tree range: the XOR of the digests of its records."""
     return reduce(xor, records.values(), 0)
 
@@ -202,16 +219,20 @@ class IndexWriter:
         self._packed_records = bytearray()
 
     def __len__(self) -> int:
-        return len(self._packed_ranges) // _RANGE_STRUCT.size
+        return len(self._packed_ranges) // _TREE_RANGE_ENTRY_STRUCT.size
 
-    def add(self, ranges: Mapping[TreeRange, RecordDigests]) -> None:
+    def add(self, ranges: Mapping[MerkleTreeRange, RecordDigests]) -> None:
         for tree_range, records in ranges.items():
-            digest = range_digest(records)
-            self._packed_ranges += _RANGE_STRUCT.pack(
-                tree_range.family, tree_range.partition, tree_range.number, digest, len(records)
+            digest = tree_range_digest(records)
+            self._packed_ranges += _TREE_RANGE_ENTRY_STRUCT.pack(
+                tree_range.family,
+                tree_range.partition,
+                tree_range.first_leaf_or_bucket,
+                digest,
+                len(records),
             )
             self._packed_records += b"".join(
-                [_RECORD_STRUCT.pack(*record) for record in records.items()]
+                [_ID_AND_DIGEST_STRUCT.pack(*record) for record in records.items()]
             )
 
     def content(self) -> bytes:

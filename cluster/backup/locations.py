@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from cluster.backup.storage import BackupError, Directory, Storage
+from cluster.backup.storage import BackupError, DirectoryStorage, Storage
 
 #: Where a backup is: a storage backend, a directory, or a string with a path or an S3 URL.
 Location = Storage | Path | str
@@ -23,7 +23,7 @@ def storage_at(location: Location) -> Storage:
         return location
     url = _URL_PATTERN.fullmatch(str(location))
     if url is None:
-        return Directory(Path(location))
+        return DirectoryStorage(Path(location))
     scheme, bucket, prefix = url.groups()
     if scheme.lower() != "s3" or not bucket:
         raise BackupError(

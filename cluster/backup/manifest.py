@@ -14,7 +14,7 @@ import msgspec
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import Storage
-from kvnode.views.backup import BackupInfo, Entry
+from kvnode.views.backup import AccessEntry, BackupInfo
 
 MANIFEST_FILE: Final = "manifest.json"
 #: The newest format version that this release reads. A backup is written with the lowest version
@@ -22,7 +22,7 @@ MANIFEST_FILE: Final = "manifest.json"
 MANIFEST_VERSION_MAX: Final = 2
 
 
-class File(msgspec.Struct, frozen=True):
+class BackupFile(msgspec.Struct, frozen=True):
     """A file of a backup, with the size and checksum for verifying it."""
 
     #: The path relative to the backup's directory.
@@ -32,7 +32,7 @@ class File(msgspec.Struct, frozen=True):
     sha256: str
 
 
-class Part(msgspec.Struct, frozen=True):
+class LayerPart(msgspec.Struct, frozen=True):
     """One data file of a backup and its index file, which cover a range of partitions."""
 
     first_partition: int
@@ -40,9 +40,9 @@ class Part(msgspec.Struct, frozen=True):
     #: The number of JSON lines in the data file.
     lines: int
     #: JSON lines, compressed with zstd.
-    data: File
+    data: BackupFile
     #: Ids and digests of the tree ranges that changed (``cluster.backup.index``).
-    index: File
+    index: BackupFile
     #: The newest record version among the lines.
     record_version: int = 1
     #: The earliest time at which a document here may expire or be purged, so that its content must
@@ -50,7 +50,7 @@ class Part(msgspec.Struct, frozen=True):
     review_at_ms: int | None = None
 
 
-class Layer(msgspec.Struct, frozen=True):
+class BackupLayer(msgspec.Struct, frozen=True):
     """One increment of a backup: the changes that one run added, or several runs if merged."""
 
     #: The start time of the run. This layer and the earlier layers together have every write that
@@ -59,7 +59,7 @@ class Layer(msgspec.Struct, frozen=True):
     finished_ms: int
     #: Older releases also wrote "deletions" layers, which have only tombstones without content.
     kind: Literal["records", "deletions"] = "records"
-    parts: list[Part] = []
+    parts: list[LayerPart] = []
     #: The nodes that could not be read, each with the reason.
     unread: dict[str, str] = {}
     #: The partitions in which acknowledged writes may be missing: less than a majority of some
@@ -76,7 +76,7 @@ class Layer(msgspec.Struct, frozen=True):
         """Whether the run that wrote this layer read all nodes and all partitions completely."""
         return self.kind == "records" and not (self.unread or self.doubtful)
 
-    def files(self) -> list[File]:
+    def files(self) -> list[BackupFile]:
         return [file for part in self.parts for file in (part.data, part.index)]
 
 
@@ -95,10 +95,10 @@ class Manifest(msgspec.Struct, frozen=True):
     #: The numbers of live documents and of tombstones, over all layers.
     documents: int = 0
     deletions: int = 0
-    layers: list[Layer] = []
+    layers: list[BackupLayer] = []
     #: Token revocations and tenant quotas (``kvnode.views.backup``). None in backups from releases
     #: that did not save them.
-    access: list[Entry] | None = None
+    access: list[AccessEntry] | None = None
 
     @property
     def complete_to_ms(self) -> int:
@@ -109,14 +109,14 @@ class Manifest(msgspec.Struct, frozen=True):
         return max((layer.complete_to_ms for layer in complete), default=0)
 
     @property
-    def newest_layers(self) -> list[Layer]:
+    def newest_layer_of_each_kind(self) -> list[BackupLayer]:
         """The layers that show whether the backup is complete: the newest layer of each kind.
 
         This release writes only the kind "records". Older releases also wrote "deletions".
         """
         return list({layer.kind: layer for layer in self.layers}.values())
 
-    def files(self) -> list[File]:
+    def files(self) -> list[BackupFile]:
         return [file for layer in self.layers for file in layer.files()]
 
 
@@ -138,16 +138,16 @@ def describe_cluster_mismatch(
     )
 
 
-def checksum_file(name: str, file: IO[bytes]) -> File:
+def checksum_file(name: str, file: IO[bytes]) -> BackupFile:
     """Return the size and SHA-256 of an open file."""
     file.seek(0)
     digest = hashlib.sha256()
     while block := file.read(1024 * 1024):
         digest.update(block)
-    return File(name, file.tell(), digest.hexdigest())
+    return BackupFile(name, file.tell(), digest.hexdigest())
 
 
-def make_deletions_complete_to_lookup(layers: Sequence[Layer]) -> Callable[[int], int]:
+def deletes_backed_up_until_lookup(layers: Sequence[BackupLayer]) -> Callable[[int], int]:
     """Return a function that maps a partition to the time up to which its deletes are backed up.
 
     The time is in Unix milliseconds. It is 0 if no backup run has read the partition completely.
@@ -198,5 +198,5 @@ def write_manifest(location: Location, manifest: Manifest) -> Manifest:
     versions = (part.record_version for layer in manifest.layers for part in layer.parts)
     manifest = msgspec.structs.replace(manifest, version=max(versions, default=1))
     content = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
-    storage_at(location).replace(MANIFEST_FILE, content + b"\n")
+    storage_at(location).write_or_replace_file(MANIFEST_FILE, content + b"\n")
     return manifest

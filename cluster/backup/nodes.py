@@ -36,7 +36,7 @@ from kvnode.views.backup import (
 _BACKUP_API_PATH: Final = "/admin/backup"
 #: Nodes pause between pages, so a response may be slow, especially under load.
 _TIMEOUT_S: Final = 30.0
-_SKIP_FAILED_NODE_S: Final = 10.0
+_FAILED_NODE_COOLDOWN_S: Final = 10.0
 _CLUSTER_INFO_TIMEOUT_S: Final = 5.0
 #: The limit on concurrent requests, over all nodes.
 _CONCURRENT_REQUESTS_MAX: Final = 16
@@ -47,7 +47,7 @@ class NodeFailed(Exception):
     """A node did not respond or rejected the request. The message has the reason."""
 
 
-class Nodes(AbstractContextManager["Nodes"]):
+class NodeConnectionPool(AbstractContextManager["NodeConnectionPool"]):
     """A pool of connections to all nodes, used as a context manager.
 
     The constructor raises Unreachable if no node responds.
@@ -73,7 +73,7 @@ class Nodes(AbstractContextManager["Nodes"]):
         for name in self.cluster_info.members.keys() - self._nodes.keys():
             self.errors_by_node[name] = "the node is not in the cluster file"
         now_s = time.monotonic()
-        self._skip_node_until_s = dict.fromkeys(responses.errors, now_s + _SKIP_FAILED_NODE_S)
+        self._skip_node_until_s = dict.fromkeys(responses.errors, now_s + _FAILED_NODE_COOLDOWN_S)
         #: By node, the idle keep-alive connections.
         self._idle_connections: dict[str, list[http.client.HTTPConnection]] = {
             name: [] for name in self._nodes
@@ -91,7 +91,7 @@ class Nodes(AbstractContextManager["Nodes"]):
         now_s = time.monotonic()
         return [name for name in self._nodes if self._skip_node_until_s.get(name, 0.0) <= now_s]
 
-    async def restore(self, node: str, batch: RestoreBatch) -> RestoreResult:
+    async def send_restore_batch(self, node: str, batch: RestoreBatch) -> RestoreResult:
         """Send a batch to a node, which writes it to all replicas. Raises RestoreError."""
         try:
             body_bytes = await self._post(node, "/admin/restore", msgspec.json.encode(batch))
@@ -114,7 +114,7 @@ class Nodes(AbstractContextManager["Nodes"]):
             raise NodeFailed(f"{name}: {error}") from error
         except (NoResponse, msgspec.MsgspecError) as error:
             self.errors_by_node[name] = str(error)
-            self._skip_node_until_s[name] = time.monotonic() + _SKIP_FAILED_NODE_S
+            self._skip_node_until_s[name] = time.monotonic() + _FAILED_NODE_COOLDOWN_S
             raise NodeFailed(f"{name}: {error}") from error
 
     async def _post(self, name: str, path: str, body: bytes) -> bytes:

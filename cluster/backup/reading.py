@@ -29,18 +29,24 @@ from typing import IO, Final
 import msgspec
 
 from cluster.backup.locations import Location, storage_at
-from cluster.backup.manifest import MANIFEST_FILE, File, Manifest, checksum_file, read_manifest
+from cluster.backup.manifest import (
+    MANIFEST_FILE,
+    BackupFile,
+    Manifest,
+    checksum_file,
+    read_manifest,
+)
 from cluster.backup.storage import BackupError, Storage
 from cluster.zstd import zstd
 from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
-from kvnode.views.backup import Line
+from kvnode.views.backup import BackupLine
 
 #: The magic number of zstd. The module ``tarfile`` recognises it only from Python 3.14 on.
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 #: How much of one partition's lines is held in memory.
 _PARTITION_MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 
-decode_line: Final = msgspec.json.Decoder(Line).decode
+decode_backup_line: Final = msgspec.json.Decoder(BackupLine).decode
 
 
 @dataclass(frozen=True)
@@ -52,12 +58,12 @@ class Backup:
     #: Whether a backup run may replace files while this backup is being read (rule 3).
     may_change_concurrently: bool = False
 
-    def newest_lines(self) -> Iterator[Line]:
+    def newest_records(self) -> Iterator[BackupLine]:
         """Yield the newest state of each document, deleted and expired ones included."""
-        for _, lines in self.by_partition():
+        for _, lines in self.newest_records_by_partition():
             yield from (line for line in lines if not line.purged)
 
-    def by_partition(self) -> Iterator[tuple[int, Iterator[Line]]]:
+    def newest_records_by_partition(self) -> Iterator[tuple[int, Iterator[BackupLine]]]:
         """Yield (partition number, newest state of each document in it) for each partition.
 
         Consume each inner iterator before requesting the next partition, which invalidates it.
@@ -70,26 +76,26 @@ class Backup:
                     first = partition + 1
                     yield partition, lines
             except BackupError:
-                if (newer := self._newer_manifest(manifest)) is None:
+                if (newer := self._reread_manifest_if_changed(manifest)) is None:
                     raise
                 manifest = newer
             else:
                 return
 
-    def verify_files(self) -> Iterator[tuple[File, str]]:
+    def verify_files(self) -> Iterator[tuple[BackupFile, str]]:
         """Verify each file's size and checksum. Yield (file, error); the error is "" if intact."""
-        manifest, checked = self.manifest, set[File]()
+        manifest, checked = self.manifest, set[BackupFile]()
         files = manifest.files()[::-1]
         while files:
-            fault = check_file(self.storage, file := files.pop())
-            if fault and (newer := self._newer_manifest(manifest)):
+            fault = verify_size_and_checksum(self.storage, file := files.pop())
+            if fault and (newer := self._reread_manifest_if_changed(manifest)):
                 manifest = newer
                 files = [file for file in reversed(manifest.files()) if file not in checked]
                 continue
             checked.add(file)
             yield file, fault
 
-    def _newer_manifest(self, manifest: Manifest) -> Manifest | None:
+    def _reread_manifest_if_changed(self, manifest: Manifest) -> Manifest | None:
         """Reread the manifest, and return it if a concurrent backup run has replaced files.
 
         Returns None otherwise.
@@ -101,7 +107,7 @@ class Backup:
 
     def _read_partitions(
         self, manifest: Manifest, first: int
-    ) -> Iterator[tuple[int, Iterator[Line]]]:
+    ) -> Iterator[tuple[int, Iterator[BackupLine]]]:
         layers = [
             chain.from_iterable(
                 [
@@ -117,16 +123,18 @@ class Backup:
         with TemporaryFile() as spool:
             for partition, rows in groupby(ordered, key=itemgetter(0)):
                 if partition >= first:
-                    yield partition, _last_line_per_id(rows, spool)
+                    yield partition, _newest_record_per_document(rows, spool)
 
 
-def _last_line_per_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes]) -> Iterator[Line]:
+def _newest_record_per_document(
+    rows: Iterator[tuple[int, BackupLine, bytes]], spool: IO[bytes]
+) -> Iterator[BackupLine]:
     """Return only the last line for each document id in ``rows``.
 
     Lines that exceed the memory limit are kept in the temporary file ``spool``.
     """
     #: A line, or its offset in the spool.
-    last: dict[str, Line | int] = {}
+    last: dict[str, BackupLine | int] = {}
     size = 0
     spool.seek(0)
     for _, line, text in rows:
@@ -137,19 +145,21 @@ def _last_line_per_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes])
             last[line.id] = spool.tell()
             spool.write(text.rstrip() + b"\n")
 
-    def read_spooled_line(offset: int) -> Line:
+    def read_spooled_line(offset: int) -> BackupLine:
         spool.seek(offset)
-        return decode_line(spool.readline())
+        return decode_backup_line(spool.readline())
 
     return (read_spooled_line(line) if isinstance(line, int) else line for line in last.values())
 
 
-def read_lines(storage: Storage, file: File, partitions: int) -> Iterator[tuple[int, Line, bytes]]:
+def read_lines(
+    storage: Storage, file: BackupFile, partitions: int
+) -> Iterator[tuple[int, BackupLine, bytes]]:
     """Yield (partition, decoded line, JSON) for each line of a data file. Raises BackupError."""
     try:
         with storage.open(file.name) as compressed, zstd.open(compressed, "rb") as stream:
             for text in stream:
-                line = decode_line(text)
+                line = decode_backup_line(text)
                 yield partition_of(document_id_of(line), partitions), line, text
     except (OSError, EOFError, zstd.ZstdError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
@@ -158,7 +168,7 @@ def read_lines(storage: Storage, file: File, partitions: int) -> Iterator[tuple[
         ) from error
 
 
-def document_id_of(line: Line) -> DocumentId:
+def document_id_of(line: BackupLine) -> DocumentId:
     """Return the binary id of a line's document. Raises ValueError if the id is invalid."""
     document_id = parse_document_id(line.id)
     if document_id is None:
@@ -168,7 +178,7 @@ def document_id_of(line: Line) -> DocumentId:
     return document_id
 
 
-def check_file(storage: Storage, file: File) -> str:
+def verify_size_and_checksum(storage: Storage, file: BackupFile) -> str:
     """Check a file's size and checksum. Return the mismatch as text, or "" if it is intact."""
     try:
         with storage.open(file.name) as stream:

@@ -21,11 +21,16 @@ from typing import Final
 
 import msgspec
 
-from cluster.backup.manifest import make_deletions_complete_to_lookup
+from cluster.backup.manifest import deletes_backed_up_until_lookup
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
-from kvnode.views.backup import LINES_PER_BATCH_MAX, Line, RestoreBatch, RestoreResult
+from kvnode.views.backup import (
+    RECORDS_PER_RESTORE_BATCH_MAX,
+    BackupLine,
+    RestoreBatch,
+    RestoreResult,
+)
 
 #: The size limit for a batch's JSON. A larger document is sent in a batch of its own. Nodes of
 #: older releases accept requests of up to 1 MiB.
@@ -34,7 +39,7 @@ _BATCH_BYTES_MAX: Final = 256 * 1024
 _BATCHES_IN_FLIGHT_PER_NODE: Final = 2
 _CONCURRENCY_MAX: Final = 16
 #: How long a node is avoided after a failed batch, if there is another replica.
-_AVOID_FAILED_NODE_S: Final = 2.0
+_FAILED_NODE_COOLDOWN_S: Final = 2.0
 _RETRY_DELAY_S: Final = 0.5
 
 #: A function that sends a batch to the named node. If the node does not respond, the result counts
@@ -49,22 +54,25 @@ class RestoreError(Exception):
 class RestoreItem(msgspec.Struct, frozen=True):
     """A document or tombstone to restore.
 
-    The backup has every delete that happened in the document's partition before ``complete_to_ms``.
+    The backup has every delete that happened in the document's partition before
+    ``deletes_backed_up_until_ms``.
     """
 
-    line: Line
-    complete_to_ms: int
+    backup_record: BackupLine
+    deletes_backed_up_until_ms: int
 
 
-def restore_phases(backup: Backup) -> tuple[Iterator[RestoreItem], Iterator[RestoreItem]]:
+def documents_then_tombstones(
+    backup: Backup,
+) -> tuple[Iterator[RestoreItem], Iterator[RestoreItem]]:
     """Return two iterators over a backup: (live documents, tombstones). Restore them in order.
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """
-    complete_to = make_deletions_complete_to_lookup(backup.manifest.layers)
+    complete_to = deletes_backed_up_until_lookup(backup.manifest.layers)
 
     def restore_items(*, deleted: bool) -> Iterator[RestoreItem]:
-        for line in backup.newest_lines():
+        for line in backup.newest_records():
             if (line.deleted_at_ms is not None) is deleted:
                 yield RestoreItem(
                     line, complete_to(_partition_of_line(line, backup.manifest.partitions))
@@ -73,7 +81,7 @@ def restore_phases(backup: Backup) -> tuple[Iterator[RestoreItem], Iterator[Rest
     return restore_items(deleted=False), restore_items(deleted=True)
 
 
-def _partition_of_line(line: Line, partitions: int) -> int:
+def _partition_of_line(line: BackupLine, partitions: int) -> int:
     document_id = parse_document_id(line.id)
     if document_id is None:
         raise RestoreError(
@@ -90,17 +98,20 @@ def batch_by_replicas(
     Args:
         owners: The replicas of each partition, in one region.
     """
-    lines: list[Line] = []
+    lines: list[BackupLine] = []
     last: tuple[Sequence[str], int] = (), 0
     length = 0
     for item in items:
-        batch_key = tuple(owners[_partition_of_line(item.line, len(owners))]), item.complete_to_ms
-        line = item.line
+        batch_key = (
+            tuple(owners[_partition_of_line(item.backup_record, len(owners))]),
+            item.deletes_backed_up_until_ms,
+        )
+        line = item.backup_record
         size = len(msgspec.json.encode(line))
         if size > _BATCH_BYTES_MAX and not line.encoding:
             # JSON escapes can make text six times as long, and Base64 only a third longer.
-            line = line.with_base64_content(line.data)
-        is_full = len(lines) == LINES_PER_BATCH_MAX or length + size > _BATCH_BYTES_MAX
+            line = line.with_base64_content(line.content_bytes)
+        is_full = len(lines) == RECORDS_PER_RESTORE_BATCH_MAX or length + size > _BATCH_BYTES_MAX
         if lines and (is_full or batch_key != last):
             yield last[0], RestoreBatch(lines, last[1])
             lines, length = [], 0
@@ -116,32 +127,34 @@ class Restorer:
     """Sends documents to their replicas with retries, and counts the results."""
 
     #: The replicas of each partition, in one region.
-    owners: Sequence[Sequence[str]]
-    send: BatchSender
+    replicas_by_partition: Sequence[Sequence[str]]
+    send_batch: BatchSender
     #: Called with the number of documents in each delivered batch.
     report_progress: Callable[[int], None]
     #: The restore fails after this long without progress.
     retry_for_s: float
     #: The fraction of the time for which a node is kept busy (1 = no throttling).
-    duty_cycle: float = 1.0
+    throttle_duty_cycle: float = 1.0
     #: The sum of the results of all delivered batches.
-    total: RestoreResult = field(default_factory=RestoreResult)
+    combined_result: RestoreResult = field(default_factory=RestoreResult)
     #: By node, the time until which it is avoided after a failed batch.
     _avoid_node_until_s: dict[str, float] = field(default_factory=dict)
     _last_progress_at_s: float = 0.0
 
     async def run(self, *phases: Iterable[RestoreItem]) -> None:
         """Send all documents, finishing each phase before the next. Raises RestoreError."""
-        nodes = len({node for replicas in self.owners for node in replicas})
+        nodes = len({node for replicas in self.replicas_by_partition for node in replicas})
         concurrency = (
             min(_BATCHES_IN_FLIGHT_PER_NODE * nodes, _CONCURRENCY_MAX)
-            if self.duty_cycle == 1
+            if self.throttle_duty_cycle == 1
             else 1
         )
         for phase in phases:
             self._last_progress_at_s = time.monotonic()
             await for_each_concurrently(
-                self._deliver_batch, batch_by_replicas(phase, self.owners), concurrency
+                self._deliver_batch,
+                batch_by_replicas(phase, self.replicas_by_partition),
+                concurrency,
             )
 
     async def _deliver_batch(self, routed_batch: tuple[Sequence[str], RestoreBatch]) -> None:
@@ -153,18 +166,18 @@ class Restorer:
             node = min(
                 owners, key=lambda name: max(self._avoid_node_until_s.get(name, 0.0), started_s)
             )
-            response = await self.send(node, batch)
+            response = await self.send_batch(node, batch)
             now_s = time.monotonic()
             if not response.failed:
                 self._last_progress_at_s = now_s
-                self.total.add(response)
+                self.combined_result.add(response)
                 self.report_progress(len(batch.lines))
                 # Throttle, to leave the nodes time for clients.
-                await asyncio.sleep((now_s - started_s) * (1 / self.duty_cycle - 1))
+                await asyncio.sleep((now_s - started_s) * (1 / self.throttle_duty_cycle - 1))
                 return
             if response.is_disk_full:
                 raise RestoreError(f"{response.reason}: free some space, or add nodes")
             if now_s - self._last_progress_at_s > self.retry_for_s:
                 raise RestoreError(response.reason)
-            self._avoid_node_until_s[node] = now_s + _AVOID_FAILED_NODE_S
+            self._avoid_node_until_s[node] = now_s + _FAILED_NODE_COOLDOWN_S
             await asyncio.sleep(_RETRY_DELAY_S)

@@ -29,7 +29,7 @@ from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
-from cluster.backup.storage import LAYER_SUFFIXES, BackupError, Locked, RemoteStorage
+from cluster.backup.storage import ALL_LAYER_DIRECTORY_SUFFIXES, BackupError, Locked, RemoteStorage
 
 LOCK_TTL_S: Final = 90.0
 _LOCK_RENEWAL_INTERVAL_S: Final = 10.0
@@ -46,7 +46,7 @@ _CLIENT_CONFIG: Final = Config(
 #: Without threads, a transfer holds one chunk in memory and stops at once on Ctrl-C.
 _TRANSFER_CONFIG: Final = TransferConfig(use_threads=False)
 _NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
-_CHECK_ACCESS_ADVICE: Final = (
+_CHECK_CREDENTIALS_ADVICE: Final = (
     "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION"
 )
 
@@ -86,7 +86,7 @@ class S3(RemoteStorage):
             raise
         return file
 
-    def replace(self, name: str, content: bytes) -> None:
+    def write_or_replace_file(self, name: str, content: bytes) -> None:
         self._require_lock()
         with self._translate_errors(name):
             self._client.put_object(**self._bucket_and_key_arguments(name), Body=content)
@@ -95,7 +95,7 @@ class S3(RemoteStorage):
         # Web consoles create an empty object for a "folder", whose name here is "".
         return {name.partition("/")[0] for name, _ in self._list_objects("")} - {""}
 
-    def remove_layer_files(self, *, keep: Collection[str]) -> None:
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         for name in [name for name, _ in self._list_objects("")]:
             if _is_layer_file(name) and name not in keep:
                 self._require_lock()
@@ -131,7 +131,7 @@ class S3(RemoteStorage):
             with suppress(OSError):
                 self._delete(own_lock)
 
-    def retention_warning(self) -> str:
+    def retained_copies_warning(self) -> str:
         try:
             status = self._client.get_bucket_versioning(Bucket=self._bucket).get("Status")
         except (BotoCoreError, ClientError):
@@ -215,7 +215,7 @@ class S3(RemoteStorage):
             if code in _NOT_FOUND_CODES:
                 raise FileNotFoundError(errno.ENOENT, "no such object", url) from error
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-            advice = _CHECK_ACCESS_ADVICE if status < 500 else "check the storage server"
+            advice = _CHECK_CREDENTIALS_ADVICE if status < 500 else "check the storage server"
             raise OSError(errno.EIO, f"{message} ({code}); {advice}", url) from error
         except NoCredentialsError as error:
             reason = "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
@@ -229,4 +229,4 @@ class S3(RemoteStorage):
 
 def _is_layer_file(name: str) -> bool:
     layer, slash, _ = name.partition("/")
-    return bool(slash) and layer.endswith(LAYER_SUFFIXES)
+    return bool(slash) and layer.endswith(ALL_LAYER_DIRECTORY_SUFFIXES)

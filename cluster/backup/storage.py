@@ -4,8 +4,8 @@ Files have names such as ``LAYER/000.index``. Methods raise OSError, with the fi
 
 Rules
 -----
-1. A file is written once, and it is durable when ``commit`` returns. Only ``replace`` overwrites a
-   file, and it does so atomically.
+1. A file is written once, and it is durable when ``commit_file`` returns. Only
+   ``write_or_replace_file`` overwrites a file, and it does so atomically.
 2. Temporary files have no name, so a process that is killed leaves no document content behind.
 """
 
@@ -24,14 +24,14 @@ from tempfile import TemporaryFile
 from typing import IO, Final
 
 from cluster.errors import EXIT_USAGE, CommandError
-from kvnode.storage.disk import FILESYSTEM_METADATA_ENTRIES, replace_file, sync_directory
+from kvnode.storage.disk import FILESYSTEM_OWNED_FILE_NAMES, replace_file, sync_directory
 
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
-LAYER_SUFFIX: Final = ".records"
+LAYER_DIRECTORY_SUFFIX: Final = ".records"
 #: The suffixes of layer directories. Only older releases wrote ".deletions" layers, which hold
 #: nothing but tombstones.
-LAYER_SUFFIXES: Final = (LAYER_SUFFIX, ".deletions")
+ALL_LAYER_DIRECTORY_SUFFIXES: Final = (LAYER_DIRECTORY_SUFFIX, ".deletions")
 _LOCK_FILE: Final = ".records.lock"
 
 
@@ -63,18 +63,18 @@ class Storage(ABC):
         """
 
     @abstractmethod
-    def create(self, name: str) -> IO[bytes]:
+    def create_file(self, name: str) -> IO[bytes]:
         """Open a new file for writing and reading.
 
-        The caller must pass the file to ``commit``, and then close it.
+        The caller must pass the file to ``commit_file``, and then close it.
         """
 
     @abstractmethod
-    def commit(self, name: str, file: IO[bytes]) -> None:
-        """Durably store a file that ``create`` opened."""
+    def commit_file(self, name: str, file: IO[bytes]) -> None:
+        """Durably store a file that ``create_file`` opened."""
 
     @abstractmethod
-    def replace(self, name: str, content: bytes) -> None:
+    def write_or_replace_file(self, name: str, content: bytes) -> None:
         """Write a small file atomically and durably."""
 
     @abstractmethod
@@ -82,19 +82,19 @@ class Storage(ABC):
         """Return the names of the files and directories at the top level."""
 
     @abstractmethod
-    def remove_layer_files(self, *, keep: Collection[str]) -> None:
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         """Remove the files of all layers, except those named in ``keep``."""
 
     @abstractmethod
     def lock(self) -> AbstractContextManager[object]:
         """Return a context manager for the write lock. Raises Locked if another process has it."""
 
-    def retention_warning(self) -> str:
+    def retained_copies_warning(self) -> str:
         """Return a warning if this storage keeps copies of deleted files, or "" otherwise."""
         return ""
 
 
-class Directory(Storage):
+class DirectoryStorage(Storage):
     """A backup in a directory, which may be on a network share."""
 
     def __init__(self, path: Path) -> None:
@@ -111,28 +111,28 @@ class Directory(Storage):
             file.seek(offset)
             return file.read(size)
 
-    def create(self, name: str) -> IO[bytes]:
+    def create_file(self, name: str) -> IO[bytes]:
         path = self.path / name
         if not path.parent.exists():
             path.parent.mkdir()
             sync_directory(self.path)
         return path.open("w+b")
 
-    def commit(self, name: str, file: IO[bytes]) -> None:
+    def commit_file(self, name: str, file: IO[bytes]) -> None:
         file.flush()
         os.fsync(file.fileno())
         sync_directory((self.path / name).parent)
 
-    def replace(self, name: str, content: bytes) -> None:
+    def write_or_replace_file(self, name: str, content: bytes) -> None:
         replace_file(self.path / name, content)
 
     def top_level_names(self) -> set[str]:
-        return {path.name for path in self.path.iterdir()} - FILESYSTEM_METADATA_ENTRIES
+        return {path.name for path in self.path.iterdir()} - FILESYSTEM_OWNED_FILE_NAMES
 
-    def remove_layer_files(self, *, keep: Collection[str]) -> None:
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         kept_layers = {name.partition("/")[0] for name in keep}
         for layer in list(self.path.iterdir()):
-            if not layer.name.endswith(LAYER_SUFFIXES) or not layer.is_dir():
+            if not layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) or not layer.is_dir():
                 continue
             if layer.name not in kept_layers:
                 shutil.rmtree(layer)
@@ -190,10 +190,10 @@ class RemoteStorage(Storage):
         self._cache_file.seek(start + offset)
         return self._cache_file.read(max(0, min(size, length - offset)))
 
-    def create(self, name: str) -> IO[bytes]:  # noqa: ARG002 (the name is needed on commit)
+    def create_file(self, name: str) -> IO[bytes]:  # noqa: ARG002 (the name is needed on commit)
         return TemporaryFile()
 
-    def commit(self, name: str, file: IO[bytes]) -> None:
+    def commit_file(self, name: str, file: IO[bytes]) -> None:
         if name.endswith(INDEX_SUFFIX):
             file.seek(0)
             self._add_to_cache(name, file)
@@ -225,13 +225,13 @@ class TarStream(RemoteStorage):
     def open(self, name: str) -> IO[bytes]:
         raise FileNotFoundError(name)
 
-    def replace(self, name: str, content: bytes) -> None:
+    def write_or_replace_file(self, name: str, content: bytes) -> None:
         self._files_to_write_at_finish[name] = content
 
     def top_level_names(self) -> set[str]:
         return set()
 
-    def remove_layer_files(self, *, keep: Collection[str]) -> None:
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         """Do nothing: a stream has one layer, and all its files are in use."""
 
     def lock(self) -> AbstractContextManager[object]:

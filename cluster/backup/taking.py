@@ -37,17 +37,23 @@ from cluster.backup.index import Index
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.manifest import (
     MANIFEST_FILE,
-    Layer,
+    BackupLayer,
     Manifest,
     describe_cluster_mismatch,
     read_manifest,
     write_manifest,
 )
-from cluster.backup.nodes import Nodes
-from cluster.backup.storage import LAYER_SUFFIX, LAYER_SUFFIXES, BackupError, Locked, Storage
-from cluster.backup.writing import LayerWriter, PartitionGroup, layers_to_merge, merge_layers
+from cluster.backup.nodes import NodeConnectionPool
+from cluster.backup.storage import (
+    ALL_LAYER_DIRECTORY_SUFFIXES,
+    LAYER_DIRECTORY_SUFFIX,
+    BackupError,
+    Locked,
+    Storage,
+)
+from cluster.backup.writing import LayerWriter, PartitionGroupBuffer, layers_to_merge, merge_layers
 from kvnode.views.backup import (
-    TREES_PER_REQUEST_MAX,
+    MERKLE_TREES_PER_REQUEST_MAX,
     V1_CONTENT_BYTES_MAX,
     BackupInfo,
     merge_access_entries,
@@ -64,28 +70,32 @@ _READ_ATTEMPTS: Final = 2
 #: How long a run waits for the lock. Another run finishes quickly unless much has changed.
 _LOCK_WAIT_S: Final = 300.0
 #: The files that an interrupted first run may leave, including runs of older releases.
-_INTERRUPTED_RUN_FILE_SUFFIXES: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST_FILE}.new")
+_INTERRUPTED_RUN_FILE_SUFFIXES: Final = (
+    *ALL_LAYER_DIRECTORY_SUFFIXES,
+    "unfinished.json",
+    f"{MANIFEST_FILE}.new",
+)
 
 
-class RunResult(msgspec.Struct, frozen=True):
+class BackupRunResult(msgspec.Struct, frozen=True):
     """The result of one backup run: the new layer, the updated manifest, and statistics."""
 
-    layer: Layer
+    new_layer: BackupLayer
     manifest: Manifest
     #: The number of JSON lines in the new layer, and the total size of its files.
-    line_count: int
+    written_record_count: int
     size_bytes: int
     #: The number of lines whose content was removed from the backup.
-    erased_count: int
+    erased_record_count: int
 
 
 async def take_backup(
-    nodes: Nodes,
+    nodes: NodeConnectionPool,
     location: Location,
     now_ms: Callable[[], int],
     *,
     report: Callable[[int, int], None] = lambda *_: None,
-) -> RunResult:
+) -> BackupRunResult:
     """Back up a cluster: add its changes to an existing backup, or start a new backup.
 
     Args:
@@ -110,21 +120,21 @@ async def take_backup(
             write_manifest(storage, replace(before, layers=[*before.layers, layer]))
 
         is_first = not before.files()
-        layer = Layer(started_ms, 0, erasure_applied=is_first)
+        layer = BackupLayer(started_ms, 0, erasure_applied=is_first)
         writer = LayerWriter(storage, _new_layer_name(before, started_ms), layer, commit_part)
         with writer:
             await _read_all_partitions(nodes, index, writer, report)
         layer = replace(writer.layer, finished_ms=now_ms())
-        manifest, erased = _add_layer(storage, before, layer), 0
+        manifest, erased = _add_layer_to_manifest(storage, before, layer), 0
         if not is_first:
             layers, erased = remove_obsolete_content(storage, manifest, started_ms)
-            manifest = _commit_layers(storage, manifest, layers)
+            manifest = _write_manifest_and_prune_files(storage, manifest, layers)
         manifest = _merge_small_layers(storage, manifest)
-    return RunResult(layer, manifest, writer.line_count, writer.size_bytes, erased)
+    return BackupRunResult(layer, manifest, writer.record_count, writer.size_bytes, erased)
 
 
 async def _read_all_partitions(
-    nodes: Nodes,
+    nodes: NodeConnectionPool,
     index: Index,
     writer: LayerWriter,
     report: Callable[[int, int], None],
@@ -136,12 +146,12 @@ async def _read_all_partitions(
         _RECORDS_PER_PARTITION_GROUP * V1_CONTENT_BYTES_MAX // nodes.cluster_info.content_bytes_max
     )
     size = min(
-        TREES_PER_REQUEST_MAX,
+        MERKLE_TREES_PER_REQUEST_MAX,
         records // max(1, nodes.cluster_info.records_per_partition),
         total // _PARTITION_GROUPS_MIN,
     )
     group_starts = deque(range(0, total, max(1, size)))
-    running: deque[asyncio.Task[PartitionGroup]] = deque()
+    running: deque[asyncio.Task[PartitionGroupBuffer]] = deque()
     try:
         while group_starts or running:
             while group_starts and len(running) < _CONCURRENT_PARTITION_GROUPS:
@@ -153,20 +163,20 @@ async def _read_all_partitions(
             group = await running[0]
             running.popleft()
             done = writer.next_partition
-            writer.add(group)
-            report(group.next_partition - done, group.line_count)
+            writer.add_partition_group(group)
+            report(group.end_partition_exclusive - done, group.record_count)
     finally:
         for task in running:
             task.cancel()
         for outcome in await asyncio.gather(*running, return_exceptions=True):
-            if isinstance(outcome, PartitionGroup):
+            if isinstance(outcome, PartitionGroupBuffer):
                 outcome.close()
 
 
 async def _read_partition_group(
-    nodes: Nodes, index: Index, storage: Storage, partitions: range
-) -> PartitionGroup:
-    group = PartitionGroup(storage.temp_directory, partitions.stop)
+    nodes: NodeConnectionPool, index: Index, storage: Storage, partitions: range
+) -> PartitionGroupBuffer:
+    group = PartitionGroupBuffer(storage.temp_directory, partitions.stop)
     comparison = Comparison(nodes, index, partitions, group.write)
     try:
         for _ in range(_READ_ATTEMPTS):
@@ -177,7 +187,10 @@ async def _read_partition_group(
     except BaseException:
         group.close()
         raise
-    group.changed_ranges, group.lost_count = comparison.changed_ranges(), len(comparison.lost_ids)
+    group.changed_tree_ranges, group.lost_document_count = (
+        comparison.changed_tree_ranges(),
+        len(comparison.lost_ids),
+    )
     group.errors_by_node = comparison.errors_by_node | nodes.errors_by_node
     return group
 
@@ -207,7 +220,7 @@ def _read_or_create_manifest(storage: Storage, cluster_info: BackupInfo) -> Mani
     return manifest
 
 
-def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
+def _add_layer_to_manifest(storage: Storage, before: Manifest, layer: BackupLayer) -> Manifest:
     """Add a layer (the result of a backup run) to the manifest, and write the manifest.
 
     If the run read the whole cluster, two kinds of earlier layers become redundant and are dropped:
@@ -219,7 +232,7 @@ def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
         for old in before.layers
         if not layer.is_complete or (old.kind == "records" and old.parts)
     ]
-    return _commit_layers(storage, before, [*layers, layer])
+    return _write_manifest_and_prune_files(storage, before, [*layers, layer])
 
 
 def _merge_small_layers(storage: Storage, manifest: Manifest) -> Manifest:
@@ -231,10 +244,12 @@ def _merge_small_layers(storage: Storage, manifest: Manifest) -> Manifest:
     )
     position = layers.index(chosen[0])
     layers[position : position + len(chosen)] = [merged]
-    return _commit_layers(storage, manifest, layers)
+    return _write_manifest_and_prune_files(storage, manifest, layers)
 
 
-def _commit_layers(storage: Storage, before: Manifest, layers: Sequence[Layer]) -> Manifest:
+def _write_manifest_and_prune_files(
+    storage: Storage, before: Manifest, layers: Sequence[BackupLayer]
+) -> Manifest:
     """Write a manifest that lists ``layers``, and delete the files that are no longer listed."""
     now_ms = max(layer.finished_ms for layer in layers)
     documents, deletions = Index(storage, layers).count_documents_and_tombstones(
@@ -251,12 +266,12 @@ def _new_layer_name(manifest: Manifest, started_ms: int) -> str:
     """Return an unused name for the directory of a layer."""
     started = datetime.fromtimestamp(started_ms / 1000, UTC)
     used = {file.name.partition("/")[0] for file in manifest.files()}
-    names = (f"{started:%Y-%m-%dT%H%M%SZ}-{number}{LAYER_SUFFIX}" for number in count(1))
+    names = (f"{started:%Y-%m-%dT%H%M%SZ}-{number}{LAYER_DIRECTORY_SUFFIX}" for number in count(1))
     return next(name for name in names if name not in used)
 
 
 def _remove_unused_files(storage: Storage, manifest: Manifest) -> None:
-    storage.remove_layer_files(keep={file.name for file in manifest.files()})
+    storage.remove_unused_layer_files(keep={file.name for file in manifest.files()})
 
 
 @asynccontextmanager

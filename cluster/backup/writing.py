@@ -3,15 +3,15 @@
 Rules
 -----
 1. A data file has one JSON line per record. The lines are sorted by partition, and within a
-   partition they stay in the order in which they were found. ``PartitionGroup`` sorts them, a few
-   partitions at a time.
+   partition they stay in the order in which they were found. ``PartitionGroupBuffer`` sorts them, a
+   few partitions at a time.
 2. A *part* (a data file and its index file) is closed when it is large enough, and when the run
    finishes or fails. It is then durable and part of the backup. Until then, readers ignore its
    files.
-3. The number of files stays small, even after years. When there are more than LAYERS_MAX layers,
-   the newest ones are merged. The merge starts with the two newest layers, and keeps adding the
-   next older layer while that is no larger than the layers chosen so far. A line is thus rewritten
-   only a few times, however many runs there are.
+3. The number of files stays small, even after years. When there are more than UNMERGED_LAYERS_MAX
+   layers, the newest ones are merged. The merge starts with the two newest layers, and keeps adding
+   the next older layer while that is no larger than the layers chosen so far. A line is thus
+   rewritten only a few times, however many runs there are.
 4. A layer is *complete* if its run read all nodes and partitions. A merged layer takes this status
    from its newest source layer. Merging a complete layer with a later incomplete layer would
    therefore lose the record of a complete run. So the layers after the last complete layer are
@@ -33,44 +33,45 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.index import Index, IndexWriter, RecordDigests
-from cluster.backup.manifest import File, Layer, Manifest, Part, checksum_file
-from cluster.backup.reading import Backup, decode_line
+from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest, checksum_file
+from cluster.backup.reading import Backup, decode_backup_line
 from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, Storage
 from cluster.zstd import zstd
-from kvnode.views.backup import TreeRange
+from kvnode.views.backup import MerkleTreeRange
 
 #: A part is closed once its compressed lines reach this size.
-PART_TARGET_BYTES: Final = 32 * 1024 * 1024
-LAYERS_MAX: Final = 16
-#: The amount of JSON that a ``PartitionGroup`` buffers before it compresses the JSON into zstd
-#: frames. Compressed frames beyond this size are spooled to disk.
+DATA_FILE_TARGET_BYTES: Final = 32 * 1024 * 1024
+UNMERGED_LAYERS_MAX: Final = 16
+#: The amount of JSON that a ``PartitionGroupBuffer`` buffers before it compresses the JSON into
+#: zstd frames. Compressed frames beyond this size are spooled to disk.
 _ZSTD_FRAME_INPUT_BYTES: Final = 2 * 1024 * 1024
 #: The number of groups into which a merge divides the partitions, to limit memory use.
 _PARTITION_GROUPS_PER_MERGE: Final = 64
 
 
 @dataclass
-class PartitionGroup:
+class PartitionGroupBuffer:
     """Buffers the new backup records of consecutive partitions, and sorts them by partition."""
 
     #: The directory in which compressed lines are spooled. None: the system's default.
     temp_directory: Path | None
     #: The first partition after this group.
-    next_partition: int
+    end_partition_exclusive: int
     #: The tree ranges that have changed, each with all its records.
-    changed_ranges: Mapping[TreeRange, RecordDigests] = field(default_factory=dict)
-    #: The partitions in which acknowledged writes may be missing (``Layer.doubtful``).
+    changed_tree_ranges: Mapping[MerkleTreeRange, RecordDigests] = field(default_factory=dict)
+    #: The partitions in which acknowledged writes may be missing (``BackupLayer.doubtful``).
     incomplete_partitions: Sequence[int] = ()
-    #: The error of each node that could not be read (``Layer.unread``).
+    #: The error of each node that could not be read (``BackupLayer.unread``).
     errors_by_node: Mapping[str, str] = field(default_factory=dict)
-    #: The number of documents that are gone from the cluster without a delete (``Layer.lost``).
-    lost_count: int = 0
+    #: The number of documents that are gone from the cluster without a delete
+    #: (``BackupLayer.lost``).
+    lost_document_count: int = 0
     #: The number of lines, not counting superseded ones.
-    line_count: int = 0
+    record_count: int = 0
     #: The newest record version among the lines.
-    record_version: int = 1
+    newest_record_version: int = 1
     #: The earliest time at which a document in this group may expire or be purged (0 = never).
-    review_at_ms: int = 0
+    earliest_expiry_or_purge_ms: int = 0
 
     def __post_init__(self) -> None:
         #: By partition, the lines that are not compressed yet.
@@ -87,13 +88,15 @@ class PartitionGroup:
 
     def write(self, partition: int, text: bytes) -> None:
         """Add a JSON line, without its newline."""
-        line = decode_line(text)
+        line = decode_backup_line(text)
         if line.id in self._document_ids:
             self._superseded_line_counts[partition][line.id] += 1
         self._document_ids.add(line.id)
-        self.line_count = len(self._document_ids)
-        self.record_version = max(self.record_version, line.record_version)
-        self.review_at_ms = earliest_nonzero_time(self.review_at_ms, line.removable_at_ms)
+        self.record_count = len(self._document_ids)
+        self.newest_record_version = max(self.newest_record_version, line.record_version)
+        self.earliest_expiry_or_purge_ms = earliest_nonzero_time(
+            self.earliest_expiry_or_purge_ms, line.removable_at_ms
+        )
         self._buffers[partition] += text + b"\n"
         self._buffered_bytes += len(text)
         if self._buffered_bytes >= _ZSTD_FRAME_INPUT_BYTES:
@@ -142,7 +145,7 @@ class PartitionGroup:
             return lines
         kept = []
         for text in lines.splitlines(keepends=True):
-            document_id = decode_line(text).id
+            document_id = decode_backup_line(text).id
             if superseded[document_id]:
                 superseded[document_id] -= 1
             else:
@@ -164,35 +167,35 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
     #: The name of the layer's directory.
     name: str
     #: The layer, with the parts that are committed so far.
-    layer: Layer
+    layer: BackupLayer
     #: Called after a part has been added to ``layer``.
     on_part_committed: Callable[[], None] = lambda: None
     next_partition: int = 0
     #: The number of lines, and the total size of the files.
-    line_count: int = 0
+    record_count: int = 0
     size_bytes: int = 0
 
     def __post_init__(self) -> None:
-        self._start_part()
+        self._start_data_and_index_files()
 
     def __exit__(self, *_: object) -> None:
-        self._commit_part()
+        self._commit_data_and_index_files()
 
-    def _start_part(self) -> None:
+    def _start_data_and_index_files(self) -> None:
         self._part_name = f"{self.name}/{len(self.layer.parts):03}"
         #: None until the part has a change.
         self._data_file: IO[bytes] | None = None
         self._index_writer = IndexWriter()
-        self._first_partition, self._line_count_before_part = self.next_partition, self.line_count
+        self._first_partition, self._line_count_before_part = self.next_partition, self.record_count
         self._record_version, self._earliest_expiry_or_purge_ms = 1, 0
 
-    def add(self, group: PartitionGroup) -> None:
+    def add_partition_group(self, group: PartitionGroupBuffer) -> None:
         """Add the next group of partitions."""
         # Detach the file while writing, so that a partly written group is never committed.
         data, self._data_file = self._data_file, None
         try:
-            if group.line_count or group.changed_ranges:
-                data = data or self.storage.create(self._part_name + DATA_FILE_SUFFIX)
+            if group.record_count or group.changed_tree_ranges:
+                data = data or self.storage.create_file(self._part_name + DATA_FILE_SUFFIX)
                 data.writelines(group.drain_compressed_frames())
         except BaseException:
             if data is not None:
@@ -200,29 +203,29 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
             raise
         finally:
             group.close()
-        self.line_count += group.line_count
-        self._index_writer.add(group.changed_ranges)
-        self._record_version = max(self._record_version, group.record_version)
+        self.record_count += group.record_count
+        self._index_writer.add(group.changed_tree_ranges)
+        self._record_version = max(self._record_version, group.newest_record_version)
         self._earliest_expiry_or_purge_ms = earliest_nonzero_time(
-            self._earliest_expiry_or_purge_ms, group.review_at_ms
+            self._earliest_expiry_or_purge_ms, group.earliest_expiry_or_purge_ms
         )
         self.layer = replace(
             self.layer,
             doubtful=[*self.layer.doubtful, *group.incomplete_partitions],
             unread={**self.layer.unread, **group.errors_by_node},
-            lost=self.layer.lost + group.lost_count,
+            lost=self.layer.lost + group.lost_document_count,
         )
-        self.next_partition = group.next_partition
+        self.next_partition = group.end_partition_exclusive
         self._data_file = data
-        if data is not None and data.tell() >= PART_TARGET_BYTES:
-            self._commit_part()
-            self._start_part()
+        if data is not None and data.tell() >= DATA_FILE_TARGET_BYTES:
+            self._commit_data_and_index_files()
+            self._start_data_and_index_files()
 
-    def _commit_part(self) -> None:
+    def _commit_data_and_index_files(self) -> None:
         file, self._data_file = self._data_file, None
         if file is None:
             return
-        lines = self.line_count - self._line_count_before_part
+        lines = self.record_count - self._line_count_before_part
         with file:
             if not lines:
                 # A zstd file needs at least one frame.
@@ -233,23 +236,23 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         )
         self.size_bytes += data.bytes + index.bytes
         partitions = self._first_partition, self.next_partition - 1
-        part = Part(
+        part = LayerPart(
             *partitions, lines, data, index, self._record_version, self._earliest_expiry_or_purge_ms
         )
         self.layer = replace(self.layer, parts=[*self.layer.parts, part])
         self.on_part_committed()
 
 
-def commit_file(storage: Storage, name: str, file: IO[bytes]) -> File:
+def commit_file(storage: Storage, name: str, file: IO[bytes]) -> BackupFile:
     """Make a new file durable, and return its entry for the manifest."""
     described = checksum_file(name, file)
-    storage.commit(name, file)
+    storage.commit_file(name, file)
     return described
 
 
-def write_file(storage: Storage, name: str, content: bytes) -> File:
+def write_file(storage: Storage, name: str, content: bytes) -> BackupFile:
     """Write a new file durably, and return its entry for the manifest."""
-    with storage.create(name) as file:
+    with storage.create_file(name) as file:
         file.write(content)
         return commit_file(storage, name, file)
 
@@ -259,7 +262,7 @@ def earliest_nonzero_time(a_ms: int, b_ms: int) -> int:
     return min(a_ms, b_ms) or max(a_ms, b_ms)
 
 
-def layers_to_merge(layers: Sequence[Layer]) -> list[Layer]:
+def layers_to_merge(layers: Sequence[BackupLayer]) -> list[BackupLayer]:
     """Return the small recent backup layers that should be merged into one.
 
     Returns an empty list while the backup does not have too many layers.
@@ -271,11 +274,14 @@ def layers_to_merge(layers: Sequence[Layer]) -> list[Layer]:
     )
 
 
-def _newest_small_layers(layers: Sequence[Layer]) -> list[Layer]:
-    """Choose the newest layers for a merge, or none if there are at most LAYERS_MAX (rule 3)."""
-    if len(layers) <= LAYERS_MAX:
+def _newest_small_layers(layers: Sequence[BackupLayer]) -> list[BackupLayer]:
+    """Choose the newest layers for a merge (rule 3).
+
+    Chooses none if there are at most UNMERGED_LAYERS_MAX layers.
+    """
+    if len(layers) <= UNMERGED_LAYERS_MAX:
         return []
-    chosen: list[Layer] = []
+    chosen: list[BackupLayer] = []
     size = 0
     for layer in reversed(layers):
         layer_bytes = sum(file.bytes for file in layer.files())
@@ -286,22 +292,26 @@ def _newest_small_layers(layers: Sequence[Layer]) -> list[Layer]:
     return chosen
 
 
-def merge_layers(storage: Storage, manifest: Manifest, layers: Sequence[Layer], name: str) -> Layer:
+def merge_layers(
+    storage: Storage, manifest: Manifest, layers: Sequence[BackupLayer], name: str
+) -> BackupLayer:
     """Merge consecutive layers into one, which is written to the new directory ``name``."""
     index, backup = Index(storage, layers), Backup(storage, replace(manifest, layers=[*layers]))
     size = max(1, manifest.partitions // _PARTITION_GROUPS_PER_MERGE)
-    states = groupby(backup.by_partition(), key=lambda entry: entry[0] // size)
+    states = groupby(backup.newest_records_by_partition(), key=lambda entry: entry[0] // size)
     next_group = next(states, None)
     with LayerWriter(storage, name, replace(layers[-1], parts=[])) as writer:
         for number, first in enumerate(range(0, manifest.partitions, size)):
             partitions = range(first, min(first + size, manifest.partitions))
-            group = PartitionGroup(
-                storage.temp_directory, partitions.stop, index.records_by_range(partitions)
+            group = PartitionGroupBuffer(
+                storage.temp_directory,
+                partitions.stop,
+                index.record_digests_by_tree_range(partitions),
             )
             if next_group is not None and next_group[0] == number:
                 for partition, newest in next_group[1]:
                     for line in newest:
                         group.write(partition, msgspec.json.encode(line))
                 next_group = next(states, None)
-            writer.add(group)
+            writer.add_partition_group(group)
     return writer.layer

@@ -43,7 +43,7 @@ _RETRY_DURATION_MIN_S: Final = 1.0
 _ATTEMPT_TIMEOUT_S: Final = 8.0
 _PROBE_TIMEOUT_S: Final = 1.0
 _TOKEN_LIFETIME_DAYS: Final = 1 / 24
-_OUTCOME_MESSAGES: Final[Mapping[Outcome, str]] = {
+_WRITE_OUTCOME_MESSAGES: Final[Mapping[Outcome, str]] = {
     "not_applied": "nothing was changed",
     "unknown": "the request may or may not have been applied",
     "applied": "the request was applied",
@@ -134,7 +134,7 @@ class DocumentInvocation(Invocation):
         self._consistency = parse_consistency(consistency)
         self._tenant, self._retry_for_s = tenant, max(retry_for_s, _RETRY_DURATION_MIN_S)
 
-    def send_all(self, operations: Iterable[Operation]) -> Iterator[tuple[str, Answer]]:
+    def send_operations(self, operations: Iterable[Operation]) -> Iterator[tuple[str, Answer]]:
         """Send operations in order, and yield each response with the id of its node."""
         nodes, options = find_usable_nodes(self.var, self._tenant, self._retry_for_s)
         with closing(BlockingCore(list(nodes), **options)) as client:
@@ -162,7 +162,7 @@ def explain_client_errors(retry_advice: str = "") -> Iterator[None]:
             code = EXIT_USAGE if problem.status in _USAGE_ERROR_STATUSES else EXIT_DEGRADED
         sentence = problem_text.rstrip(".")
         if retry_advice:
-            sentence += f"; {_OUTCOME_MESSAGES[error.outcome]}"
+            sentence += f"; {_WRITE_OUTCOME_MESSAGES[error.outcome]}"
         if retry_advice and error.outcome == "unknown":
             sentence += f", and {retry_advice}"
         raise CommandError(f"{sentence}.", code) from error

@@ -20,13 +20,13 @@ from rich.console import Console
 
 from cluster.admin import api, fanout, routes
 from cluster.backup.comparing import compare_with_cluster
-from cluster.backup.exporting import is_live
+from cluster.backup.exporting import is_live_document
 from cluster.backup.locations import is_url, storage_at
-from cluster.backup.manifest import Layer, Manifest
-from cluster.backup.nodes import Nodes
+from cluster.backup.manifest import BackupLayer, Manifest
+from cluster.backup.nodes import NodeConnectionPool
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import Storage, TarStream
-from cluster.backup.taking import RunResult, take_backup
+from cluster.backup.taking import BackupRunResult, take_backup
 from cluster.commands.options import Invocation
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
 from cluster.terminal import create_console, print_stderr, print_text, progress_bars
@@ -40,7 +40,7 @@ _STDOUT_TARGET: Final = "-"
 _VERIFY_SUBCOMMAND: Final = "verify"
 _RESUME_ADVICE: Final = "run the same command to continue"
 #: The advice when temporary files cannot be written.
-TEMPORARY_FILES_ADVICE: Final = "free some space there, or set TMPDIR to another directory"
+TEMP_FILE_WRITE_ERROR_ADVICE: Final = "free some space there, or set TMPDIR to another directory"
 
 
 def backup(
@@ -87,7 +87,7 @@ def backup(
         target = storage_at(arguments[-1])
         with explain_write_errors(target, f"fix that, then {_RESUME_ADVICE}"):
             result = run_backup(settings, target, call.console, interrupt_advice=_RESUME_ADVICE)
-    layer = result.layer
+    layer = result.new_layer
     if layer.is_complete:
         # Record the backup in the cluster, so that `stele doctor` can warn when it is old.
         request = routes.restore_tokens_and_quotas_request(
@@ -97,14 +97,16 @@ def backup(
             fanout.first_response(settings.node, request)
         except (api.Rejected, fanout.Unreachable) as error:
             print_stderr(f"stele: cannot record this backup for `stele doctor`: {error}")
-    if result.erased_count and (warning := target.retention_warning()):
+    if result.erased_record_count and (warning := target.retained_copies_warning()):
         print_stderr(f"stele: {warning}.")
     _print_result(
         call, result, str(target) if arguments[-1] == _STDOUT_TARGET else arguments[-1], started_s
     )
 
 
-def _back_up_to_stdout(settings: ClusterSettings, console: Console) -> tuple[Storage, RunResult]:
+def _back_up_to_stdout(
+    settings: ClusterSettings, console: Console
+) -> tuple[Storage, BackupRunResult]:
     """Write a full backup to standard output, as a tar file."""
     if sys.stdout.isatty():
         raise UsageError("standard output is a terminal. Redirect it: `stele backup - > FILE`.")
@@ -112,7 +114,7 @@ def _back_up_to_stdout(settings: ClusterSettings, console: Console) -> tuple[Sto
         with (
             # ``sys.stdout`` would hide a broken pipe (``kvnode.streams``).
             open(sys.stdout.fileno(), "wb", closefd=False) as pipe,
-            explain_write_errors(Path(gettempdir()), TEMPORARY_FILES_ADVICE),
+            explain_write_errors(Path(gettempdir()), TEMP_FILE_WRITE_ERROR_ADVICE),
             tarfile.open(fileobj=pipe, mode="w|") as archive,
         ):
             stream = TarStream(archive)
@@ -140,11 +142,11 @@ def explain_write_errors(where: Path | Storage, remedy: str) -> Iterator[None]:
 
 def run_backup(
     settings: ClusterSettings, storage: Storage, console: Console, *, interrupt_advice: str = ""
-) -> RunResult:
+) -> BackupRunResult:
     """Back up a cluster, with a progress bar. ``interrupt_advice`` is printed after Ctrl-C."""
     with (
         interruptible(interrupt_advice),
-        Nodes(settings) as nodes,
+        NodeConnectionPool(settings) as nodes,
         progress_bars(console) as start_bar,
     ):
         report = start_bar("reading", nodes.cluster_info.partitions)
@@ -155,14 +157,14 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _print_result(call: Invocation, result: RunResult, target: str, started_s: float) -> None:
+def _print_result(call: Invocation, result: BackupRunResult, target: str, started_s: float) -> None:
     """Print the result of a backup run. Exit with code 1 if it is incomplete or data was lost."""
-    layer, manifest, seconds = result.layer, result.manifest, time.monotonic() - started_s
+    layer, manifest, seconds = result.new_layer, result.manifest, time.monotonic() - started_s
     value = {
         "target": target,
         "kind": layer.kind,
         "complete_to_ms": layer.complete_to_ms,
-        "records": result.line_count,
+        "records": result.written_record_count,
         "bytes": result.size_bytes,
         "seconds": round(seconds, 3),
         "documents": manifest.documents,
@@ -170,32 +172,32 @@ def _print_result(call: Invocation, result: RunResult, target: str, started_s: f
         "unread": layer.unread,
         "doubtful_partitions": layer.doubtful,
         "lost": layer.lost,
-        "erased": result.erased_count,
+        "erased": result.erased_record_count,
     }
-    rate = result.line_count / seconds
+    rate = result.written_record_count / seconds
     lines = [
-        f"{format_count(result.line_count, 'change')}, {format_size(result.size_bytes)}, "
+        f"{format_count(result.written_record_count, 'change')}, {format_size(result.size_bytes)}, "
         f"{seconds:.1f} s, {rate:,.0f}/s",
         f"{target} has {format_count(manifest.documents, 'document')}",
     ]
     if not layer.doubtful:
         lines.append(f"and all writes from before {format_time(layer.complete_to_ms)} UTC")
-    if result.erased_count:
-        erased = format_count(result.erased_count, "record")
+    if result.erased_record_count:
+        erased = format_count(result.erased_record_count, "record")
         lines.append(f"removed the erased, expired or purged content of {erased}")
-    call.finish(value, *lines)
+    call.print_final_result(value, *lines)
     incomplete = warn_if_incomplete([layer], call.console)
     if layer.lost:
         print_stderr(
             f"stele: the cluster lacks {format_count(layer.lost, 'document')} that nobody deleted. "
             "Its disks may have been restored from old copies. The backup keeps all missing "
-            f"documents; restore them with `stele restore {_quote_location(target)}`."
+            f"documents; restore them with `stele restore {_shell_quote_path_or_url(target)}`."
         )
     if incomplete or layer.lost:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _quote_location(location: str) -> str:
+def _shell_quote_path_or_url(location: str) -> str:
     """Quote a backup's path or URL for use in a shell command."""
     return shlex.quote(location) if is_url(location) else quote_path(Path(location))
 
@@ -206,19 +208,19 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     faults = {file.name: fault for file, fault in opened_backup.verify_files() if fault}
     differences, alive, deleted, at_ms = None, 0, 0, now_ms()
     if live and not faults:
-        with Nodes(call.settings) as nodes, progress_bars(call.console) as start_bar:
+        with NodeConnectionPool(call.settings) as nodes, progress_bars(call.console) as start_bar:
             report = start_bar("comparing", nodes.cluster_info.partitions)
             differences = asyncio.run(compare_with_cluster(nodes, opened_backup, report))
-    for line in opened_backup.newest_lines() if not faults else ():
+    for line in opened_backup.newest_records() if not faults else ():
         deleted += line.deleted_at_ms is not None
-        alive += is_live(line, at_ms)
+        alive += is_live_document(line, at_ms)
     value = {
         "target": str(storage),
         "sound": not faults,
         "faults": faults,
         "documents": alive,
         "deletions": deleted,
-        **completeness_fields(opened_backup.manifest),
+        **backup_completeness_json(opened_backup.manifest),
     }
     lines = [f"{name} {fault}" for name, fault in faults.items()]
     if not faults:
@@ -232,8 +234,11 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
             f"{name} predates the backup, but is missing or differs there"
             for name in differences.first
         ]
-    call.finish(value, *lines)
-    incomplete, problem = warn_if_incomplete(opened_backup.manifest.newest_layers, call.console), ""
+    call.print_final_result(value, *lines)
+    incomplete, problem = (
+        warn_if_incomplete(opened_backup.manifest.newest_layer_of_each_kind, call.console),
+        "",
+    )
     if faults:
         problem = "the backup is corrupt; take a new one in another location"
     elif differences and differences.missing:
@@ -250,7 +255,7 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     elif differences and differences.lost:
         problem = (
             f"the cluster lacks {format_count(differences.lost, 'document')} that nobody deleted; "
-            f"run `stele restore {_quote_location(str(storage))}`"
+            f"run `stele restore {_shell_quote_path_or_url(str(storage))}`"
         )
     if problem:
         print_stderr(f"stele: {problem}.")
@@ -265,22 +270,26 @@ def describe_completeness(manifest: Manifest) -> str:
     return f"the backup is complete up to {format_time(manifest.complete_to_ms)} UTC"
 
 
-def completeness_fields(manifest: Manifest) -> dict[str, object]:
+def backup_completeness_json(manifest: Manifest) -> dict[str, object]:
     """Return the JSON fields that describe how complete a backup is."""
     return {
         "complete_to_ms": manifest.complete_to_ms,
         "unread": {
             node: reason
-            for layer in manifest.newest_layers
+            for layer in manifest.newest_layer_of_each_kind
             for node, reason in layer.unread.items()
         },
         "doubtful_partitions": sorted(
-            {partition for layer in manifest.newest_layers for partition in layer.doubtful}
+            {
+                partition
+                for layer in manifest.newest_layer_of_each_kind
+                for partition in layer.doubtful
+            }
         ),
     }
 
 
-def warn_if_incomplete(layers: Sequence[Layer], console: Console) -> bool:
+def warn_if_incomplete(layers: Sequence[BackupLayer], console: Console) -> bool:
     """Warn about nodes and partitions that a backup run could not read.
 
     Returns whether the backup may be incomplete.

@@ -35,10 +35,10 @@ def capacity(
     The estimate is based on measurements on one machine; see docs/capacity.md. The measurements
     used 1 KB documents, so much larger documents need more CPU than estimated.
     """
-    plan = sizing.plan(sizing.Workload(reads, writes, documents, regions, copies, size))
+    plan = sizing.plan_capacity(sizing.Workload(reads, writes, documents, regions, copies, size))
     use, shares, nodes = (
-        plan.usage,
-        plan.usage.utilisation_by_resource,
+        plan.usage_per_node,
+        plan.usage_per_node.utilisation_by_resource,
         plan.clusters * plan.nodes * regions,
     )
     value = {
@@ -83,7 +83,7 @@ def capacity(
             "them."
         )
     bottleneck, share = next(iter(shares.items()))
-    call.finish(
+    call.print_final_result(
         value,
         AutoFitTable(("", *numbers), rows, numbers),
         f"{summary} The limiting resource is {bottleneck}, at {share:.0%} of its limit. Replacing "

@@ -44,7 +44,7 @@ def clocks(
     is_pending = any(view.jump_s and name not in confirmed for name, view in views.items())
     is_wrong = len(healthy) < len(views)
     result = {"nodes": views, "confirmed": list(confirmed), "silent": list(responses.errors)}
-    call.finish(result, exit_code=is_pending or is_wrong or bool(responses.errors))
+    call.print_final_result(result, exit_code=is_pending or is_wrong or bool(responses.errors))
 
 
 def _describe_clock_state(view: ClockView, is_confirmed: bool) -> str:
@@ -53,5 +53,5 @@ def _describe_clock_state(view: ClockView, is_confirmed: bool) -> str:
     if not view.jump_s:
         return "ok"
     jump = f"jumped {'ahead' if view.jump_s > 0 else 'back'} by {format_duration(abs(view.jump_s))}"
-    when = "now" if is_confirmed else f"in {format_duration(view.seconds_until_confirmed)}"
+    when = "now" if is_confirmed else f"in {format_duration(view.seconds_until_jump_accepted)}"
     return f"{jump}; confirmed {when}"

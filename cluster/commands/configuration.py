@@ -23,7 +23,7 @@ _PLACEHOLDER_CLUSTER_ID: Final = "0" * 32
 #: for the largest replication factor.
 _PLACEHOLDER_NODE_COUNT: Final = 9
 #: The statistics port if the cluster file sets none. Envoy's own examples use it.
-_STATISTICS_PORT: Final = 9901
+_DEFAULT_LOAD_BALANCER_STATS_PORT: Final = 9901
 
 
 ClusterFileOption = Annotated[
@@ -65,9 +65,11 @@ def check_config(
         if not call.is_json:
             raise
         result = {"file": str(file), "sound": False, "reason": str(error)}
-        call.finish(result, exit_code=EXIT_USAGE)
+        call.print_final_result(result, exit_code=EXIT_USAGE)
     else:
-        call.finish({"file": str(file), "sound": True}, f"{file} is valid: {description}.")
+        call.print_final_result(
+            {"file": str(file), "sound": True}, f"{file} is valid: {description}."
+        )
 
 
 def configure_edge(
@@ -107,7 +109,7 @@ def configure_edge(
     settings = read_cluster_file(file) if file else call.settings
     if listen:
         host, port = parse_address(listen, "--listen")
-        statistics = settings.edge.admin_port or _STATISTICS_PORT
+        statistics = settings.edge.admin_port or _DEFAULT_LOAD_BALANCER_STATS_PORT
         edge = replace(settings.edge, host=host, port=port, admin_port=statistics)
         settings = replace(settings, edge=edge)
     if not settings.edge.port:

@@ -38,7 +38,7 @@ def decode_key_as_utf_8(key: str | None) -> str | None:
         raise UsageError("--key is not valid UTF-8; convert it, for example with iconv.") from None
 
 
-KeyOption = Annotated[
+DocumentKeyOption = Annotated[
     str | None,
     typer.Option(
         metavar="KEY",
@@ -51,7 +51,7 @@ KeyOption = Annotated[
 def get(
     call: DocumentInvocation,
     document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
-    key: KeyOption = None,
+    key: DocumentKeyOption = None,
 ) -> None:
     """Read a document, and print its content.
 
@@ -60,7 +60,7 @@ def get(
     _check_id_or_key(document, key)
     with explain_client_errors():
         read = about("get", document, key)
-        [(_, response)] = call.send_all([read])
+        [(_, response)] = call.send_operations([read])
         document_read = cast("stele.Document", result_in(response, read)[0])
     if not _print_document(call, response, document_read):
         raise UsageError("the document is binary; redirect the output to a file, or use -o json.")
@@ -69,7 +69,7 @@ def get(
 def take(
     call: DocumentInvocation,
     document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
-    key: KeyOption = None,
+    key: DocumentKeyOption = None,
 ) -> None:
     """Print a document and erase it, so that it can be read only once.
 
@@ -79,7 +79,7 @@ def take(
     _check_id_or_key(document, key)
     with explain_client_errors():
         operation = about("take", document, key)
-        [(_, response)] = call.send_all([operation])
+        [(_, response)] = call.send_operations([operation])
         document_read = cast("stele.Document", result_in(response, operation)[0])
     if not _print_document(call, response, document_read):
         # The document is already erased, so failing here would lose it.
@@ -116,7 +116,7 @@ def rm(
     documents: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="Document ids.")
     ] = None,
-    key: KeyOption = None,
+    key: DocumentKeyOption = None,
     erase: Annotated[
         bool,
         typer.Option("--erase", help="Also erase the content, so that it cannot be recovered."),
@@ -134,7 +134,9 @@ def rm(
         deletes = {document_id: about("delete", document_id) for document_id in documents or []}
         if key:
             deletes = {key: about("delete", None, key)}
-        responses = call.send_all(with_erase_flag(delete, erase) for delete in deletes.values())
+        responses = call.send_operations(
+            with_erase_flag(delete, erase) for delete in deletes.values()
+        )
         for name, (node, response) in zip(deletes, responses, strict=True):
             if call.is_json:
                 _, document = result_in(response, deletes[name])

@@ -14,7 +14,7 @@ from cluster.commands.tables import AutoFitTable, Printable
 from cluster.errors import UsageError
 from cluster.terminal import escape_control_characters
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
+from kvnode.views.erasure import EraseRequest, ErasureReceipt, NodeErasureReceipt
 from kvnode.views.formatting import format_size
 
 _POLL_INTERVAL_S: Final = 0.2
@@ -65,15 +65,15 @@ def erase(
     request = EraseRequest(document, key, tenant, getpass.getuser())
     receipt = _erase_and_wait_for_receipt(call.settings.node, request, timeout_s)
     is_complete = all(node.state == "confirmed" for node in receipt.nodes)
-    pending = [line for node in receipt.nodes for line in _describe_remaining_steps(node)]
+    pending = [line for node in receipt.nodes for line in _describe_manual_cleanup_steps(node)]
     pending.append(_describe_backup_retention(receipt))
     value = msgspec.to_builtins(receipt) | {"complete": is_complete, "pending": pending}
-    call.finish(value, *_format_receipt(receipt, pending), exit_code=not is_complete)
+    call.print_final_result(value, *_format_receipt(receipt, pending), exit_code=not is_complete)
 
 
 def _erase_and_wait_for_receipt(
     nodes: Sequence[NodeSettings], request: EraseRequest, timeout_s: float
-) -> Receipt:
+) -> ErasureReceipt:
     receipt = _send_erase_request(nodes, request)
     started_s = time.monotonic()
     poll = EraseRequest(
@@ -93,9 +93,9 @@ def _erase_and_wait_for_receipt(
     return receipt
 
 
-def _send_erase_request(nodes: Sequence[NodeSettings], request: EraseRequest) -> Receipt:
+def _send_erase_request(nodes: Sequence[NodeSettings], request: EraseRequest) -> ErasureReceipt:
     """Send the request to the first node that accepts it. Raises Rejected, Unreachable."""
-    send = api.post("/admin/erase", Receipt, request)
+    send = api.post("/admin/erase", ErasureReceipt, request)
     errors: list[api.NoResponse] = []
     rejections: list[api.Rejected] = []
     for node in nodes:
@@ -109,7 +109,7 @@ def _send_erase_request(nodes: Sequence[NodeSettings], request: EraseRequest) ->
     raise rejections[0] if rejections else fanout.unreachable_error(nodes, *errors)
 
 
-def _describe_remaining_steps(node: NodeReceipt) -> list[str]:
+def _describe_manual_cleanup_steps(node: NodeErasureReceipt) -> list[str]:
     match node.state:
         case "unreachable":
             return [
@@ -126,7 +126,7 @@ def _describe_remaining_steps(node: NodeReceipt) -> list[str]:
     ]
 
 
-def _describe_backup_retention(receipt: Receipt) -> str:
+def _describe_backup_retention(receipt: ErasureReceipt) -> str:
     latest = receipt.last_backup_at
     known = (
         f"The latest backup is from {latest}."
@@ -136,7 +136,7 @@ def _describe_backup_retention(receipt: Receipt) -> str:
     return f"Backups keep the document until you update each of them with `stele backup`. {known}"
 
 
-def _format_receipt(receipt: Receipt, pending: Sequence[str]) -> list[Printable]:
+def _format_receipt(receipt: ErasureReceipt, pending: Sequence[str]) -> list[Printable]:
     facts = {
         "document": receipt.id,
         "tenant": receipt.tenant,

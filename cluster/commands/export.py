@@ -12,9 +12,9 @@ import typer
 
 from cluster.backup.exporting import ExportFormat, live_documents, open_export
 from cluster.backup.reading import Backup, open_backup
-from cluster.backup.storage import Directory
+from cluster.backup.storage import DirectoryStorage
 from cluster.commands.backup import (
-    TEMPORARY_FILES_ADVICE,
+    TEMP_FILE_WRITE_ERROR_ADVICE,
     explain_write_errors,
     now_ms,
     run_backup,
@@ -115,12 +115,12 @@ def export(
         open_export(target, export_format, at_ms, with_ids=with_ids, with_bom=excel) as write,
     ):
         counts = Counter(
-            map(write, live_documents(backup.newest_lines(), at_ms, since or 0, until))
+            map(write, live_documents(backup.newest_records(), at_ms, since or 0, until))
         )
         written, left_out = counts[True], counts[False]
-        incomplete = warn_if_incomplete(backup.manifest.newest_layers, call.console)
+        incomplete = warn_if_incomplete(backup.manifest.newest_layer_of_each_kind, call.console)
     if call.is_json and target != STDIN_OR_STDOUT_PATH:
-        call.finish({"target": str(target), "written": written, "left_out": left_out})
+        call.print_final_result({"target": str(target), "written": written, "left_out": left_out})
     else:
         print_stderr(f"{format_count(written, 'document')} written")
     if left_out:
@@ -153,9 +153,9 @@ def _open_or_take_backup(call: Invocation, source: str | None) -> Iterator[Backu
             yield backup
         return
     with tempfile.TemporaryDirectory(prefix="stele-export-") as directory:
-        with explain_write_errors(Path(directory), TEMPORARY_FILES_ADVICE):
-            result = run_backup(call.settings, Directory(Path(directory)), call.console)
-        if result.layer.doubtful:
+        with explain_write_errors(Path(directory), TEMP_FILE_WRITE_ERROR_ADVICE):
+            result = run_backup(call.settings, DirectoryStorage(Path(directory)), call.console)
+        if result.new_layer.doubtful:
             raise UsageError(
                 "cannot export, because too few replicas of some documents are available. Try "
                 "again once `stele status` shows all nodes as ready, or export a backup with "

@@ -16,12 +16,12 @@ from cluster.commands.options import (
     Invocation,
     OptionalNodesArgument,
     Reporter,
-    ReuseIdentityOption,
+    ReuseClusterIdentityOption,
     WaitOption,
 )
 from cluster.commands.service import DEFAULT_NODE_FILE
 from cluster.commands.tables import AutoFitTable, Printable
-from cluster.directory import OPERATOR_FILE, ClusterDirectory, nodes_by_name
+from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
 from cluster.hosts.files import (
@@ -29,25 +29,25 @@ from cluster.hosts.files import (
     CA_KEY_FILE,
     ClusterFiles,
     create_cluster_directory,
-    read_identity,
+    read_cluster_id_and_secret,
 )
 from cluster.hosts.plan import (
     PORT_BASE_DEFAULT,
     Host,
     parse_certificate_names,
     parse_host_spec,
-    plan,
-    plan_conversion,
+    plan_conversion_to_secure,
+    plan_secure_cluster,
 )
 from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import find_node, read_cluster_file
-from kvnode.config.commands import quote_path, stele_program
+from kvnode.config.commands import quote_path, stele_executable_command
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 
-CertificateNamesOption = Annotated[
+CertificateHostNamesOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="HOST",
@@ -57,7 +57,7 @@ CertificateNamesOption = Annotated[
         ),
     ),
 ]
-PerHostOption = Annotated[
+NodesPerHostOption = Annotated[
     int,
     typer.Option(
         "--per-host", help="Number of nodes to run on each host. Each node uses about one core."
@@ -82,7 +82,7 @@ def new(
             ),
         ),
     ] = None,
-    per_host: PerHostOption = 1,
+    per_host: NodesPerHostOption = 1,
     port_base: Annotated[
         int,
         typer.Option(
@@ -100,7 +100,7 @@ def new(
             metavar="DIR",
         ),
     ] = None,
-    like: ReuseIdentityOption = None,
+    like: ReuseClusterIdentityOption = None,
     same_ca: Annotated[
         bool,
         typer.Option(
@@ -110,7 +110,7 @@ def new(
             "the test nodes could then connect to the real cluster.",
         ),
     ] = False,
-    name: CertificateNamesOption = None,
+    name: CertificateHostNamesOption = None,
 ) -> None:
     """Create the configuration files and certificates for a secure cluster.
 
@@ -135,11 +135,15 @@ def new(
                 "--like."
             )
         old = ClusterDirectory(source)
-        settings, hosts = plan_conversion(old.settings(), specs, port_base=port_base)
+        settings, hosts = plan_conversion_to_secure(old.settings(), specs, port_base=port_base)
         secret = read_secret(old.secret_file).hex()
     elif specs:
-        identity = ClusterIdentity() if like is None else read_identity(ClusterDirectory(like))
-        settings, hosts = plan(
+        identity = (
+            ClusterIdentity()
+            if like is None
+            else read_cluster_id_and_secret(ClusterDirectory(like))
+        )
+        settings, hosts = plan_secure_cluster(
             identity.cluster_id, specs, per_host=per_host, port_base=port_base, config=config
         )
         secret = identity.secret
@@ -154,12 +158,12 @@ def new(
     ]
     lines = _describe_new_cluster(directory, files, hosts, None if specs else source)
     if like is not None:
-        restore = ClusterDirectory(directory).command("stele restore BACKUP").strip("`")
+        restore = ClusterDirectory(directory).command_for_cluster("stele restore BACKUP").strip("`")
         lines.append(
             "\nThe old cluster's tokens are valid here too, even revoked ones until its backup "
             f"is restored.\nRestore that backup before you let clients in:\n\n  {restore}"
         )
-    call.finish({"directory": str(directory), "files": entries}, *lines)
+    call.print_final_result({"directory": str(directory), "files": entries}, *lines)
 
 
 def _describe_new_cluster(
@@ -178,7 +182,7 @@ def _describe_new_cluster(
     entries = [
         (str(directory / CA_KEY_FILE), "signs certificates; keep it secret, and back it up"),
         (str(directory / CA_CERTIFICATE_FILE), "lets applications verify the cluster"),
-        (str(directory / OPERATOR_FILE), "gives operator access from any machine"),
+        (str(directory / OPERATOR_CREDENTIALS_FILE), "gives operator access from any machine"),
         *(
             (
                 str(file),
@@ -194,13 +198,13 @@ def _describe_new_cluster(
         ]
     else:
         instructions = "Stop the cluster, then run each node in its own terminal:"
-        program, databases = stele_program(), quote_path(converted / "nodes")
+        program, databases = stele_executable_command(), quote_path(converted / "nodes")
         steps = [f"{program} down --var {quote_path(converted)}"]
         steps += (f"{program} run {quote_path(file)} --directory {databases}" for file, _ in pairs)
     lines = [f"\n{instructions}\n", *(f"  {line}" for line in steps)]
     lines += [f"\nand the same for {format_count(more, 'other host')}."] * bool(more)
     lines += [f"\n{_INSTALL_ADVICE}"] * (converted is None)
-    status = ClusterDirectory(directory).command("stele status").strip("`")
+    status = ClusterDirectory(directory).command_for_cluster("stele status").strip("`")
     table = AutoFitTable(("file", "what it does"), entries, more=more)
     return [table, *lines, f"\nThen check the cluster:\n\n  {status}"]
 
@@ -236,7 +240,7 @@ def add(
             help="The new node and its host, such as a4=10.0.0.4,region=eu,zone=z1.",
         ),
     ],
-    per_host: PerHostOption = 1,
+    per_host: NodesPerHostOption = 1,
     wait: WaitOption = True,
 ) -> None:
     """Add a host to a secure cluster, and rebalance the data.
@@ -249,19 +253,19 @@ def add(
             f"{call.var.root} is a local cluster. Add a node with `stele layout stage --add "
             f"{spec.name}`."
         )
-    with call.var.files_locked():
+    with call.var.lock_cluster_files():
         file, names = members.add_host(call.var, spec, per_host, call.console)
     _print_deploy_steps(call, file, spec.host)
     if not wait:
         call.report("once the node runs, admit it with `stele layout commit`")
-        call.finish({"file": str(file), "nodes": names, "state": "staged"})
+        call.print_final_result({"file": str(file), "nodes": names, "state": "staged"})
         return
     view = members.admit_nodes(call.var, names, call.console)
     call.report(f"{', '.join(names)} took over a share of region {view.region}")
-    call.finish(view)
+    call.print_final_result(view)
 
 
-def replace(call: Invocation, arguments: Sequence[str], *, wait: bool) -> None:
+def replace_remote_hosts(call: Invocation, arguments: Sequence[str], *, wait: bool) -> None:
     """Run ``stele replace`` for remote hosts. Each argument is NODE or NODE=HOST."""
     replaced: list[str] = []
     for argument in arguments:
@@ -270,7 +274,7 @@ def replace(call: Invocation, arguments: Sequence[str], *, wait: bool) -> None:
             if "=" in argument
             else f"{argument}=[{nodes_by_name(call.var, [argument])[0].host}]"
         )
-        with call.var.files_locked():
+        with call.var.lock_cluster_files():
             file, names = members.replace_host(call.var, spec, call.console)
         replaced += names
         _print_deploy_steps(call, file, spec.host)
@@ -285,7 +289,7 @@ def replace(call: Invocation, arguments: Sequence[str], *, wait: bool) -> None:
 def renew(
     call: Invocation,
     nodes: OptionalNodesArgument = None,
-    name: CertificateNamesOption = None,
+    name: CertificateHostNamesOption = None,
     region: Annotated[str | None, typer.Option(help="Renew only this region's nodes.")] = None,
 ) -> None:
     """Renew the nodes' TLS certificates without a restart.
@@ -310,14 +314,14 @@ def renew(
         raise UsageError(f"there is no region {region}. Choose one of {', '.join(regions)}.")
     names = None if name is None else parse_certificate_names(name)
     if not nodes:
-        cluster_files.renew_operator()
+        cluster_files.renew_operator_certificate()
         call.report(f"{call.var.cluster_file} has a new certificate")
     settings = api.open_cluster_file(call.var.cluster_file, allow_expired=True)
-    members.update_files_from_nodes(call.var, settings.node, call.console)
+    members.sync_config_files_from_nodes(call.var, settings.node, call.console)
     candidates = settings.region_nodes(region) if region else settings.node
     selected = nodes_by_name(call.var, nodes) if nodes else candidates
     unreachable = []
-    for node, credentials in cluster_files.renew(selected, names).items():
+    for node, credentials in cluster_files.renew_node_certificates(selected, names).items():
         new = {"certificate": credentials.certificate, "key": credentials.key}
         request = api.post("/admin/certificate", dict[str, Any], new)
         try:
@@ -329,4 +333,6 @@ def renew(
         else:
             call.report(f"{node} uses a new certificate")
     renewed = [node.id for node in selected if node.id not in unreachable]
-    call.finish({"renewed": renewed, "silent": unreachable}, exit_code=bool(unreachable))
+    call.print_final_result(
+        {"renewed": renewed, "silent": unreachable}, exit_code=bool(unreachable)
+    )

@@ -15,7 +15,7 @@ from cluster.admin.fanout import Responses, first_response
 from cluster.admin.polling import poll_events
 from cluster.commands.options import (
     Invocation,
-    ShowAllOption,
+    ShowAllNodesOption,
     TenantOption,
     check_document_id,
     parse_address,
@@ -23,8 +23,8 @@ from cluster.commands.options import (
 from cluster.commands.tables import (
     AutoFitTable,
     Printable,
-    event_line,
-    format_range,
+    format_log_event,
+    format_min_max_range,
     http_api_url,
     node_table,
 )
@@ -34,16 +34,16 @@ from cluster.terminal import print_stderr
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
-from kvnode.views.findings import describe, group_findings, make_finding
+from kvnode.views.findings import describe_finding, group_findings, make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list, format_time
-from kvnode.views.nodes import OwnersView, RegionRing, RingView
+from kvnode.views.nodes import DocumentReplicasView, RegionRing, RingView
 from kvnode.views.poller import Poller
 from kvnode.views.traces import TracesView, merge_traces
 
 _TRACE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 #: A trace's name has this prefix if the request reached the node by RPC from another process, such
 #: as a standalone API server.
-_REMOTE_TRACE_PREFIX: Final = "rpc."
+_RPC_TRACE_NAME_PREFIX: Final = "rpc."
 
 
 def show_ring(
@@ -51,7 +51,7 @@ def show_ring(
     partitions: Annotated[
         bool, typer.Option("--partitions", help="Also list the replicas of each partition.")
     ] = False,
-    show_all: ShowAllOption = False,
+    show_all: ShowAllNodesOption = False,
 ) -> None:
     """Show how the hash ring's partitions are assigned to nodes.
 
@@ -94,7 +94,7 @@ def show_ring(
         name: msgspec.to_builtins(ring) | {"other_regions": {}} for name, ring in regions.items()
     }
     value = {"regions": own, "disagreeing": others}
-    call.finish(value, *output, exit_code=is_degraded or bool(others))
+    call.print_final_result(value, *output, exit_code=is_degraded or bool(others))
 
 
 def _format_ring(ring: RegionRing, *, owners: bool, show_all: bool) -> list[Printable]:
@@ -104,8 +104,10 @@ def _format_ring(ring: RegionRing, *, owners: bool, show_all: bool) -> list[Prin
             ring.nodes,
             lambda node: (node.id, ring.region, node.zone),
             {
-                "weight": lambda group: format_range(node.weight for node in group),
-                "partitions": lambda group: format_range(node.owned_partitions for node in group),
+                "weight": lambda group: format_min_max_range(node.weight for node in group),
+                "partitions": lambda group: format_min_max_range(
+                    node.owned_partitions for node in group
+                ),
                 "share": lambda group: (
                     f"{sum(node.owned_partitions for node in group) / replicas:.1%}"
                 ),
@@ -137,18 +139,20 @@ def show_owners(
     Exits with code 1 if the copies differ, or if one of these nodes does not respond.
     """
     check_document_id(document)
-    replicas_view = first_response(call.settings.node, routes.owners_request(document, tenant))
+    replicas_view = first_response(
+        call.settings.node, routes.document_replicas_request(document, tenant)
+    )
     owners = [replica for replica in replicas_view.replicas if replica.node in replicas_view.owners]
     are_equal = all(
         replica.has_responded and replica.record == owners[0].record for replica in owners
     )
     doubtful = any(replica.not_serving_reason or replica.is_corrupt for replica in owners)
-    call.finish(
+    call.print_final_result(
         replicas_view, *_format_replicas(replicas_view), exit_code=doubtful or not are_equal
     )
 
 
-def _format_replicas(replicas_view: OwnersView) -> list[Printable]:
+def _format_replicas(replicas_view: DocumentReplicasView) -> list[Printable]:
     stored_id_note = (
         f"\nits stored id is {replicas_view.stored_id}" if replicas_view.stored_id else ""
     )
@@ -157,7 +161,7 @@ def _format_replicas(replicas_view: OwnersView) -> list[Printable]:
     return [tables.replicas_table(replicas_view), where]
 
 
-def show_hints(call: Invocation, show_all: ShowAllOption = False) -> None:
+def show_hints(call: Invocation, show_all: ShowAllNodesOption = False) -> None:
     """Show pending hints: writes that are queued for unavailable nodes.
 
     Exits with code 1 if a node does not respond.
@@ -171,12 +175,12 @@ def show_hints(call: Invocation, show_all: ShowAllOption = False) -> None:
     findings += [
         make_finding("owed", name, others=list(pending), count=sum(pending.values()))
         for name, view in responses.received.items()
-        if (pending := view.pending_repairs)
+        if (pending := view.partitions_to_repair_by_node)
     ]
-    call.finish(
+    call.print_final_result(
         {"nodes": responses.received, "silent": list(responses.errors)},
         table if table.rows else "no hints are pending",
-        *(describe(finding).summary for finding in group_findings(findings)),
+        *(describe_finding(finding).summary for finding in group_findings(findings)),
         exit_code=bool(responses.errors),
     )
 
@@ -199,7 +203,7 @@ def list_traces(
     for name in responses.errors:
         print_stderr(f"{name} does not respond")
     empty_message = "no request was traced yet; send a traceparent header to have a request traced"
-    call.finish(
+    call.print_final_result(
         {"traces": traces[:limit], "silent": list(responses.errors)},
         tables.traces_table(traces[:limit]) if traces else empty_message,
         exit_code=bool(responses.errors),
@@ -253,20 +257,20 @@ def show_trace(
         head = f"{trace.name}, trace {trace.trace_id}, {format_time(at_ms)} UTC"
         output += [head, tables.spans_table(trace), ""]
     if owners:
-        lines: list[Text | str] = [event_line(event["node"], event) for event in events]
+        lines: list[Text | str] = [format_log_event(event["node"], event) for event in events]
         output += [*lines, *[""] * bool(events), *_format_replicas(owners)]
     history = {"events": events, "owners": owners} if owners else {}
-    call.finish(msgspec.to_builtins(result) | history, *output)
-    _print_trace_advice(call, result, wanted)
+    call.print_final_result(msgspec.to_builtins(result) | history, *output)
+    _print_trace_not_found_advice(call, result, wanted)
     is_known = events or (owners and any(replica.record for replica in owners.replicas))
     if not result.traces and not is_known:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _print_trace_advice(call: Invocation, result: TracesView, wanted: str) -> None:
+def _print_trace_not_found_advice(call: Invocation, result: TracesView, wanted: str) -> None:
     for name in result.unresponsive_nodes:
         print_stderr(f"{name} does not respond, so its spans are missing")
-    if any(trace.name.startswith(_REMOTE_TRACE_PREFIX) for trace in result.traces):
+    if any(trace.name.startswith(_RPC_TRACE_NAME_PREFIX) for trace in result.traces):
         print_stderr(
             "a request started in another process; pass --at HOST:PORT to include a standalone "
             "document service"
@@ -281,15 +285,15 @@ def _print_trace_advice(call: Invocation, result: TracesView, wanted: str) -> No
         f"{reason}. Only a sample of requests is traced. To trace one, send a traceparent header:\n"
         f"  curl -H 'traceparent: 00-{trace_id}-{span_id}-01' "
         f"{http_api_url(responder)}/documents/{wanted if is_document else 'ID'}\n"
-        f"  {call.var.command(f'stele trace {trace_id}').strip('`')}"
+        f"  {call.var.command_for_cluster(f'stele trace {trace_id}').strip('`')}"
     )
 
 
 def _document_history(
     nodes: Sequence[NodeSettings], document: str, tenant: str
-) -> tuple[list[dict[str, Any]], OwnersView]:
+) -> tuple[list[dict[str, Any]], DocumentReplicasView]:
     """Return the logged events that mention a document, and the state of its replicas."""
-    owners = first_response(nodes, routes.owners_request(document, tenant))
+    owners = first_response(nodes, routes.document_replicas_request(document, tenant))
     ids = {document, owners.stored_id}
     lines_by_node, _ = poll_events(Poller(nodes))
     events = [

@@ -13,26 +13,26 @@ from cluster.commands.options import (
     Invocation,
     NodeArgument,
     NodesArgument,
-    ShowAllOption,
+    ShowAllNodesOption,
     WaitOption,
     WatchOption,
-    complete_node,
+    autocomplete_node_id,
 )
 from cluster.commands.status import print_start_or_stop_result
-from cluster.commands.tables import AutoFitTable, format_range, node_table
+from cluster.commands.tables import AutoFitTable, format_min_max_range, node_table
 from cluster.directory import nodes_by_name, single_node_by_name
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.hosts import members as changes
 from cluster.hosts.plan import HostSpec
 from cluster.terminal import print_json, print_stderr, watch
 from kvnode.topology.ids import NodeId
-from kvnode.topology.settings import WEIGHT_MAX, ClusterSettings, NodeSettings
+from kvnode.topology.settings import NODE_WEIGHT_MAX, ClusterSettings, NodeSettings
 from kvnode.views.doctor import LAYOUT_STUCK_AFTER_S
 from kvnode.views.formatting import format_duration, format_list
 from kvnode.views.layout import (
+    LayoutPlanView,
     LayoutView,
     MemberPartitionCounts,
-    PlanView,
     StagedChanges,
     count_moved_replicas,
     describe_phase,
@@ -56,7 +56,7 @@ def show_layout(
     call: Invocation,
     context: typer.Context,
     keep_watching: WatchOption = False,
-    show_all: ShowAllOption = False,
+    show_all: ShowAllNodesOption = False,
 ) -> None:
     """Show or change how partitions are distributed over nodes.
 
@@ -75,7 +75,7 @@ def show_layout(
             name: jobs.fetch_layout_views(settings, name) for name in settings.region_names
         }
         best = {region: jobs.newest_layout_view(views) for region, views in views_by_region.items()}
-        stalled_s = max(view.stalled_s for view in best.values())
+        stalled_s = max(view.since_last_progress_s for view in best.values())
         if call.is_json:
             print_json(best, one_line=keep_watching)
             return
@@ -108,7 +108,7 @@ def stage(
         typer.Option(
             metavar="NODE",
             help="Remove this node when the change is committed.",
-            autocompletion=complete_node,
+            autocompletion=autocomplete_node_id,
         ),
     ] = None,
     weight: Annotated[
@@ -153,7 +153,7 @@ def stage(
     ]
     settings = call.settings
     target_region = _require_single_region(
-        [*members, *(changes.plan_host(settings, spec).nodes[0] for spec in new)]
+        [*members, *(changes.resolve_host_argument(settings, spec).nodes[0] for spec in new)]
     )
     added = changes.add_local_nodes(call.var, new, call.console) if new else []
     change = StagedChanges(tuple(added), tuple(node.node_id for node in removed), weights)
@@ -167,13 +167,13 @@ def stage(
         "staged; preview the change with `stele layout plan`, and start it with `stele layout "
         "commit`"
     )
-    call.finish(staged)
+    call.print_final_result(staged)
 
 
 def plan(call: Invocation, region: RegionOption = None) -> None:
     """Preview how much data the staged layout change would move."""
     view = send_admin_request(
-        _node_storing_staged_change(call.settings, region), "layout/plan", PlanView
+        _node_storing_staged_change(call.settings, region), "layout/plan", LayoutPlanView
     )
     extra_columns: dict[str, Callable[[Sequence[MemberPartitionCounts]], str]] = {
         "gains": lambda group: f"{sum(member.partitions_gained for member in group):,}",
@@ -184,13 +184,13 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
     }
     table = _partition_share_table(view.nodes, view.region, extra_columns, show_all=False)
     lines = [
-        f"\nregion {view.region}, epoch {view.epoch}: would move {_describe_plan(view)}; share is "
-        "the part of the region's documents that a node will hold"
+        f"\nregion {view.region}, epoch {view.epoch}: would move {_describe_rebalance_plan(view)}; "
+        "share is the part of the region's documents that a node will hold"
     ]
     if reason := uneven_load_note(view):
         lines.append(f"{reason}: `stele layout stage --add NODE --zone ZONE`")
     _warn_about_zone_imbalance(call, view.nodes)
-    call.finish(view, table, *lines)
+    call.print_final_result(view, table, *lines)
 
 
 def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = True) -> None:
@@ -199,10 +199,10 @@ def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = Tru
     The change cannot be cancelled. It continues even if nodes restart.
     """
     first = _node_storing_staged_change(call.settings, region)
-    view = send_admin_request(first, "layout/plan", PlanView)
+    view = send_admin_request(first, "layout/plan", LayoutPlanView)
     _warn_about_zone_imbalance(call, view.nodes)
     send_admin_request(first, "layout/commit", JobView, {"epoch": view.epoch})
-    call.report(f"region {view.region}: moving {_describe_plan(view)}")
+    call.report(f"region {view.region}: moving {_describe_rebalance_plan(view)}")
     _follow_layout_change(call, view.region, view.epoch, wait=wait)
 
 
@@ -215,7 +215,7 @@ def revert(call: Invocation, region: RegionOption = None) -> None:
         _node_storing_staged_change(call.settings, region), "layout/revert", StagedChanges
     )
     call.report("discarded the staged change")
-    call.finish(staged)
+    call.print_final_result(staged)
 
 
 def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None:
@@ -232,17 +232,21 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
             f"move. Remove its nodes with `stele forget {region_node_ids}`."
         )
     view = jobs.fetch_current_layout(settings, region)
-    found_member = next((member for member in view.own_layout.members if member.id == node), None)
+    found_member = next(
+        (member for member in view.own_region_layout.members if member.id == node), None
+    )
     if found_member is not None:
         if found_member.leaving:
             call.report(f"{node} is already leaving region {region}")
         else:
-            staying = [member for member in view.own_layout.members if member is not found_member]
+            staying = [
+                member for member in view.own_region_layout.members if member is not found_member
+            ]
             first = jobs.layout_change_initiator(settings, region)
             _warn_about_zone_imbalance(call, [replace(found_member, leaving=True), *staying])
             job = send_admin_request(first, f"nodes/{node}/leave", JobView)
             call.report(f"{node} is leaving region {region}: moving {job.total} replicas")
-        _follow_layout_change(call, region, view.own_layout.epoch, wait=wait)
+        _follow_layout_change(call, region, view.own_region_layout.epoch, wait=wait)
     if wait or found_member is None:
         call.report(
             f"{node} holds no more data; run `stele stop {node}`, then `stele forget {node}`"
@@ -254,7 +258,7 @@ def forget(call: Invocation, nodes: NodesArgument) -> None:
 
     Each node must have been decommissioned with `stele leave`, unless it never joined the cluster.
     """
-    changes.forget(call.var, nodes, call.console)
+    changes.remove_nodes_from_cluster_files(call.var, nodes, call.console)
     print_start_or_stop_result(call)
 
 
@@ -288,9 +292,9 @@ def _parse_weights(arguments: list[str]) -> tuple[dict[NodeId, float], float | N
             weight = float(number)
         except ValueError:
             raise UsageError(f"--weight {argument}: {number!r} is not a number.") from None
-        if not 0 < weight <= WEIGHT_MAX:
+        if not 0 < weight <= NODE_WEIGHT_MAX:
             raise UsageError(
-                f"--weight {argument}: a weight must be above 0 and at most {WEIGHT_MAX}."
+                f"--weight {argument}: a weight must be above 0 and at most {NODE_WEIGHT_MAX}."
             )
         if separator:
             weights[NodeId(name)] = weight
@@ -356,20 +360,19 @@ def _print_layout(
         views: The reports of all responding nodes. They are searched for the staged change, which
             only one node stores.
     """
-    own = view.own_layout
+    own = view.own_region_layout
     call.console.print(_partition_share_table(own.members, view.region, {}, show_all=show_all))
     call.report(f"\nregion {view.region}, epoch {own.epoch}: {describe_phase(view)}")
     if not own.is_stable:
         call.report(f"{count_moved_replicas(views)} of {view.moves_total} replicas have been moved")
-    if view.pending_handover:
-        call.report(f"{view.node} has yet to hand over {', '.join(view.pending_handover)}")
-    if view.stalled_s >= LAYOUT_STUCK_AFTER_S:
-        doctor = call.var.command("stele doctor")
-        print_stderr(
-            f"no progress for {format_duration(view.stalled_s)}; run {doctor} for the reason"
-        )
+    if view.data_left_to_hand_over:
+        call.report(f"{view.node} has yet to hand over {', '.join(view.data_left_to_hand_over)}")
+    if view.since_last_progress_s >= LAYOUT_STUCK_AFTER_S:
+        doctor = call.var.command_for_cluster("stele doctor")
+        stalled_for = format_duration(view.since_last_progress_s)
+        print_stderr(f"no progress for {stalled_for}; run {doctor} for the reason")
     for node_view in views:
-        if node_view.node == view.initiating_node and (staged := node_view.staged):
+        if node_view.node == view.change_initiator_node and (staged := node_view.staged):
             phrases = [f"{node.id} joins in zone {node.zone}" for node in staged.add]
             phrases += [f"{name} leaves" for name in staged.remove]
             phrases += [f"{name} gets weight {weight:g}" for name, weight in staged.weights.items()]
@@ -388,10 +391,14 @@ def _partition_share_table(
         members,
         lambda member: (member.id, region, member.zone),
         {
-            "weight": lambda group: format_range(member.weight for member in group),
-            "partitions": lambda group: format_range(member.partitions_now for member in group),
+            "weight": lambda group: format_min_max_range(member.weight for member in group),
+            "partitions": lambda group: format_min_max_range(
+                member.partitions_now for member in group
+            ),
             "target": lambda group: (
-                format_range(member.partitions_after for member in group) if changing else ""
+                format_min_max_range(member.partitions_after for member in group)
+                if changing
+                else ""
             ),
             **extra_columns,
             "": _describe_joins_and_leaves,
@@ -416,6 +423,6 @@ def _describe_joins_and_leaves(members: Sequence[_MemberCounts]) -> str:
     return "; ".join(phrases)
 
 
-def _describe_plan(view: PlanView) -> str:
+def _describe_rebalance_plan(view: LayoutPlanView) -> str:
     steps = "one step" if view.step_count == 1 else f"{view.step_count} steps"
     return f"{view.replica_move_count} replicas of {view.partitions} partitions in {steps}"

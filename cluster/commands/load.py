@@ -19,11 +19,11 @@ import typer
 from cluster.commands.access import client_options, find_usable_nodes, parse_consistency
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
 from cluster.commands.put import MediaTypeOption, attributes_for_media_type, content_limit_bytes
-from cluster.commands.restore import load_with_ids
+from cluster.commands.restore import load_exported_documents_with_ids
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, Interrupted, UsageError, interruptible
 from cluster.loading import sending
-from cluster.loading.documents import Rejections
-from cluster.loading.files import find_sources
+from cluster.loading.documents import RejectedInputs
+from cluster.loading.files import find_input_files
 from cluster.loading.formats import InputFormat, InputOptions
 from cluster.loading.sending import InputScan
 from cluster.terminal import print_stderr, progress_bars
@@ -57,7 +57,7 @@ SeparatorOption = Annotated[
         help="Column separator of CSV files, such as ';' or tab.", callback=_parse_separator
     ),
 ]
-ColumnOption = Annotated[
+ContentColumnOption = Annotated[
     str | None,
     typer.Option(
         help="Name of the CSV column or JSON field that holds the content. With this option, "
@@ -65,7 +65,7 @@ ColumnOption = Annotated[
     ),
 ]
 #: The file to which the ids of the stored documents are written.
-IdsOption = Annotated[
+IdsOutputFileOption = Annotated[
     Path | None,
     typer.Option(
         "--ids",
@@ -74,7 +74,7 @@ IdsOption = Annotated[
         metavar="FILE",
     ),
 ]
-WithIdsOption = Annotated[
+PreserveIdsOption = Annotated[
     bool,
     typer.Option(
         "--with-ids",
@@ -101,7 +101,7 @@ def load(
     ] = None,
     encoding: EncodingOption = None,
     separator: SeparatorOption = None,
-    column: ColumnOption = None,
+    column: ContentColumnOption = None,
     media_type: MediaTypeOption = None,
     max_bytes: Annotated[
         int | None,
@@ -119,7 +119,7 @@ def load(
             help="Store identical documents separately. By default they are stored only once.",
         ),
     ] = False,
-    ids: IdsOption = None,
+    ids: IdsOutputFileOption = None,
     dry_run: Annotated[
         bool,
         typer.Option(
@@ -127,7 +127,7 @@ def load(
         ),
     ] = False,
     tenant: TenantOption = "",
-    with_ids: WithIdsOption = False,
+    with_ids: PreserveIdsOption = False,
     patience_s: Annotated[
         float, typer.Option(help="Give up after this many seconds without progress.")
     ] = 60.0,
@@ -181,12 +181,12 @@ def load(
         attributes_for_media_type(media_type),
     )
     with interruptible("nothing was stored"), ExitStack() as opened:
-        sources = find_sources(files, getattr(sys.stdin, "buffer", None))
+        sources = find_input_files(files, getattr(sys.stdin, "buffer", None))
         for source in sources:
             opened.callback(source.close)
         scan = InputScan(sources, input_options, print_stderr)
         if with_ids:
-            code = load_with_ids(call, sources, retry_for_s=patience_s)
+            code = load_exported_documents_with_ids(call, sources, retry_for_s=patience_s)
         elif dry_run:
             code = _dry_run(call, scan)
         else:
@@ -223,9 +223,9 @@ def _dry_run(call: Invocation, scan: InputScan) -> int:
             sys.stdout.write(json.dumps(document.as_json(), ensure_ascii=escape) + "\n")
     if call.is_json:
         counts = {"documents": scan.document_count, "duplicates": scan.duplicate_count}
-        call.finish(counts | _rejections_as_json(refused=scan.rejections))
+        call.print_final_result(counts | _rejected_input_as_json(refused=scan.rejections))
     else:
-        _print_rejections("refused", scan.rejections, print_stderr)
+        _print_rejected_input("refused", scan.rejections, print_stderr)
         print_stderr(
             f"{format_count(scan.document_count, 'document')}, "
             f"{format_count(scan.duplicate_count, 'duplicate')}, "
@@ -248,7 +248,7 @@ def _store_documents(
         if scan.document_count:
             with progress_bars(call.console) as start_bar:
                 advance = start_bar("loading", scan.document_count)
-                asyncio.run(loader.store(clients, scan.read(), advance))
+                asyncio.run(loader.store(clients, scan.reread_documents(), advance))
         if ids:
             with ids.open("w") as listing:
                 listing.writelines(f"{line}\n" for line in _stored_id_json_lines(scan, loader))
@@ -287,8 +287,8 @@ def _report_failures_and_get_exit_code(scan: InputScan, stored: int, missing: in
     return EXIT_DEGRADED
 
 
-def _print_rejections(
-    prefix: str, rejections: Rejections, print_line: Callable[[str], None]
+def _print_rejected_input(
+    prefix: str, rejections: RejectedInputs, print_line: Callable[[str], None]
 ) -> None:
     """Print the first few rejections for each reason, starting each line with ``prefix``."""
     more, by_reason = rejections.count, Counter[str]()
@@ -304,7 +304,7 @@ def _print_rejections(
 
 def _stored_id_json_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
     """Yield a JSON line with the id, position and key of each stored document."""
-    for document in scan.read_with_duplicates():
+    for document in scan.reread_with_duplicates():
         if document_id := loader.id_for_key(document.idempotency_key):
             file, line, item = document.position
             row = {"id": document_id, "file": file, "line": line or None, "object": item or None}
@@ -330,7 +330,7 @@ def _print_result(
         value = {
             **counts,
             "seconds": round(seconds, 3),
-            **_rejections_as_json(**rejections, lost=loader.read_back_failures),
+            **_rejected_input_as_json(**rejections, lost=loader.read_back_failures),
         }
         value |= {"error": failure} if failure else {}
         # Stream the ids, because there may be millions.
@@ -344,8 +344,8 @@ def _print_result(
     if failure:
         return
     for group in rejections.values():
-        _print_rejections("refused", group, call.report)
-    _print_rejections("NOT STORED", loader.read_back_failures, call.report)
+        _print_rejected_input("refused", group, call.report)
+    _print_rejected_input("NOT STORED", loader.read_back_failures, call.report)
     if not scan.document_count:
         return
     counts["refused"] = scan.rejections.count + loader.rejections.count
@@ -357,7 +357,7 @@ def _print_result(
     call.report(f"in {seconds:.1f} s, {rate:,.0f} documents/s created and read back")
 
 
-def _rejections_as_json(**rejections: Rejections) -> dict[str, object]:
+def _rejected_input_as_json(**rejections: RejectedInputs) -> dict[str, object]:
     """Summarise rejected input for JSON output.
 
     Each keyword argument is one category of rejections. The result maps its name to the number of

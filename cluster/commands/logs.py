@@ -14,14 +14,14 @@ from cluster.admin.fanout import unreachable_error
 from cluster.admin.polling import poll_events
 from cluster.commands.options import (
     Invocation,
-    complete_node,
+    autocomplete_node_id,
 )
-from cluster.commands.tables import event_line
+from cluster.commands.tables import format_log_event
 from cluster.directory import resolve_process_names
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.local.logfiles import LogFile
 from cluster.terminal import escape_control_characters, print_json, print_stderr, watch
-from kvnode.topology.settings import EDGE
+from kvnode.topology.settings import LOAD_BALANCER_NAME
 from kvnode.views.poller import Poller
 
 #: The polling interval for events and logs.
@@ -68,7 +68,7 @@ def _print_lines(
         elif call.is_json:
             print_json({"node": line.node, "text": line.text}, one_line=True)
         elif line.event:
-            call.console.print(event_line(line.node, line.event), soft_wrap=True)
+            call.console.print(format_log_event(line.node, line.event), soft_wrap=True)
         else:
             # Align the text with that of events.
             call.report(f"{'':12} {line.node:<4} {escape_control_characters(line.text)}")
@@ -129,7 +129,7 @@ def show_logs(
         typer.Argument(
             metavar="[NODE...]",
             help="Node ids, such as a2 (default: all). Use `edge` for the load balancer.",
-            autocompletion=complete_node,
+            autocompletion=autocomplete_node_id,
         ),
     ] = None,
     lines: Annotated[
@@ -147,15 +147,17 @@ def show_logs(
     node_ids = [node.id for node in call.settings.node]
     names = resolve_process_names(call.var, nodes or ())
     if call.var.is_remote:
-        remote_command = call.var.command(" ".join(("stele logs", *(nodes or node_ids[:1]))))
+        remote_command = call.var.command_for_cluster(
+            " ".join(("stele logs", *(nodes or node_ids[:1])))
+        )
         raise UsageError(
             f"the nodes of {call.var.root} keep their logs on their own hosts. Use "
-            f"{remote_command}, or {call.var.command('stele events')} for the recent events of "
-            "all nodes."
+            f"{remote_command}, or {call.var.command_for_cluster('stele events')} for the recent "
+            "events of all nodes."
         )
     files: dict[str, LogFile] = {}
     with ExitStack() as opened:
-        for name in names or [*node_ids, EDGE]:
+        for name in names or [*node_ids, LOAD_BALANCER_NAME]:
             with suppress(FileNotFoundError):
                 files[name] = opened.enter_context(closing(LogFile(call.var.log_file(name))))
         _print_lines(

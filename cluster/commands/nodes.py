@@ -10,14 +10,14 @@ from cluster.admin import api
 from cluster.commands.options import (
     ConfigOption,
     Invocation,
-    ProcessesArgument,
-    ReuseIdentityOption,
+    ProcessNamesArgument,
+    ReuseClusterIdentityOption,
 )
 from cluster.commands.status import print_start_or_stop_result
 from cluster.commands.tables import AutoFitTable, Printable, http_api_url
 from cluster.directory import ClusterDirectory
 from cluster.errors import interruptible
-from cluster.hosts.files import read_identity
+from cluster.hosts.files import read_cluster_id_and_secret
 from cluster.local import balancer, launch, survey
 from cluster.local.startup import StartingProcess
 from kvnode.topology.settings import ClusterSettings, host_and_port
@@ -42,18 +42,20 @@ def up(
         typer.Option(help="Number of regions, from 1 to 8, when creating a cluster (default: 2)."),
     ] = None,
     config: ConfigOption = None,
-    like: ReuseIdentityOption = None,
+    like: ReuseClusterIdentityOption = None,
 ) -> None:
     """Start a local cluster, creating it if necessary.
 
     Returns when the cluster is ready, or fails after 30 s without progress.
     """
     given = {"nodes": nodes, "regions": regions, "port_base": port_base}
-    identity = read_identity(ClusterDirectory(like)) if like is not None else None
+    identity = read_cluster_id_and_secret(ClusterDirectory(like)) if like is not None else None
     settings = launch.up(call.var, given, config, identity, call.console)
     core = describe_native_core_use(survey.query_nodes(call.var, settings.node))
     print_start_or_stop_result(
-        call, *describe_endpoints(settings, balancer.fetch_edge_state(call.var, settings)), *core
+        call,
+        *describe_endpoints(settings, balancer.fetch_load_balancer_state(call.var, settings)),
+        *core,
     )
 
 
@@ -122,24 +124,24 @@ def _describe_redis_endpoints(settings: ClusterSettings) -> list[Printable]:
 def down(call: Invocation) -> None:
     """Stop the local cluster and keep its data."""
     launch.down(call.var, call.console)
-    call.finish({"var": str(call.var.root), "state": "stopped"})
+    call.print_final_result({"var": str(call.var.root), "state": "stopped"})
 
 
 def clean(call: Invocation) -> None:
     """Stop the local cluster and delete all its data."""
-    launch.clean(call.var, call.console)
-    call.finish({"var": str(call.var.root), "state": "removed"})
+    launch.stop_and_delete_cluster(call.var, call.console)
+    call.print_final_result({"var": str(call.var.root), "state": "removed"})
 
 
-def start(call: Invocation, nodes: ProcessesArgument) -> None:
+def start(call: Invocation, nodes: ProcessNamesArgument) -> None:
     """Start the named nodes of a local cluster."""
     nodes = _local_process_names(call, "start", nodes)
-    _start_and_report(call, nodes)
+    _start_nodes_and_print_status(call, nodes)
 
 
 def stop(
     call: Invocation,
-    nodes: ProcessesArgument,
+    nodes: ProcessNamesArgument,
     kill: Annotated[bool, typer.Option("--kill", help="Use SIGKILL, to simulate a crash.")] = False,
 ) -> None:
     """Stop the named nodes of a local cluster gracefully.
@@ -151,11 +153,11 @@ def stop(
     print_start_or_stop_result(call)
 
 
-def restart(call: Invocation, nodes: ProcessesArgument) -> None:
+def restart(call: Invocation, nodes: ProcessNamesArgument) -> None:
     """Restart the named nodes, for example to apply changes to cluster.toml."""
     nodes = _local_process_names(call, "restart", nodes)
     stop_for_restart(call, nodes)
-    _start_and_report(call, nodes)
+    _start_nodes_and_print_status(call, nodes)
 
 
 def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready: str) -> None:
@@ -170,8 +172,8 @@ def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready
 def _local_process_names(call: Invocation, verb: str, nodes: Sequence[str]) -> list[str]:
     """Resolve NODE arguments. Raises UsageError for an unknown name or a remote cluster."""
     names = directory.resolve_process_names(call.var, nodes)
-    remote_command = call.var.command(f"stele {verb} {' '.join(nodes)}")
-    call.var.require_local(f"Instead, use {remote_command}.")
+    remote_command = call.var.command_for_cluster(f"stele {verb} {' '.join(nodes)}")
+    call.var.require_local_cluster(f"Instead, use {remote_command}.")
     return names
 
 
@@ -184,9 +186,9 @@ def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:
         launch.stop(call.var, nodes, call.console, kill=False)
 
 
-def _start_and_report(call: Invocation, nodes: Sequence[str]) -> None:
+def _start_nodes_and_print_status(call: Invocation, nodes: Sequence[str]) -> None:
     unready = launch.start(call.var, nodes, call.console)
     report_readiness(call, unready, f"{', '.join(nodes)} ready")
-    if unready and (reason := survey.never_ready_reason(call.var, call.settings)):
+    if unready and (reason := survey.explain_stuck_startup(call.var, call.settings)):
         call.report(reason)
     print_start_or_stop_result(call, is_unfinished=bool(unready))

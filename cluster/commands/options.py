@@ -65,7 +65,9 @@ class Reporter:
         """Print a progress message."""
         print_text(self.console, self.var.add_cluster_option_to_commands(text))
 
-    def finish(self, value: object, *output_parts: "Printable", exit_code: int = 0) -> None:
+    def print_final_result(
+        self, value: object, *output_parts: "Printable", exit_code: int = 0
+    ) -> None:
         """Print the result, and exit if ``exit_code`` is not 0.
 
         ``value`` is the result for JSON output, and ``output_parts`` are its tables and text.
@@ -194,7 +196,7 @@ def with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def complete_node(context: typer.Context, incomplete: str) -> list[str]:
+def autocomplete_node_id(context: typer.Context, incomplete: str) -> list[str]:
     """Return the node ids that start with ``incomplete``, for shell completion."""
     directory = context.params.get("var") or context.find_root().params.get("cluster")
     try:
@@ -205,30 +207,35 @@ def complete_node(context: typer.Context, incomplete: str) -> list[str]:
 
 
 #: Names of local processes: node ids, or ``edge`` for the load balancer.
-ProcessesArgument = Annotated[
+ProcessNamesArgument = Annotated[
     list[str],
     typer.Argument(
         metavar="NODE...",
         help="Node ids, such as a2. Use `edge` for the load balancer.",
-        autocompletion=complete_node,
+        autocompletion=autocomplete_node_id,
     ),
 ]
 NodesArgument = Annotated[
     list[str],
-    typer.Argument(metavar="NODE...", help="Node ids, such as a2.", autocompletion=complete_node),
+    typer.Argument(
+        metavar="NODE...", help="Node ids, such as a2.", autocompletion=autocomplete_node_id
+    ),
 ]
 NodeArgument = Annotated[
-    str, typer.Argument(metavar="NODE", help="Node id, such as a2.", autocompletion=complete_node)
+    str,
+    typer.Argument(
+        metavar="NODE", help="Node id, such as a2.", autocompletion=autocomplete_node_id
+    ),
 ]
 OptionalNodesArgument = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[NODE...]",
         help="Node ids, such as a2 (default: all).",
-        autocompletion=complete_node,
+        autocompletion=autocomplete_node_id,
     ),
 ]
-ShowAllOption = Annotated[
+ShowAllNodesOption = Annotated[
     bool,
     typer.Option(
         "--all",
@@ -250,7 +257,7 @@ NodeOption = Annotated[
         "--node",
         help="Show only this node. May be repeated.",
         metavar="NODE",
-        autocompletion=complete_node,
+        autocompletion=autocomplete_node_id,
     ),
 ]
 WaitOption = Annotated[bool, typer.Option(help="Wait until the operation has finished.")]
@@ -260,7 +267,7 @@ ConfigOption = Annotated[
 ]
 WatchOption = Annotated[bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")]
 #: The directory of an old cluster, whose cluster id and secret the new cluster reuses.
-ReuseIdentityOption = Annotated[
+ReuseClusterIdentityOption = Annotated[
     Path | None,
     typer.Option(
         metavar="OLD",

@@ -16,7 +16,7 @@ from kvnode.config.clusterfile import read_cluster_file
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.settings import ClusterSettings, host_and_port
 
-_BACKUP_METRIC: Final = "stele_backup_complete_timestamp_seconds"
+_LAST_BACKUP_TIME_METRIC: Final = "stele_backup_complete_timestamp_seconds"
 _BASE_CONFIGURATION: Final = """\
 # Prometheus configuration for a Stele cluster. Put rules.yml in the same directory, and create
 # targets.json there with `stele prometheus targets`. Scraping every second detects a fault within
@@ -121,9 +121,10 @@ def show_backup_age(
     label = backup.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
     call.write(
         {"backup": backup, "complete_timestamp_seconds": complete_to_s},
-        f"# HELP {_BACKUP_METRIC} The backup has every write acknowledged before this time.\n"
-        f"# TYPE {_BACKUP_METRIC} gauge\n"
-        f'{_BACKUP_METRIC}{{backup="{label}"}} {complete_to_s}',
+        f"# HELP {_LAST_BACKUP_TIME_METRIC} "
+        "The backup has every write acknowledged before this time.\n"
+        f"# TYPE {_LAST_BACKUP_TIME_METRIC} gauge\n"
+        f'{_LAST_BACKUP_TIME_METRIC}{{backup="{label}"}} {complete_to_s}',
     )
     age_h = (time.time() - complete_to_s) / 3600
     if max_age_h is not None and age_h > max_age_h:

@@ -19,8 +19,13 @@ from cluster.commands.documents import decode_key_as_utf_8, describe_acks, parse
 from cluster.commands.options import EncodingOption, path
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
-from cluster.loading.documents import Document, Rejection
-from cluster.loading.files import STANDARD_INPUT, SourceError, find_sources, read_items
+from cluster.loading.documents import Document, RejectedInput
+from cluster.loading.files import (
+    STDIN_PATH_ARGUMENT,
+    InputPathError,
+    find_input_files,
+    parse_input_files,
+)
 from cluster.loading.formats import InputFormat, InputOptions
 from cluster.terminal import print_stderr
 from docservice.client.errors import InvalidHeader
@@ -32,7 +37,7 @@ _RANDOM_KEY_BYTES: Final = 16
 #: How much of the input is read to check whether it is blank.
 _BLANK_INPUT_CHECK_BYTES: Final = 64 * 1024
 #: A file name in an error message is truncated to this length.
-_FILE_NAME_CHARS_MAX: Final = 60
+_SHOWN_FILE_NAME_CHARS_MAX: Final = 60
 
 
 MediaTypeOption = Annotated[
@@ -108,9 +113,11 @@ def put(
     document = stele.NewDocument(
         content, ttl, key, attributes=attributes_for_media_type(media_type)
     )
-    with explain_client_errors(f"retrying with --key {_quote_key(key)} cannot create a duplicate"):
+    with explain_client_errors(
+        f"retrying with --key {_shell_quote_key(key)} cannot create a duplicate"
+    ):
         create = creating(document, InvalidHeader)
-        [(node, response)] = call.send_all([create])
+        [(node, response)] = call.send_operations([create])
     created: dict[str, Any] = msgspec.json.decode(response.body)
     replayed = response.headers.get("idempotency-replayed") == "true"
     call.write(
@@ -120,7 +127,7 @@ def put(
         print_stderr(f"created by {node}: {describe_acks(response)}")
 
 
-def _quote_key(key: str) -> str:
+def _shell_quote_key(key: str) -> str:
     """Quote a key for a shell, escaping any control characters."""
     if key.isprintable():
         return shlex.quote(key)
@@ -136,20 +143,20 @@ def _read_content(
             raise UsageError(f"{file} is a directory. Use `stele load` to store the files in it.")
         # When the shell has closed standard input (<&-), Python has none.
         stdin = getattr(sys.stdin, "buffer", None) or BytesIO()
-        [source] = find_sources([file or Path(STANDARD_INPUT)], stdin)
-    except (SourceError, OSError) as error:
+        [source] = find_input_files([file or Path(STDIN_PATH_ARGUMENT)], stdin)
+    except (InputPathError, OSError) as error:
         raise UsageError(
-            f"file {str(file)[:_FILE_NAME_CHARS_MAX]} does not exist. If you meant the argument "
-            "as the document's content, pipe it into `stele put` instead."
+            f"file {str(file)[:_SHOWN_FILE_NAME_CHARS_MAX]} does not exist. If you meant the "
+            "argument as the document's content, pipe it into `stele put` instead."
         ) from error
     with closing(source):
-        [item] = read_items([source], input_options)
+        [item] = parse_input_files([source], input_options)
         if not isinstance(item, Document):
             # Query the cluster's size limit only if the default limit may have been the problem.
             larger = msgspec.structs.replace(
                 input_options, content_bytes_max=content_limit_bytes(var)
             )
-            [item] = read_items([source], larger)
+            [item] = parse_input_files([source], larger)
         if isinstance(item, Document):
             return item.content
         with suppress(OSError), source.open() as stream:
@@ -157,7 +164,7 @@ def _read_content(
                 if empty:
                     return text.decode()
                 raise UsageError(f"{source.name} is empty. Pass --empty to store it anyway.")
-    assert isinstance(item, Rejection), item
+    assert isinstance(item, RejectedInput), item
     binary_would_not_help = (
         input_options.file_format is InputFormat.BINARY or "content_bytes_max" in item.reason
     )

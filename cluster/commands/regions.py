@@ -16,7 +16,7 @@ from cluster.errors import CommandError, UsageError
 from cluster.hosts import members as changes
 from cluster.local.launch import is_running
 from cluster.local.startup import wait_for_remote_nodes
-from cluster.local.survey import never_ready_reason
+from cluster.local.survey import explain_stuck_startup
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import format_list
 from kvnode.views.nodes import RegionsView
@@ -65,7 +65,7 @@ def declare_gone(
         )
     else:
         call.report("the other regions no longer wait for it or queue writes for it")
-    call.finish(
+    call.print_final_result(
         _region_state_change_json(region, "gone", responses, unaware), exit_code=bool(unaware)
     )
 
@@ -89,13 +89,13 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
         others = ", ".join(f"`stele region back {name}`" for name in others_gone)
         obstacle = f"region {', '.join(others_gone)} was also declared gone; next, run {others}"
     else:
-        obstacle = never_ready_reason(call.var, settings)
+        obstacle = explain_stuck_startup(call.var, settings)
     if obstacle:
         call.report(obstacle)
     elif running:
         wait_for_remote_nodes(running, "`stele status` shows the progress", call.console)
         call.report(f"{format_list([node.id for node in running])} rebuilt and ready")
-    call.finish(
+    call.print_final_result(
         _region_state_change_json(region, "back", responses, responses.errors),
         exit_code=bool(obstacle),
     )
@@ -135,8 +135,10 @@ def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView
     notified_nodes = [node for node in settings.node if node.id in responses.received]
     deadline_s = time.monotonic() + _GOSSIP_TIMEOUT_S
     while True:
-        views = Responses(notified_nodes, routes.regions_request).received.values()
-        unaware = list(dict.fromkeys(name for view in views for name in view.outdated_nodes))
+        views = Responses(notified_nodes, routes.region_states_request).received.values()
+        unaware = list(
+            dict.fromkeys(name for view in views for name in view.nodes_unaware_of_gone_regions)
+        )
         if not unaware or time.monotonic() > deadline_s:
             return unaware
         time.sleep(_POLL_INTERVAL_S)

@@ -26,7 +26,7 @@ from cluster.errors import CommandError, interruptible
 from cluster.local import launch, processes
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
 from cluster.terminal import print_stderr
-from kvnode.views.findings import Finding, describe, group_findings, make_finding
+from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.nodes import JobView, Readiness
 
@@ -59,9 +59,9 @@ def replace(
                 raise unreachable_error([node])
             call.report(f"{node.id} was rebuilt from its peers: {job[node.id].total} partitions")
     elif call.var.is_remote:
-        hosts.replace(call, nodes, wait=wait)
+        hosts.replace_remote_hosts(call, nodes, wait=wait)
     else:
-        unready = launch.replace(call.var, nodes, call.console)
+        unready = launch.restart_with_empty_databases(call.var, nodes, call.console)
         was = "was rebuilt and is ready" if len(nodes) == 1 else "were rebuilt and are ready"
         report_readiness(call, unready, f"{', '.join(nodes)} {was}")
     print_start_or_stop_result(call, is_unfinished=bool(unready))
@@ -100,13 +100,13 @@ def repair(
     else:
         findings += [make_finding("begun", name, count=job.total) for name, job in jobs.items()]
     _print_node_results(call, findings)
-    call.finish({"nodes": jobs, "silent": unreachable}, exit_code=bool(unreachable))
+    call.print_final_result({"nodes": jobs, "silent": unreachable}, exit_code=bool(unreachable))
 
 
 def _print_node_results(call: Invocation, findings: Sequence[Finding]) -> None:
     """Print each node's result, merging results that are the same."""
     for finding in group_findings(findings):
-        call.report(describe(finding).summary)
+        call.report(describe_finding(finding).summary)
 
 
 def drain(
@@ -150,7 +150,7 @@ def drain(
             for node in selected
         }
         if wait:
-            follow_jobs(selected, jobs, call.console, _describe_drain)
+            follow_jobs(selected, jobs, call.console, _describe_drain_progress)
         for name, job in jobs.items():
             if job.state == "cancelled":
                 call.report(f"{name} is back in service: another command cancelled the drain")
@@ -162,7 +162,7 @@ def drain(
     print_start_or_stop_result(call, is_unfinished=bool(unready))
 
 
-def _describe_drain(job: JobView) -> str:
+def _describe_drain_progress(job: JobView) -> str:
     if job.undelivered_writes:
         return f"({format_count(job.undelivered_writes, 'write')} to hand over)"
     if job.active_client_addresses:
@@ -221,7 +221,7 @@ def recover(
         return
     check_document_id(document)
     recovered = first_response(
-        call.settings.node, routes.recover_request(document, tenant, getpass.getuser())
+        call.settings.node, routes.recover_document_request(document, tenant, getpass.getuser())
     )
     call.write(recovered, recovered.id)
     if not call.is_json:
@@ -235,14 +235,14 @@ def _recover_databases(call: Invocation) -> None:
     The old records are merged with the data stored since then, and nothing is deleted.
     """
     var, console, settings = call.var, call.console, call.settings
-    var.require_local(
+    var.require_local_cluster(
         "To recover a document, pass its id. To recover a node's database, stop the node, and run "
         "`python -m kvnode.storage` with --take-back on its host."
     )
     recoverable = {
         node.id: directories
         for node in settings.node
-        if (directories := processes.recoverable_databases(var, node.id))
+        if (directories := processes.recoverable_damaged_databases(var, node.id))
     }
     if not recoverable:
         raise CommandError(
@@ -251,7 +251,7 @@ def _recover_databases(call: Invocation) -> None:
         )
     if any(processes.find(var, name) for name in recoverable):
         stop_for_restart(call, list(recoverable))
-    with interruptible(), var.locked():
+    with interruptible(), var.lock_local_cluster():
         for node in directory.nodes_by_name(var, list(recoverable)):
             initialise_nodes(var, [node], var.cluster_file, "--take-back")
         for name, directories in recoverable.items():
@@ -260,7 +260,7 @@ def _recover_databases(call: Invocation) -> None:
             )
         stopped = [
             name
-            for name in launch.process_names(settings, console)
+            for name in launch.process_names_to_run(settings, console)
             if not processes.find(var, name)
         ]
         with launch.start_with_rollback(var, stopped, console) as starting:

@@ -19,24 +19,29 @@ from cluster.admin.fanout import Unreachable, first_response
 from cluster.backup.exporting import read_exported_lines
 from cluster.backup.locations import is_url
 from cluster.backup.manifest import Manifest
-from cluster.backup.nodes import Nodes, fetch_backup_info
+from cluster.backup.nodes import NodeConnectionPool, fetch_backup_info
 from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
-from cluster.backup.restoring import RestoreError, RestoreItem, Restorer, restore_phases
+from cluster.backup.restoring import RestoreError, RestoreItem, Restorer, documents_then_tombstones
 from cluster.backup.storage import INDEX_SUFFIX
 from cluster.commands.backup import (
-    TEMPORARY_FILES_ADVICE,
-    completeness_fields,
+    TEMP_FILE_WRITE_ERROR_ADVICE,
+    backup_completeness_json,
     describe_completeness,
     explain_write_errors,
     warn_if_incomplete,
 )
 from cluster.commands.options import Invocation, path
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
-from cluster.loading.files import Source
+from cluster.loading.files import InputFile
 from cluster.terminal import print_stderr, progress_bars
-from kvnode.config.encodings import Unreadable
+from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.backup import ACCESS_ENTRIES_PER_REQUEST_MAX, BackupInfo, Entry, RestoreResult
+from kvnode.views.backup import (
+    ACCESS_ENTRIES_PER_REQUEST_MAX,
+    AccessEntry,
+    BackupInfo,
+    RestoreResult,
+)
 
 #: Standard input or output.
 STDIN_OR_STDOUT_PATH: Final = Path("-")
@@ -109,22 +114,28 @@ def restore(
         check_backup_intact(backup)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _restore_revocations_and_quotas(settings, manifest.access)
-        phases, count = restore_phases(backup), manifest.documents + manifest.deletions
+        phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
         share = _THROTTLED_DUTY_CYCLE if gently else 1.0
         total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
     _print_result(
-        call, total, started_s, describe_completeness(manifest), **completeness_fields(manifest)
+        call,
+        total,
+        started_s,
+        describe_completeness(manifest),
+        **backup_completeness_json(manifest),
     )
-    if warn_if_incomplete(manifest.newest_layers, call.console) or not has_access:
+    if warn_if_incomplete(manifest.newest_layer_of_each_kind, call.console) or not has_access:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def load_with_ids(call: Invocation, sources: Sequence[Source], *, retry_for_s: float) -> int:
+def load_exported_documents_with_ids(
+    call: Invocation, sources: Sequence[InputFile], *, retry_for_s: float
+) -> int:
     """Validate and then load the output of ``stele export --with-ids``. Returns the exit code."""
     started_s = time.monotonic()
     try:
         versions = Counter(line.record_version for line in read_exported_lines(sources))
-    except Unreadable as error:
+    except UnreadableFileError as error:
         raise UsageError(f"{error}.") from error
     _check_record_version_supported(
         first_response(call.settings.node, fetch_backup_info), max(versions, default=1)
@@ -132,7 +143,7 @@ def load_with_ids(call: Invocation, sources: Sequence[Source], *, retry_for_s: f
     items = (RestoreItem(line, 0) for line in read_exported_lines(sources))
     total = send_documents(call, [items], versions.total(), retry_for_s=retry_for_s)
     _print_result(call, total, started_s)
-    return EXIT_DEGRADED if total.possibly_deleted else 0
+    return EXIT_DEGRADED if total.skipped_as_possibly_deleted else 0
 
 
 @contextmanager
@@ -147,7 +158,7 @@ def open_backup_source(argument: str | Path) -> Iterator[Backup]:
         raise UsageError("there is no input. Pipe a backup into the command, or pass its path.")
     with tempfile.TemporaryDirectory(prefix="stele-restore-") as directory:
         packed = nullcontext(piped) if source == STDIN_OR_STDOUT_PATH else source.open("rb")
-        with packed as stream, explain_write_errors(Path(directory), TEMPORARY_FILES_ADVICE):
+        with packed as stream, explain_write_errors(Path(directory), TEMP_FILE_WRITE_ERROR_ADVICE):
             backup = unpack_tar_backup(stream, Path(directory))
         yield backup
 
@@ -205,7 +216,7 @@ def _check_cluster_identity(
 
 
 def _restore_revocations_and_quotas(
-    settings: ClusterSettings, access: Sequence[Entry] | None
+    settings: ClusterSettings, access: Sequence[AccessEntry] | None
 ) -> bool:
     """Restore token revocations and tenant quotas. Returns whether all were stored."""
     if access is None:
@@ -248,12 +259,16 @@ def send_documents(
     advice = "restored documents are kept; run the same command to continue"
     with (
         interruptible(advice),
-        Nodes(call.settings) as nodes,
+        NodeConnectionPool(call.settings) as nodes,
         progress_bars(call.console) as start_bar,
     ):
         advance = start_bar("restoring", count)
         restorer = Restorer(
-            owners, nodes.restore, advance, retry_for_s=retry_for_s, duty_cycle=share
+            owners,
+            nodes.send_restore_batch,
+            advance,
+            retry_for_s=retry_for_s,
+            throttle_duty_cycle=share,
         )
         try:
             asyncio.run(restorer.run(*phases))
@@ -261,7 +276,7 @@ def send_documents(
             raise CommandError(
                 f"{error}; restored documents are kept, so run the same command to continue."
             ) from error
-    return restorer.total
+    return restorer.combined_result
 
 
 def _print_result(
@@ -280,4 +295,4 @@ def _print_result(
         f"{count:>11,}  {_RESULT_COUNTER_LABELS[name]}" for name, count in counts.items() if count
     ]
     value = {**counts, **completeness, "seconds": round(seconds, 3)}
-    call.finish(value, *lines, f"in {seconds:.1f} s", *more)
+    call.print_final_result(value, *lines, f"in {seconds:.1f} s", *more)

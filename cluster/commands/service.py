@@ -15,15 +15,15 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts import members
 from cluster.local import launch
-from cluster.local.supervisor import run_host
+from cluster.local.supervisor import supervise_host_nodes
 from cluster.terminal import create_console
 
 DEFAULT_NODE_FILE: Final = Path("/etc/stele/node.stele")
 #: The data directory of the systemd service.
 DATA_DIRECTORY: Final = Path("/var/lib/stele")
-_UNIT_TEMPLATE: Final = Path(members.__file__).with_name("stele.service")
+_SYSTEMD_UNIT_TEMPLATE_FILE: Final = Path(members.__file__).with_name("stele.service")
 #: The program path in the unit's template, which ``systemd_unit_text`` replaces.
-_TEMPLATE_PROGRAM_PATH: Final = "/opt/stele/bin/stele"
+_EXECUTABLE_PATH_IN_UNIT_TEMPLATE: Final = "/opt/stele/bin/stele"
 
 
 def run(
@@ -53,10 +53,10 @@ def run(
                 f"{file} is a local cluster with its own data and settings. Omit --directory and "
                 "--config."
             )
-        raise typer.Exit(launch.run(ClusterDirectory(file), create_console()))
+        raise typer.Exit(launch.run_cluster_in_foreground(ClusterDirectory(file), create_console()))
     if directory is None:
         raise UsageError("no data directory given. Pass --directory DIR.")
-    raise typer.Exit(run_host(file, directory, config))
+    raise typer.Exit(supervise_host_nodes(file, directory, config))
 
 
 def unit(
@@ -91,12 +91,14 @@ def systemd_unit_text(
     The service starts only if each path in ``mounted`` is a mount point.
     """
     names = {
-        _TEMPLATE_PROGRAM_PATH: program,
+        _EXECUTABLE_PATH_IN_UNIT_TEMPLATE: program,
         str(DEFAULT_NODE_FILE): str(file),
         str(DEFAULT_NODE_FILE.parent): str(file.parent),
     }
     text = re.sub(
-        "|".join(names), lambda name: names[name[0]], _UNIT_TEMPLATE.read_text(encoding="utf-8")
+        "|".join(names),
+        lambda name: names[name[0]],
+        _SYSTEMD_UNIT_TEMPLATE_FILE.read_text(encoding="utf-8"),
     )
     checks = "".join(f"ExecStartPre=+mountpoint {disk}\n" for disk in mounted)
     if checks:

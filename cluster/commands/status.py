@@ -14,7 +14,7 @@ from cluster.commands.options import (
     Invocation,
     NodeOption,
     RegionsOption,
-    ShowAllOption,
+    ShowAllNodesOption,
     WatchOption,
     ZonesOption,
 )
@@ -31,20 +31,20 @@ from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.files import ClusterFiles
 from cluster.local import balancer, survey
-from cluster.local.survey import members_missing_from_file
+from cluster.local.survey import members_not_in_cluster_file
 from cluster.terminal import create_console, live_display, print_json, watch
-from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
+from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
 from kvnode.views import tables
-from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, region_pairs
+from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, region_replication_states
 from kvnode.views.doctor import (
     ClusterState,
     cluster_state,
-    diagnose_subset,
-    settings_findings,
+    diagnose_node_subset,
+    settings_mismatch_findings,
     suspected_peers,
 )
 from kvnode.views.expiry import certificate_findings
-from kvnode.views.findings import Finding, Severity, describe, group_findings
+from kvnode.views.findings import Finding, Severity, describe_finding, group_findings
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
     format_duration,
@@ -71,22 +71,22 @@ _STATE_COLOURS: Final = {
 class HealthSnapshot(NamedTuple):
     """A snapshot of the cluster's health."""
 
-    node_views: Sequence[NodeView]
+    node_statuses: Sequence[NodeView]
     #: The state of the load balancer, or None if it is disabled or was never started.
-    edge: LoadBalancerView | None
+    load_balancer: LoadBalancerView | None
     findings: Sequence[Finding]
     #: The ids of all nodes in the cluster file. Set only if filter options selected a subset.
     configured_node_ids: Container[str] = ()
 
     @property
     def state(self) -> ClusterState:
-        return cluster_state(self.node_views, self.edge)
+        return cluster_state(self.node_statuses, self.load_balancer)
 
 
 def show_status(
     call: Invocation,
     keep_watching: WatchOption = False,
-    show_all: ShowAllOption = False,
+    show_all: ShowAllNodesOption = False,
     region: RegionsOption = None,
     zone: ZonesOption = None,
     node: NodeOption = None,
@@ -100,31 +100,33 @@ def show_status(
     if keep_watching:
         raise typer.Exit(_watch_status(call, nodes, show_all=show_all).value)
     snapshot = (
-        _survey_with_updated_cluster_files(call) if nodes is None else survey_cluster(call, nodes)
+        _sync_files_and_check_health(call) if nodes is None else check_cluster_health(call, nodes)
     )
     output = format_status(call.var, snapshot, show_all=show_all)
-    call.finish(status_json(call.var, snapshot), *output, exit_code=snapshot.state.value)
+    call.print_final_result(
+        status_json(call.var, snapshot), *output, exit_code=snapshot.state.value
+    )
 
 
-def _survey_with_updated_cluster_files(call: Invocation, *, full: bool = False) -> HealthSnapshot:
+def _sync_files_and_check_health(call: Invocation, *, full: bool = False) -> HealthSnapshot:
     """Check the cluster's health, and update the operator's cluster files if they are outdated.
 
     A node that is unresponsive, or missing from the files, may mean that the files of a remote
     secure cluster are outdated. They are then updated from the responding nodes. If that changes
     them, the health check is repeated.
     """
-    snapshot = survey_cluster(call, full=full)
-    responding = [view.node for view in snapshot.node_views if view.status]
-    is_complete = len(responding) == len(snapshot.node_views) and not members_missing_from_file(
-        snapshot.node_views
-    )
+    snapshot = check_cluster_health(call, full=full)
+    responding = [view.node for view in snapshot.node_statuses if view.status]
+    is_complete = len(responding) == len(
+        snapshot.node_statuses
+    ) and not members_not_in_cluster_file(snapshot.node_statuses)
     if is_complete or not responding or not (call.var.is_remote and call.settings.secure):
         return snapshot
-    is_newer = members.update_files_from_nodes(call.var, responding, call.console)
-    return survey_cluster(call, full=full) if is_newer else snapshot
+    is_newer = members.sync_config_files_from_nodes(call.var, responding, call.console)
+    return check_cluster_health(call, full=full) if is_newer else snapshot
 
 
-def survey_cluster(
+def check_cluster_health(
     call: Invocation, nodes: Sequence[NodeSettings] | None = None, *, full: bool = False
 ) -> HealthSnapshot:
     """Check the health of ``nodes``, or of all nodes if it is None.
@@ -137,14 +139,14 @@ def survey_cluster(
     views = survey.query_nodes(
         call.var, settings.node if nodes is None else nodes, full=call.is_json
     )
-    edge = balancer.fetch_edge_state(call.var, settings)
+    edge = balancer.fetch_load_balancer_state(call.var, settings)
     if nodes is None:
         extra_findings = (
             [*_settings_and_certificate_findings(call.var, settings, views)] if full else []
         )
         findings = survey.collect_findings(call.var, settings, views, edge, extra_findings)
         return HealthSnapshot(views, edge, findings)
-    findings = diagnose_subset(views, [edge.problem] if edge and edge.problem else [])
+    findings = diagnose_node_subset(views, [edge.problem] if edge and edge.problem else [])
     return HealthSnapshot(views, edge, findings, [node.id for node in settings.node])
 
 
@@ -154,7 +156,9 @@ def _settings_and_certificate_findings(
     if responding := [view.node for view in views if view.status]:
         # Nodes of older releases do not report their settings.
         with suppress(Unreachable):
-            yield from settings_findings(Responses(responding, routes.fetch_node_settings).received)
+            yield from settings_mismatch_findings(
+                Responses(responding, routes.fetch_node_settings).received
+            )
     if settings.secure:
         expiring = ClusterFiles(var).expiring_certificates(time.time())
         yield from certificate_findings(str(var.cluster_file), expiring)
@@ -171,8 +175,8 @@ def print_start_or_stop_result(
         is_unfinished: Whether some nodes have not reached the requested state yet. The exit code is
             then 1.
     """
-    state = status_json(call.var, survey_cluster(call)) if call.is_json else None
-    call.finish(state, *output, exit_code=is_unfinished)
+    state = status_json(call.var, check_cluster_health(call)) if call.is_json else None
+    call.print_final_result(state, *output, exit_code=is_unfinished)
 
 
 def _watch_status(
@@ -184,7 +188,7 @@ def _watch_status(
 
         def refresh() -> None:
             nonlocal state
-            snapshot = survey_cluster(call, nodes)
+            snapshot = check_cluster_health(call, nodes)
             state = snapshot.state
             if call.is_json:
                 print_json(status_json(call.var, snapshot), one_line=True)
@@ -201,13 +205,16 @@ def format_status(
     var: ClusterDirectory, snapshot: HealthSnapshot, *, show_all: bool = False
 ) -> list[Printable]:
     """Return the output of ``stele status``: a table of nodes or zones, and any problems."""
-    views = snapshot.node_views
+    views = snapshot.node_statuses
     output: list[Printable] = [_node_table(var, views, show_all=show_all)]
     if not var.is_remote and all(view.state is NodeState.DOWN for view in views):
-        return [*output, f"\nno node is running; start the cluster with {var.command('stele up')}"]
+        return [
+            *output,
+            f"\nno node is running; start the cluster with {var.command_for_cluster('stele up')}",
+        ]
     ready = sum(view.state is NodeState.READY for view in views)
     count = sum(view.state is not NodeState.NOT_MEMBER for view in views)
-    doctor = f"; run {var.command('stele doctor')} for advice" * (
+    doctor = f"; run {var.command_for_cluster('stele doctor')} for advice" * (
         snapshot.state is not ClusterState.OK
     )
     output.append(f"\n{snapshot.state.name.lower()}: {ready} of {count} nodes are ready{doctor}")
@@ -215,28 +222,29 @@ def format_status(
     problems = group_findings(
         finding for finding in snapshot.findings if finding.severity is not Severity.NOTE
     )
-    output += [str(describe(finding, var)) for finding in problems[:_SHOWN_FINDINGS_MAX]]
+    output += [str(describe_finding(finding, var)) for finding in problems[:_SHOWN_FINDINGS_MAX]]
     if len(problems) > _SHOWN_FINDINGS_MAX:
         output.append(f"and {len(problems) - _SHOWN_FINDINGS_MAX} more problems")
     if newer := [
         name
-        for name in members_missing_from_file(views)
+        for name in members_not_in_cluster_file(views)
         if name not in snapshot.configured_node_ids
     ]:
         advice = "get a newer copy from the operator who changed the cluster"
         output.append(
             f"{var.cluster_file} has no address for member {format_list(newer)}; {advice}"
         )
-    pairs = region_pairs(views)
+    pairs = region_replication_states(views)
     if behind := [
-        pair for pair in pairs if pair.is_behind or len(pairs) <= _SHOWN_REGION_PAIRS_MAX
+        pair
+        for pair in pairs
+        if pair.is_lagging_or_cut_off or len(pairs) <= _SHOWN_REGION_PAIRS_MAX
     ]:
         output += ["", tables.replication_lag_table(behind)]
-    if edge := snapshot.edge:
-        activity = describe(edge.problem).symptom if edge.problem else "sends requests to"
-        output.append(
-            f"{EDGE} {edge.url} {activity} {format_list(edge.nodes_in_rotation)}".rstrip()
-        )
+    if edge := snapshot.load_balancer:
+        activity = describe_finding(edge.problem).symptom if edge.problem else "sends requests to"
+        in_rotation = format_list(edge.nodes_in_rotation)
+        output.append(f"{LOAD_BALANCER_NAME} {edge.url} {activity} {in_rotation}".rstrip())
     return output
 
 
@@ -265,7 +273,7 @@ def _node_table(
         views,
         lambda view: (view.node.id, view.node.region, view.node.zone),
         {
-            "state": _state_cell,
+            "state": _format_node_state_cell,
             "url": single_node_cell(lambda view: http_api_url(view.node)),
             "pid": single_node_cell(
                 lambda view: str(view.process.pid) if view.process else placeholder
@@ -296,7 +304,7 @@ def _node_table(
     )
 
 
-def _state_cell(group: Sequence[NodeView]) -> Text:
+def _format_node_state_cell(group: Sequence[NodeView]) -> Text:
     if len(group) == 1:
         return Text(group[0].state.value, style=_STATE_COLOURS[group[0].state])
     members = [view for view in group if view.state is not NodeState.NOT_MEMBER]
@@ -334,20 +342,20 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
             or ", ".join(view.status.warnings if view.status else ()),
             "status": view.status,
         }
-        for view in snapshot.node_views
+        for view in snapshot.node_statuses
     ]
-    edge = snapshot.edge and {
-        "url": snapshot.edge.url,
-        "state": snapshot.edge.state.value,
-        "pid": snapshot.edge.process.pid if snapshot.edge.process else None,
-        "rotation": snapshot.edge.nodes_in_rotation,
-        "advice": _format_symptom_and_advice(var, snapshot.edge.problem),
+    edge = snapshot.load_balancer and {
+        "url": snapshot.load_balancer.url,
+        "state": snapshot.load_balancer.state.value,
+        "pid": snapshot.load_balancer.process.pid if snapshot.load_balancer.process else None,
+        "rotation": snapshot.load_balancer.nodes_in_rotation,
+        "advice": _format_symptom_and_advice(var, snapshot.load_balancer.problem),
     }
     return {
         "var": str(var.root),
         "state": snapshot.state.name.lower(),
         "edge": edge,
-        "regions": region_pairs(snapshot.node_views),
+        "regions": region_replication_states(snapshot.node_statuses),
         "nodes": nodes,
         "findings": findings_json(snapshot.findings, var),
     }
@@ -356,7 +364,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
 def _format_symptom_and_advice(var: ClusterDirectory, trouble: Finding | None) -> str:
     if trouble is None:
         return ""
-    description = describe(trouble, var)
+    description = describe_finding(trouble, var)
     return (
         f"{description.symptom}; {description.advice}"
         if description.advice
@@ -370,8 +378,8 @@ def show_doctor(call: Invocation) -> None:
     Exits with code 1 if a problem has the severity warning or critical. docs/troubleshooting.md
     explains every problem that this command can report.
     """
-    findings = _survey_with_updated_cluster_files(call, full=True).findings
+    findings = _sync_files_and_check_health(call, full=True).findings
     if not call.is_json:
         print_findings(findings, call.var, call.console)
     has_problems = any(finding.severity is not Severity.NOTE for finding in findings)
-    call.finish({"findings": findings_json(findings, call.var)}, exit_code=has_problems)
+    call.print_final_result({"findings": findings_json(findings, call.var)}, exit_code=has_problems)

@@ -26,9 +26,9 @@ from cluster.admin import api
 from cluster.terminal import escape_control_characters, print_text
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
-from kvnode.views.findings import Finding, Severity, describe, group_findings
+from kvnode.views.findings import Finding, Severity, describe_finding, group_findings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
-from kvnode.views.pasting import CommandStyle, wrap_text
+from kvnode.views.pasting import CommandRewriter, wrap_text
 
 _LAST_COLUMN_WIDTH_MIN: Final = 24
 #: The number of spaces between columns.
@@ -38,7 +38,7 @@ _ZONE_ROWS_MAX: Final = 24
 
 _LEVEL_COLOURS: Final = {"error": "red", "warning": "yellow"}
 #: Event fields that are shown as the line's prefix or colour.
-_EVENT_FIELDS_SHOWN_IN_PREFIX: Final = ("node", "event", "level", "timestamp")
+_LOG_LINE_PREFIX_FIELDS: Final = ("node", "event", "level", "timestamp")
 
 #: The width of the severity column in front of each finding.
 _INDENT: Final = " " * 9
@@ -171,7 +171,7 @@ def _group_by_zone(
     yield from (groups if len(groups) <= _ZONE_ROWS_MAX else regions).items()
 
 
-def format_range(numbers: Iterable[float]) -> str:
+def format_min_max_range(numbers: Iterable[float]) -> str:
     """Format the range of some numbers as ``12-13``, or as ``12`` if they are all equal."""
     least, most = min(values := list(numbers)), max(values)
     return f"{least:,g}" if least == most else f"{least:,g}-{most:,g}"
@@ -193,7 +193,7 @@ def http_api_url(node: NodeSettings) -> str:
     return api.base_url(node, node.http_port)
 
 
-def event_line(node: str, event: Mapping[str, Any]) -> Text:
+def format_log_event(node: str, event: Mapping[str, Any]) -> Text:
     """Format an event as a line such as ``06:44:31.516 a1 member.suspected member=a2``.
 
     The date is included only if it is not today.
@@ -201,26 +201,26 @@ def event_line(node: str, event: Mapping[str, Any]) -> Text:
     at = datetime.fromisoformat(event["timestamp"]).astimezone(UTC)
     day = "" if at.date() == datetime.now(UTC).date() else f"{at:%Y-%m-%d} "
     fields = [
-        f"{name}={value}"
-        for name, value in event.items()
-        if name not in _EVENT_FIELDS_SHOWN_IN_PREFIX
+        f"{name}={value}" for name, value in event.items() if name not in _LOG_LINE_PREFIX_FIELDS
     ]
     message = escape_control_characters(f"{event['event']:<20} {' '.join(fields)}".rstrip())
     style = _LEVEL_COLOURS.get(event.get("level", ""), "")
     return Text.assemble((f"{day}{at:%H:%M:%S.%f}"[:-3], "dim"), f" {node:<4} ", (message, style))
 
 
-def print_findings(findings: Sequence[Finding], style: CommandStyle, console: Console) -> None:
+def print_findings(findings: Sequence[Finding], style: CommandRewriter, console: Console) -> None:
     """Print the findings of ``stele doctor`` with their fixes, and a summary line."""
     merged = group_findings(findings)
     for finding in merged:
         colour, severity, description = (
             _SEVERITY_COLOURS[finding.severity],
             finding.severity.value,
-            describe(finding, style),
+            describe_finding(finding, style),
         )
         console.print(f"[{colour}]{severity:8}[/] ", end="", soft_wrap=True)
-        summary = _indent_and_wrap(f"{description.subject}: {description.symptom}", console)
+        summary = _indent_and_wrap(
+            f"{description.affected_nodes_text}: {description.symptom}", console
+        )
         print_text(
             console,
             f"{summary.removeprefix(_INDENT)}\n{_indent_and_wrap(description.advice, console)}",
@@ -237,7 +237,7 @@ def _indent_and_wrap(text: str, console: Console) -> str:
     return wrap_text(text, console.width, _INDENT)
 
 
-def findings_json(findings: Sequence[Finding], style: CommandStyle) -> list[dict[str, object]]:
+def findings_json(findings: Sequence[Finding], style: CommandRewriter) -> list[dict[str, object]]:
     """Return findings with their descriptions and fixes, for JSON output."""
     return [
         {
@@ -245,8 +245,8 @@ def findings_json(findings: Sequence[Finding], style: CommandStyle) -> list[dict
             "about": ", ".join(finding.nodes),
             "what": description.symptom,
             "do": description.advice,
-            "command": description.command,
+            "command": description.suggested_command,
         }
         for finding in findings
-        for description in [describe(finding, style)]
+        for description in [describe_finding(finding, style)]
     ]

@@ -14,40 +14,42 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.files import ClusterFiles
 from cluster.terminal import print_stderr
-from kvnode.security.identity import operator_revocation_name
+from kvnode.security.identity import operator_name_in_revocation_list
 from kvnode.security.tokens import Scope
-from kvnode.views.nodes import AccessView, Quota
+from kvnode.views.nodes import Quota, TokensAndQuotasView
 
 _Response = TypeVar("_Response")
-TokenArgument = Annotated[
+TokenNameArgument = Annotated[
     str,
     typer.Argument(
         metavar="NAME", help="Name of the token, usually the name of the application that uses it."
     ),
 ]
-OperatorArgument = Annotated[str, typer.Argument(metavar="NAME", help="Operator name.")]
+OperatorNameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Operator name.")]
 
 
-def new_operator(call: Invocation, name: OperatorArgument) -> None:
+def new_operator(call: Invocation, name: OperatorNameArgument) -> None:
     """Create a credentials file that gives another person operator access."""
-    path = ClusterFiles(call.var).new_operator(name)
-    status = ClusterDirectory(path).command("stele status")
+    path = ClusterFiles(call.var).create_operator_credentials(name)
+    status = ClusterDirectory(path).command_for_cluster("stele status")
     message = f"{path} gives {name} operator access; try it with {status}"
-    call.finish({"file": str(path), "name": name}, message)
+    call.print_final_result({"file": str(path), "name": name}, message)
 
 
-def revoke_operator(call: Invocation, name: OperatorArgument) -> None:
+def revoke_operator(call: Invocation, name: OperatorNameArgument) -> None:
     """Revoke an operator's access.
 
     All existing credentials files for NAME stop working.
     """
-    access = _send_access_request(call, routes.revoke_token_request(operator_revocation_name(name)))
-    call.finish(access, f"the files of operator {name} are now revoked")
+    access = _send_token_or_quota_request(
+        call, routes.revoke_token_request(operator_name_in_revocation_list(name))
+    )
+    call.print_final_result(access, f"the files of operator {name} are now revoked")
 
 
 def new_token(
     call: Invocation,
-    name: TokenArgument,
+    name: TokenNameArgument,
     allow: Annotated[
         str,
         typer.Option(
@@ -64,7 +66,7 @@ def new_token(
         raise UsageError(f"--allow {allow}: {error}. The scopes are {', '.join(Scope)}.") from None
     if days <= 0:
         raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
-    token = _send_access_request(call, routes.new_token_request(name, scopes, tenant, days))
+    token = _send_token_or_quota_request(call, routes.new_token_request(name, scopes, tenant, days))
     if not call.is_json:
         tenant_note = f" for tenant {tenant}" if tenant else ""
         print_stderr(f"{name} may {', '.join(scopes)}{tenant_note} until {token.expires_at}")
@@ -77,14 +79,16 @@ def list_tokens(call: Invocation) -> None:
     The list has each token's name, scopes and dates. It cannot show the secret value, because that
     is not stored. Tokens issued by nodes of earlier releases are not listed.
     """
-    _print_tokens_and_quotas(call, _send_access_request(call, routes.tokens_and_quotas_request))
+    _print_tokens_and_quotas(
+        call, _send_token_or_quota_request(call, routes.tokens_and_quotas_request)
+    )
 
 
-def revoke_token(call: Invocation, name: TokenArgument) -> None:
+def revoke_token(call: Invocation, name: TokenNameArgument) -> None:
     """Revoke all existing tokens with this name, on every node."""
-    access = _send_access_request(call, routes.revoke_token_request(name))
+    access = _send_token_or_quota_request(call, routes.revoke_token_request(name))
     message = f"the tokens of {name} are now revoked; the name can be used for a new token"
-    call.finish(access, message)
+    call.print_final_result(access, message)
 
 
 def limit_tenant(
@@ -108,11 +112,11 @@ def limit_tenant(
     """Set a tenant's rate limits. Requests over a limit get HTTP status 429."""
     quota = Quota(requests_per_s, bytes_per_s)
     _print_tokens_and_quotas(
-        call, _send_access_request(call, routes.set_quota_request(tenant, quota))
+        call, _send_token_or_quota_request(call, routes.set_quota_request(tenant, quota))
     )
 
 
-def _send_access_request(call: Invocation, request: Request[_Response]) -> _Response:
+def _send_token_or_quota_request(call: Invocation, request: Request[_Response]) -> _Response:
     """Send a request about tokens or tenants. Raises UsageError if the cluster is not secure."""
     settings = call.settings
     if not settings.secure:
@@ -123,7 +127,7 @@ def _send_access_request(call: Invocation, request: Request[_Response]) -> _Resp
     return first_response(settings.node, request)
 
 
-def _print_tokens_and_quotas(call: Invocation, access: AccessView) -> None:
+def _print_tokens_and_quotas(call: Invocation, access: TokensAndQuotasView) -> None:
     """Print the issued tokens, revocations and quotas."""
     issued = [
         (
@@ -132,7 +136,9 @@ def _print_tokens_and_quotas(call: Invocation, access: AccessView) -> None:
         )
         for token in access.issued
     ]
-    revoked = [(revocation.name, revocation.issued_until) for revocation in access.revoked]
+    revoked = [
+        (revocation.name, revocation.revokes_tokens_issued_until) for revocation in access.revoked
+    ]
     quotas = [
         (tenant, *(f"{rate:,.0f}" if rate else "-" for rate in astuple(quota)))
         for tenant, quota in access.quotas.items()
@@ -147,4 +153,4 @@ def _print_tokens_and_quotas(call: Invocation, access: AccessView) -> None:
     if quotas:
         numbers = ("requests/s", "bytes/s")
         output += ["", AutoFitTable(("tenant", *numbers), quotas, numbers)]
-    call.finish(access, *output)
+    call.print_final_result(access, *output)

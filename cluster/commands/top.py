@@ -18,7 +18,7 @@ from cluster.commands.options import (
     Invocation,
     NodeOption,
     RegionsOption,
-    ShowAllOption,
+    ShowAllNodesOption,
     ZonesOption,
 )
 from cluster.commands.tables import AutoFitTable, node_table
@@ -36,7 +36,7 @@ def show_top(
     interval_s: Annotated[
         float, typer.Option("--interval", min=0.1, help="Seconds between updates.")
     ] = 1.0,
-    show_all: ShowAllOption = False,
+    show_all: ShowAllNodesOption = False,
     region: RegionsOption = None,
     zone: ZonesOption = None,
     node: NodeOption = None,
@@ -54,7 +54,7 @@ def show_top(
     if once:
         time.sleep(interval_s)
         is_complete = _poll_all_nodes(poller)
-        call.finish(
+        call.print_final_result(
             _rates_json(poller), _rates_table(poller, show_all=show_all), exit_code=not is_complete
         )
         return
@@ -107,11 +107,13 @@ def _rates_table(poller: Poller, *, show_all: bool) -> AutoFitTable:
 
 
 def _format_rate_cells(group: Sequence[PolledNode]) -> list[str]:
-    measured = [polled for polled in group if polled.interval_traffic]
+    measured = [polled for polled in group if polled.traffic_between_responses]
     if not measured:
         return ["-"] * 9
-    traffic = sum_traffic(polled.interval_traffic for polled in group if polled.interval_traffic)
-    interval_s = sum(polled.interval_s for polled in measured) / len(measured)
+    traffic = sum_traffic(
+        polled.traffic_between_responses for polled in group if polled.traffic_between_responses
+    )
+    interval_s = sum(polled.time_between_responses_s for polled in measured) / len(measured)
     *per_s, p50_s, p99_s = traffic.to_rates(interval_s)
     statuses = [polled.snapshot.status for polled in measured if polled.snapshot]
     return [

@@ -19,7 +19,7 @@ _STATE_LABELS: Final = {"ready": "up to date", "outdated": "runs an older releas
 
 def status(call: Invocation) -> None:
     """Show the data format version in use, and which nodes still run an older release."""
-    view = _query_upgrade(call, api.get("/admin/upgrade", UpgradeView))
+    view = _send_upgrade_request(call, api.get("/admin/upgrade", UpgradeView))
     listed_nodes = [
         node
         for node in view.nodes
@@ -35,7 +35,7 @@ def status(call: Invocation) -> None:
             f"The cluster uses format {view.format}, and this release supports "
             f"{view.newest_format}. Nodes can still be rolled back. {step}"
         )
-    call.finish(view, *lines, summary)
+    call.print_final_result(view, *lines, summary)
 
 
 def finalize(call: Invocation) -> None:
@@ -48,17 +48,17 @@ def finalize(call: Invocation) -> None:
     If a node is down or still runs an older release, the command changes nothing and exits with
     code 1.
     """
-    view = _query_upgrade(call, api.post("/admin/upgrade/finalize", UpgradeView))
+    view = _send_upgrade_request(call, api.post("/admin/upgrade/finalize", UpgradeView))
     if view.finalized:
         summary = f"The upgrade is finalized: the cluster uses format {view.format}."
     else:
         summary = (
             f"Not finalized: the cluster stays at format {view.format}. {_describe_blockers(view)}"
         )
-    call.finish(view, summary, exit_code=not view.finalized)
+    call.print_final_result(view, summary, exit_code=not view.finalized)
 
 
-def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeView:
+def _send_upgrade_request(call: Invocation, request: Request[UpgradeView]) -> UpgradeView:
     """Send an upgrade request to a node that supports it.
 
     If every running node is too old to support the request, return a locally built result that
@@ -70,7 +70,7 @@ def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeVi
     try:
         return first_response(reachable, lambda node, _: request(node, _TIMEOUT_S))
     except Unreachable:
-        if not all(map(_lacks_upgrade_route, reachable)):
+        if not all(map(_lacks_upgrade_endpoint, reachable)):
             raise
     outdated = [
         ProcessUpgradeStatus(node.id, node.region, "outdated", OLDEST_FORMAT)
@@ -81,7 +81,7 @@ def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeVi
     return UpgradeView(OLDEST_FORMAT, NEWEST_FORMAT, finalized=False, nodes=outdated)
 
 
-def _lacks_upgrade_route(node: NodeSettings) -> bool:
+def _lacks_upgrade_endpoint(node: NodeSettings) -> bool:
     """Return whether a node runs a release without ``/admin/upgrade``."""
 
     def responds_with_404(node: NodeSettings, timeout_s: float) -> bool:

@@ -9,13 +9,13 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from cluster.edge import policy
-from cluster.edge.envoy_replies import JsonObject, header_matcher, reply_mappers
+from cluster.edge.envoy_replies import JsonObject, error_response_rewrite_rules, header_matcher
 from cluster.edge.policy import EdgeTlsFiles, is_dns_name
 from kvnode.config import ports
-from kvnode.config.ports import Listener
+from kvnode.config.ports import LoadBalancerListener
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
-from kvnode.topology.ids import CLUSTER_HEADER
-from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
+from kvnode.topology.ids import CLUSTER_ID_HEADER
+from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
 
 _TYPE_URL_PREFIX: Final = "type.googleapis.com/envoy"
 #: How many times Envoy may choose a node for one retry. Envoy chooses among all nodes, and chooses
@@ -23,8 +23,8 @@ _TYPE_URL_PREFIX: Final = "type.googleapis.com/envoy"
 _HOST_SELECTION_ATTEMPTS_MAX: Final = 5
 #: The limits on requests and bytes in flight on one HTTP/2 connection.
 _HTTP2_STREAMS_MAX: Final = 100
-_STREAM_WINDOW_BYTES: Final = 64 * 1024
-_CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
+_HTTP2_STREAM_WINDOW_BYTES: Final = 64 * 1024
+_HTTP2_CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
 #: Envoy's range of trusted internal clients. The address is reserved for documentation (RFC 5737),
 #: so no client is trusted.
 _CIDR_MATCHING_NO_CLIENT: Final = {"address_prefix": "192.0.2.0", "prefix_len": 32}
@@ -56,13 +56,13 @@ def envoy_configuration(
     """Return Envoy's bootstrap configuration for a cluster.
 
     Args:
-        nodes_files: For each region, the path of a file that holds the output of ``envoy_nodes``.
-            Envoy reloads such a file when it is replaced. If this is None, the configuration has a
-            fixed list of the nodes in the cluster file.
+        nodes_files: For each region, the path of a file that holds the output of
+            ``envoy_endpoint_discovery_config``. Envoy reloads such a file when it is replaced. If
+            this is None, the configuration has a fixed list of the nodes in the cluster file.
     """
-    host = policy.statistics_host(settings, secure)
+    host = policy.statistics_bind_address(settings, secure)
     return {
-        "node": {"id": EDGE, "cluster": "stele"},
+        "node": {"id": LOAD_BALANCER_NAME, "cluster": "stele"},
         "admin": {"address": _socket_address(host, settings.edge.admin_port)},
         "overload_manager": {
             "resource_monitors": [
@@ -90,14 +90,14 @@ def envoy_configuration(
     }
 
 
-def envoy_nodes(settings: ClusterSettings, region: str) -> JsonObject:
+def envoy_endpoint_discovery_config(settings: ClusterSettings, region: str) -> JsonObject:
     """Return an Envoy endpoint discovery (EDS) file with the nodes that serve a region."""
     kind = f"{_TYPE_URL_PREFIX}.config.endpoint.v3.ClusterLoadAssignment"
-    return {"resources": [{"@type": kind, **_load_assignment(settings, region)}]}
+    return {"resources": [{"@type": kind, **_cluster_endpoints_config(settings, region)}]}
 
 
 def _listener(
-    settings: ClusterSettings, listener: Listener, secure: EdgeTlsFiles | None
+    settings: ClusterSettings, listener: LoadBalancerListener, secure: EdgeTlsFiles | None
 ) -> JsonObject:
     chain: JsonObject = {"filters": [_http_connection_manager(settings, listener)]}
     if secure:
@@ -119,20 +119,22 @@ def _tls_transport_socket(context: str, **common: object) -> JsonObject:
     return {"transport_socket": socket}
 
 
-def _http_connection_manager(settings: ClusterSettings, listener: Listener) -> JsonObject:
+def _http_connection_manager(
+    settings: ClusterSettings, listener: LoadBalancerListener
+) -> JsonObject:
     http = settings.http
     config = {
         "stat_prefix": listener.name,
         "http_protocol_options": {
             "accept_http_10": True,
-            "default_host_for_http_10": EDGE,
+            "default_host_for_http_10": LOAD_BALANCER_NAME,
             # Nodes ignore offers to upgrade the protocol (RFC 9110, section 7.8).
             "ignore_http_11_upgrade": [{"safe_regex": {"regex": ".*"}}],
         },
         "http2_protocol_options": {
             "max_concurrent_streams": _HTTP2_STREAMS_MAX,
-            "initial_stream_window_size": _STREAM_WINDOW_BYTES,
-            "initial_connection_window_size": _CONNECTION_WINDOW_BYTES,
+            "initial_stream_window_size": _HTTP2_STREAM_WINDOW_BYTES,
+            "initial_connection_window_size": _HTTP2_CONNECTION_WINDOW_BYTES,
         },
         # Nodes compare a target byte by byte, and write their own Server header.
         "normalize_path": False,
@@ -151,7 +153,7 @@ def _http_connection_manager(settings: ClusterSettings, listener: Listener) -> J
             policy.response_timeout_s(settings) + http.body_timeout_s
         ),
         "common_http_protocol_options": {"idle_timeout": _format_duration(http.idle_timeout_s)},
-        "local_reply_config": {"mappers": reply_mappers(settings.http.cors_origins)},
+        "local_reply_config": {"mappers": error_response_rewrite_rules(settings.http.cors_origins)},
         "route_config": {
             "virtual_hosts": [
                 {
@@ -185,7 +187,7 @@ def _http_connection_manager(settings: ClusterSettings, listener: Listener) -> J
     return _typed_extension("http", kind, **config)
 
 
-def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[JsonObject]:
+def _routes(settings: ClusterSettings, listener: LoadBalancerListener) -> Iterator[JsonObject]:
     """Yield a listener's routes in order of priority. Envoy uses the first route that matches.
 
     Routes that match the ``Stele-Region`` header come first, followed by the routes to the
@@ -200,7 +202,7 @@ def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[JsonObjec
     repeatable = {
         "retry_policy": _retry_policy(
             "connect-failure,reset,refused-stream,retriable-status-codes",
-            retriable_status_codes=[policy.UNAVAILABLE["status"]],
+            retriable_status_codes=[policy.UNAVAILABLE_ERROR["status"]],
             per_try_timeout=_format_duration(policy.HEDGE_AFTER_S),
         ),
         "hedge_policy": {"hedge_on_per_try_timeout": True},
@@ -251,7 +253,7 @@ def _upstream_cluster(
     thresholds: JsonObject = dict.fromkeys(limits, len(settings.node) * per_node)
     thresholds["retry_budget"] = {
         "budget_percent": {"value": policy.RETRY_BUDGET_PERCENT},
-        "min_retry_concurrency": policy.CONCURRENT_RETRIES_MIN,
+        "min_retry_concurrency": policy.RETRY_BUDGET_CONCURRENCY_MIN,
     }
     upstream_tls = {}
     if secure:
@@ -291,7 +293,7 @@ def _upstream_cluster(
                         "http_response_headers_match": {
                             "headers": [
                                 header_matcher(
-                                    ":status", str(policy.NODE_CONNECTION_LOST["status"])
+                                    ":status", str(policy.NODE_CONNECTION_LOST_ERROR["status"])
                                 )
                             ]
                         }
@@ -316,10 +318,10 @@ def _upstream_cluster(
                 "unhealthy_threshold": policy.HEALTH_CHECK_FAILURES_MAX,
                 "healthy_threshold": 1,
                 "http_health_check": {
-                    "path": policy.SERVING_PATH,
+                    "path": policy.SERVING_HEALTH_CHECK_PATH,
                     # Nodes of another cluster on the same ports reject it, so they get no traffic.
                     "request_headers_to_add": [
-                        {"header": {"key": CLUSTER_HEADER, "value": settings.cluster_id}}
+                        {"header": {"key": CLUSTER_ID_HEADER, "value": settings.cluster_id}}
                     ],
                 },
             }
@@ -331,7 +333,7 @@ def _upstream_cluster(
 def _discovery_config(
     settings: ClusterSettings, region: str, nodes_files: Mapping[str, str] | None
 ) -> JsonObject:
-    nodes = {"load_assignment": _load_assignment(settings, region)}
+    nodes = {"load_assignment": _cluster_endpoints_config(settings, region)}
     if any(is_dns_name(node.host) for node in settings.node):
         # Only this type resolves DNS names, and it can't read the nodes from a file.
         return {"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED", **nodes}
@@ -341,7 +343,7 @@ def _discovery_config(
     return {"type": "EDS", "eds_cluster_config": {"eds_config": source}}
 
 
-def _load_assignment(settings: ClusterSettings, region: str) -> JsonObject:
+def _cluster_endpoints_config(settings: ClusterSettings, region: str) -> JsonObject:
     """Return the endpoints of a region's Envoy cluster: local nodes, then remote nodes."""
     remote_nodes = [node for node in settings.node if node.region != region]
     return {

@@ -9,16 +9,16 @@ from docservice.http.problems import MEDIA_TYPE
 JsonObject = dict[str, Any]
 
 
-def reply_mappers(cors_origins: Sequence[str]) -> list[JsonObject]:
+def error_response_rewrite_rules(cors_origins: Sequence[str]) -> list[JsonObject]:
     """Return the rules that turn Envoy's own error responses into JSON errors.
 
     They are the ``mappers`` of ``local_reply_config``. Envoy applies the first rule that matches.
     """
     problems = [
-        _error_reply_mapper(when, problem, {})
+        _error_response_rewrite_rule(when, problem, {})
         for when, problem in _failure_filters_with_error_bodies()
     ]
-    return [*_cors_mappers(cors_origins), *problems] if cors_origins else problems
+    return [*_cors_error_response_rules(cors_origins), *problems] if cors_origins else problems
 
 
 def header_matcher(name: str, value: str | None) -> JsonObject:
@@ -31,7 +31,7 @@ def header_matcher(name: str, value: str | None) -> JsonObject:
     )
 
 
-def _failure_filters_with_error_bodies() -> Iterator[tuple[JsonObject, policy.Problem]]:
+def _failure_filters_with_error_bodies() -> Iterator[tuple[JsonObject, policy.ErrorBody]]:
     """Yield (Envoy filter, error response body) for each kind of failure."""
     unreachable = _response_flag_filter("UH", "UF", "URX")
     is_retried_write = _any_of(
@@ -39,23 +39,30 @@ def _failure_filters_with_error_bodies() -> Iterator[tuple[JsonObject, policy.Pr
         _header_filter(":method", "PUT"),
         _header_filter(policy.IDEMPOTENCY_KEY_HEADER),
     )
-    yield _response_flag_filter("UO"), policy.OVERLOADED
-    yield _response_flag_filter("UT"), policy.RESPONSE_TIMEOUT
-    yield _response_flag_filter("UC", "UR", "UPE"), policy.NODE_CONNECTION_LOST
-    yield _all_of(unreachable, is_retried_write), policy.UNAVAILABLE_AFTER_RETRY
-    yield unreachable, policy.UNAVAILABLE
-    for problem in (policy.MALFORMED_REQUEST, policy.REQUEST_TIMEOUT, policy.HEADERS_TOO_LARGE):
+    yield _response_flag_filter("UO"), policy.OVERLOADED_ERROR
+    yield _response_flag_filter("UT"), policy.RESPONSE_TIMEOUT_ERROR
+    yield _response_flag_filter("UC", "UR", "UPE"), policy.NODE_CONNECTION_LOST_ERROR
+    yield _all_of(unreachable, is_retried_write), policy.UNAVAILABLE_AFTER_RETRY_ERROR
+    yield unreachable, policy.UNAVAILABLE_ERROR
+    for problem in (
+        policy.MALFORMED_REQUEST_ERROR,
+        policy.REQUEST_TIMEOUT_ERROR,
+        policy.HEADERS_TOO_LARGE_ERROR,
+    ):
         yield _status_filter("EQ", problem["status"]), problem
 
 
-def _cors_mappers(origins: Sequence[str]) -> Iterator[JsonObject]:
+def _cors_error_response_rules(origins: Sequence[str]) -> Iterator[JsonObject]:
     """Yield the Envoy rules that let web pages from these origins read Envoy's own errors."""
     if policy.ANY_ORIGIN in origins:
         allowed, cors = [], {policy.ALLOW_ORIGIN_HEADER: policy.ANY_ORIGIN}
     else:
         allowed = [_any_of(*(_header_filter("origin", origin) for origin in origins))]
         cors = {policy.ALLOW_ORIGIN_HEADER: "%REQ(origin)%", "vary": "Origin"}
-    preflight = _header_filter(":method", "OPTIONS"), _header_filter(policy.PREFLIGHT_HEADER)
+    preflight = (
+        _header_filter(":method", "OPTIONS"),
+        _header_filter(policy.CORS_PREFLIGHT_REQUEST_HEADER),
+    )
     yield {
         "filter": _all_of(*allowed, *preflight, _status_filter("GE", 500)),
         "status_code": policy.PREFLIGHT_STATUS,
@@ -63,7 +70,7 @@ def _cors_mappers(origins: Sequence[str]) -> Iterator[JsonObject]:
         "body": {"inline_string": ""},
     }
     for when, problem in _failure_filters_with_error_bodies():
-        yield _error_reply_mapper(_all_of(*allowed, when), problem, cors)
+        yield _error_response_rewrite_rule(_all_of(*allowed, when), problem, cors)
     # Any other error keeps Envoy's own text.
     yield {
         "filter": _all_of(*allowed, _status_filter("GE", 400)),
@@ -71,8 +78,8 @@ def _cors_mappers(origins: Sequence[str]) -> Iterator[JsonObject]:
     }
 
 
-def _error_reply_mapper(
-    when: JsonObject, problem: policy.Problem, headers: Mapping[str, str]
+def _error_response_rewrite_rule(
+    when: JsonObject, problem: policy.ErrorBody, headers: Mapping[str, str]
 ) -> JsonObject:
     return {
         "filter": when,

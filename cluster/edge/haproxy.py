@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cluster.edge import policy
-from cluster.edge.policy import EdgeTlsFiles, Problem, is_dns_name
+from cluster.edge.policy import EdgeTlsFiles, ErrorBody, is_dns_name
 from docservice.http.problems import MEDIA_TYPE
 from kvnode.config import ports
-from kvnode.config.ports import Listener
+from kvnode.config.ports import LoadBalancerListener
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
-from kvnode.topology.ids import CLUSTER_HEADER
+from kvnode.topology.ids import CLUSTER_ID_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 
 #: How long HAProxy waits for one node to respond to an idempotent request. It is shorter than a
@@ -24,25 +24,28 @@ ATTEMPT_TIMEOUT_S: Final = 2.0
 _SERVER_WEIGHT_MAX: Final = 256
 #: The size of HAProxy's buffer. HAProxy can retry a request only if its headers and body fit.
 _REQUEST_BYTES_MAX: Final = 48 * 1024
-_OUTCOME_VARIABLE: Final = "txn.outcome"
+_WRITE_OUTCOME_VARIABLE_NAME: Final = "txn.outcome"
 _IS_POST_ACL: Final = "{ method POST }"
 _HAS_IDEMPOTENCY_KEY_ACL: Final = f"{{ req.hdr({policy.IDEMPOTENCY_KEY_HEADER}) -m found }}"
 _ERROR_RESPONSES: Final = (
-    policy.UNAVAILABLE,
-    policy.NODE_CONNECTION_LOST,
-    policy.RESPONSE_TIMEOUT,
-    policy.MALFORMED_REQUEST,
-    policy.REQUEST_TIMEOUT,
+    policy.UNAVAILABLE_ERROR,
+    policy.NODE_CONNECTION_LOST_ERROR,
+    policy.RESPONSE_TIMEOUT_ERROR,
+    policy.MALFORMED_REQUEST_ERROR,
+    policy.REQUEST_TIMEOUT_ERROR,
 )
 
 #: How long a resolved address is kept. HAProxy's timers are limited to 24 days.
-_DNS_HOLD_TIME: Final = "20d"
+_DNS_CACHE_DURATION: Final = "20d"
 _RESOLVERS_SECTION: Final = (
     "resolvers dns",
     [
         "parse-resolv-conf",
         "# A node keeps its address while DNS is unavailable.",
-        *(f"hold {status} {_DNS_HOLD_TIME}" for status in ("nx", "refused", "timeout", "other")),
+        *(
+            f"hold {status} {_DNS_CACHE_DURATION}"
+            for status in ("nx", "refused", "timeout", "other")
+        ),
     ],
 )
 
@@ -122,7 +125,8 @@ def _defaults_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) ->
         "# connection is retried.",
         "option redispatch 1",
         f"retries {policy.RETRIES_MAX}",
-        f"retry-on conn-failure empty-response response-timeout {policy.UNAVAILABLE['status']}",
+        "retry-on conn-failure empty-response response-timeout"
+        f" {policy.UNAVAILABLE_ERROR['status']}",
         f"timeout check {_format_ms(policy.HEALTH_CHECK_TIMEOUT_S)}",
         "option httpchk",
         "# A node of another cluster on the same port rejects this check.",
@@ -141,12 +145,12 @@ def _defaults_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) ->
 
 
 def _health_check_lines(settings: ClusterSettings, path: str) -> list[str]:
-    cluster_header = f"hdr {CLUSTER_HEADER} {settings.cluster_id}"
+    cluster_header = f"hdr {CLUSTER_ID_HEADER} {settings.cluster_id}"
     return [f"http-check send meth GET uri {path} {cluster_header}", "http-check expect status 200"]
 
 
 def _frontend_section(
-    settings: ClusterSettings, listener: Listener, secure: EdgeTlsFiles | None
+    settings: ClusterSettings, listener: LoadBalancerListener, secure: EdgeTlsFiles | None
 ) -> Section:
     tls = f" ssl crt {_quote_path(secure.certificate)} alpn h2,http/1.1" if secure else ""
     here = policy.backend_name(listener.region)
@@ -157,9 +161,10 @@ def _frontend_section(
         f"monitor fail if {_no_server_up_acl(here)}"
         f" {_no_server_up_acl(_fallback_backend_name(listener.region))}",
         # The outcome for a 503 response, which `http-error status 503` in the defaults reads.
-        f"http-request set-var({_OUTCOME_VARIABLE}) str({policy.UNAVAILABLE['outcome']})",
-        f"http-request set-var({_OUTCOME_VARIABLE})"
-        f" str({policy.UNAVAILABLE_AFTER_RETRY['outcome']})"
+        f"http-request set-var({_WRITE_OUTCOME_VARIABLE_NAME})"
+        f" str({policy.UNAVAILABLE_ERROR['outcome']})",
+        f"http-request set-var({_WRITE_OUTCOME_VARIABLE_NAME})"
+        f" str({policy.UNAVAILABLE_AFTER_RETRY_ERROR['outcome']})"
         f" if {{ method DELETE PUT }} or {_HAS_IDEMPOTENCY_KEY_ACL}",
         *(
             f"use_backend {backend} if {{ req.hdr({policy.REGION_HEADER}) {region} }}{unless}"
@@ -183,7 +188,7 @@ def _cors_rules(origins: Sequence[str]) -> Iterator[str]:
     yield "# for a 408, and those of http-response run only for the responses of nodes."
     yield (
         "tcp-request content set-var(txn.preflight) bool(true)"
-        f" if {{ method OPTIONS }} {{ req.hdr({policy.PREFLIGHT_HEADER}) -m found }}"
+        f" if {{ method OPTIONS }} {{ req.hdr({policy.CORS_PREFLIGHT_REQUEST_HEADER}) -m found }}"
     )
     if policy.ANY_ORIGIN in origins:
         yield f"tcp-request content set-var(txn.origin) str({policy.ANY_ORIGIN})"
@@ -210,8 +215,9 @@ def _no_server_up_acl(backend: str) -> str:
 
 
 def _statistics_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> Section:
+    bind_address = policy.statistics_bind_address(settings, secure)
     return "frontend statistics", [
-        f"bind {host_and_port(policy.statistics_host(settings, secure), settings.edge.admin_port)}",
+        f"bind {host_and_port(bind_address, settings.edge.admin_port)}",
         "http-request use-service prometheus-exporter if { path /metrics }",
         "stats enable",
         "stats uri /",
@@ -226,10 +232,10 @@ def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section
     A node with a DNS name is listed twice: one entry follows DNS, and the other keeps the address
     that the name had when HAProxy started. The second entry is needed for names that are only in
     ``/etc/hosts``. HAProxy's DNS queries for such a name fail, so the first entry loses its address
-    after ``_DNS_HOLD_TIME``.
+    after ``_DNS_CACHE_DURATION``.
     """
     return f"backend {_fallback_backend_name(region)}", [
-        *_health_check_lines(settings, policy.SERVING_PATH),
+        *_health_check_lines(settings, policy.SERVING_HEALTH_CHECK_PATH),
         f"default-server inter {_format_ms(policy.IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S)}",
         *_backend_lines(settings, region),
         *(
@@ -272,16 +278,16 @@ def _server_line(
     )
 
 
-def _error_response(problem: Problem) -> str:
+def _error_response(problem: ErrorBody) -> str:
     """Return the ``http-error`` line that makes HAProxy send this JSON error body.
 
     HAProxy allows only one error body per status code. The ``outcome`` field of a 503 (whether a
     write may have been applied) varies, so it is filled in from an HAProxy variable.
     """
     kind = "string"
-    if problem is policy.UNAVAILABLE:
+    if problem is policy.UNAVAILABLE_ERROR:
         kind, detail = "lf-string", "No node could be reached. Send it again after a moment."
-        problem = problem | {"outcome": f"%[var({_OUTCOME_VARIABLE})]", "detail": detail}
+        problem = problem | {"outcome": f"%[var({_WRITE_OUTCOME_VARIABLE_NAME})]", "detail": detail}
     text = json.dumps(problem, separators=(",", ":"))
     return (
         f"http-error status {problem['status']} content-type {MEDIA_TYPE} "

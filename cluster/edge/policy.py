@@ -40,7 +40,7 @@ from typing import Any, Final
 import msgspec
 
 from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
-from kvnode.errors import Outcome
+from kvnode.errors import FailedWriteOutcome
 from kvnode.topology.settings import ClusterSettings, NodeSettings, is_ip_address, is_loopback
 
 #: The interval of health checks. A node that reports "not ready" is taken out of rotation at once,
@@ -61,7 +61,7 @@ RETRIES_MAX: Final = 2
 RETRY_BUDGET_PERCENT: Final = 25
 #: This many concurrent retries are always allowed, because a share of low traffic would round to
 #: zero.
-CONCURRENT_RETRIES_MIN: Final = 64
+RETRY_BUDGET_CONCURRENCY_MIN: Final = 64
 #: A node is ejected after this many consecutive connection failures, for EJECTION_DURATION_S.
 FAILURES_BEFORE_EJECTION: Final = 5
 EJECTION_DURATION_S: Final = 3.0
@@ -77,15 +77,15 @@ REGION_HEADER: Final = "stele-region"
 #: The load balancer serves this path itself, and reports whether any node can accept requests. DNS
 #: health checks or another load balancer can poll it.
 READY_PATH: Final = "/readyz"
-#: A node returns 200 here as long as it is serving, and adds ``DEGRADED_HEADER`` unless it is
+#: A node returns 200 here as long as it is serving, and adds ``ENVOY_DEGRADED_HEADER`` unless it is
 #: ready. Nodes of earlier releases treat this path like ``READY_PATH``.
-SERVING_PATH: Final = f"{READY_PATH}?serving"
+SERVING_HEALTH_CHECK_PATH: Final = f"{READY_PATH}?serving"
 
 #: The value in ``http.cors_origins`` that allows every origin.
 ANY_ORIGIN: Final = "*"
 ALLOW_ORIGIN_HEADER: Final = "access-control-allow-origin"
 #: An OPTIONS request with this header is a CORS preflight.
-PREFLIGHT_HEADER: Final = "access-control-request-method"
+CORS_PREFLIGHT_REQUEST_HEADER: Final = "access-control-request-method"
 PREFLIGHT_STATUS: Final = 204
 #: The headers with which the load balancer approves a CORS preflight. Authorization is listed by
 #: name, because ``*`` does not cover it. The max-age of 0 stops browsers from caching the approval,
@@ -97,7 +97,7 @@ PREFLIGHT_RESPONSE_HEADERS: Final = {
 }
 
 #: The JSON body of an error response.
-Problem = dict[str, Any]
+ErrorBody = dict[str, Any]
 
 
 class EdgeTlsFiles(msgspec.Struct, frozen=True):
@@ -110,7 +110,9 @@ class EdgeTlsFiles(msgspec.Struct, frozen=True):
     key: str
 
 
-def _problem(code: str, detail: str, outcome: Outcome | None = None) -> Problem:
+def _build_error_body(
+    code: str, detail: str, outcome: FailedWriteOutcome | None = None
+) -> ErrorBody:
     """Build the JSON body of an error response that the load balancer itself sends.
 
     ``code`` is one of the HTTP API's error codes. Fields that only a node can fill are null.
@@ -128,31 +130,31 @@ def _problem(code: str, detail: str, outcome: Outcome | None = None) -> Problem:
     }
 
 
-_UNKNOWN_OUTCOME_DETAIL: Final = (
+_UNKNOWN_WRITE_OUTCOME_MESSAGE: Final = (
     "A write may or may not have been applied. Retry a create with its idempotency key."
 )
-UNAVAILABLE: Final = _problem(
+UNAVAILABLE_ERROR: Final = _build_error_body(
     "unavailable", "No node could be reached. Nothing was written. Send it again after a moment."
 )
 #: Replaces UNAVAILABLE for an idempotent write, whose earlier attempt may have reached a node.
-UNAVAILABLE_AFTER_RETRY: Final = _problem(
+UNAVAILABLE_AFTER_RETRY_ERROR: Final = _build_error_body(
     "unavailable",
     "No node can be reached any more. The write may or may not have been applied.",
     "unknown",
 )
-OVERLOADED: Final = _problem(
+OVERLOADED_ERROR: Final = _build_error_body(
     "overloaded",
     "The nodes are at their request limit. Nothing was started; send it again later.",
 )
-NODE_CONNECTION_LOST: Final = _problem("node-lost", _UNKNOWN_OUTCOME_DETAIL)
-RESPONSE_TIMEOUT: Final = _problem("no-answer", _UNKNOWN_OUTCOME_DETAIL)
-MALFORMED_REQUEST: Final = _problem(
+NODE_CONNECTION_LOST_ERROR: Final = _build_error_body("node-lost", _UNKNOWN_WRITE_OUTCOME_MESSAGE)
+RESPONSE_TIMEOUT_ERROR: Final = _build_error_body("no-answer", _UNKNOWN_WRITE_OUTCOME_MESSAGE)
+MALFORMED_REQUEST_ERROR: Final = _build_error_body(
     "malformed-request", "The request is not valid HTTP/1.1 (RFC 9112). Nothing was done."
 )
-REQUEST_TIMEOUT: Final = _problem(
+REQUEST_TIMEOUT_ERROR: Final = _build_error_body(
     "request-timeout", "The headers or the body did not arrive in time. Nothing was done."
 )
-HEADERS_TOO_LARGE: Final = _problem(
+HEADERS_TOO_LARGE_ERROR: Final = _build_error_body(
     "headers-too-large", "The request's headers are too large. Nothing was done."
 )
 
@@ -173,7 +175,7 @@ def is_dns_name(host: str) -> bool:
     return not (is_ip_address(host) or is_loopback(host))
 
 
-def statistics_host(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> str:
+def statistics_bind_address(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> str:
     """Return the address of the statistics listener, which is loopback in a secure cluster."""
     return "127.0.0.1" if secure else settings.edge.host
 

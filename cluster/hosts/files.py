@@ -13,7 +13,7 @@ Rules
 2. A change of nodes or settings is written to every file, preserving each host's own overrides.
    Running hosts do not need the updated files, because nodes learn addresses by gossip. If settings
    are changed on the hosts, they are copied back into these files
-   (``members.update_files_from_nodes``).
+   (``members.sync_config_files_from_nodes``).
 3. Files of other clusters in the same directory are left alone.
 4. Shared host names, such as a load balancer's, are recorded only in the node certificates. A new
    certificate therefore inherits every name that appears in all existing node certificates.
@@ -29,17 +29,17 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.directory import OPERATOR_FILE, ClusterDirectory
+from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.plan import Host
 from cluster.planner import reapply_host_overrides
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.commands import stele_program
-from kvnode.config.nodefile import TrustBundle, read_tables_and_bundle, read_trust_bundle
+from kvnode.config.commands import stele_executable_command
+from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credentials, read_trust_bundle
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.identity import NAME_RULE, Credentials, RedactedRepr, is_valid_name
+from kvnode.security.identity import VALID_NAME_HELP_TEXT, Credentials, RedactedRepr, is_valid_name
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.expiry import CertificateWarning, expiry_warning
@@ -52,7 +52,7 @@ CA_CERTIFICATE_FILE: Final = "ca.crt"
 CREDENTIALS_FILE_SUFFIX: Final = ".stele"
 _DEFAULT_OPERATOR_NAME: Final = "operator"
 #: How long before an operator's certificate expires ``stele doctor`` starts to warn.
-_EXPIRY_WARNING_S: Final = 30 * 86_400
+_CERTIFICATE_EXPIRY_WARNING_S: Final = 30 * 86_400
 
 
 class SigningKey(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -68,27 +68,27 @@ class SigningKey(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_field
     ) -> Credentials:
         """Issue a node's credentials. ``names`` are extra host names for its certificate."""
         hosts, now_s = [node.host, *names], time.time()
-        return self._authority.issue_credentials(
+        return self._certificate_authority.issue_credentials(
             "node", settings.cluster_id, node.id, hosts, now_s=now_s, listen=listen
         )
 
     def issue_operator_bundle(self, settings: ClusterSettings, name: str) -> TrustBundle:
         """Issue an operator's credentials, and return them with the CA certificate."""
         cluster_id, now_s = settings.cluster_id, time.time()
-        host_credentials = self._authority.issue_credentials(
+        host_credentials = self._certificate_authority.issue_credentials(
             "operator", cluster_id, name, now_s=now_s
         )
         return TrustBundle(self.certificate, (host_credentials,))
 
     @property
-    def _authority(self) -> "Authority":
+    def _certificate_authority(self) -> "Authority":
         # Imported on demand, because that takes longer than most commands take to run.
         from kvnode.security.authority import Authority  # noqa: PLC0415
 
         return Authority(self.certificate, self.key)
 
 
-def read_identity(var: ClusterDirectory) -> ClusterIdentity:
+def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
     """Return the id and secret of an existing cluster, so that a new one can reuse them."""
     settings = read_cluster_file(var.cluster_file)
     secret = (
@@ -132,7 +132,7 @@ def create_cluster_directory(
         replace_file(draft / CA_KEY_FILE, text, private=True)
         (draft / CA_CERTIFICATE_FILE).write_text(signing.certificate, encoding="ascii")
         write_credentials_file(
-            draft / OPERATOR_FILE,
+            draft / OPERATOR_CREDENTIALS_FILE,
             settings,
             signing.issue_operator_bundle(settings, _DEFAULT_OPERATOR_NAME),
         )
@@ -148,7 +148,8 @@ def _write_node_file(
     root: Path, settings: ClusterSettings, signing: SigningKey, host: Host, names: Iterable[str]
 ) -> Path:
     host_credentials = tuple(
-        signing.issue_node_credentials(settings, node, host.listen, names) for node in host.nodes
+        signing.issue_node_credentials(settings, node, host.listen_address, names)
+        for node in host.nodes
     )
     path = root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
     write_credentials_file(
@@ -167,7 +168,7 @@ class ClusterFiles:
         if not var.settings().secure:
             raise UsageError(
                 f"{var.root} is not a secure cluster, so it has no certificates. Convert a local "
-                f"cluster with `{stele_program()} cluster new NAME --from DIR`."
+                f"cluster with `{stele_executable_command()} cluster new NAME --from DIR`."
             )
         self._directory = var
         #: The directory that holds the node files, the operator files and the CA key.
@@ -181,7 +182,7 @@ class ClusterFiles:
         assert bundle is not None
         left_s = expires_at_s(bundle.credentials[0].certificate) - now_s
         expiring = expiry_warning(
-            _DEFAULT_OPERATOR_NAME, "has a certificate", left_s, _EXPIRY_WARNING_S
+            _DEFAULT_OPERATOR_NAME, "has a certificate", left_s, _CERTIFICATE_EXPIRY_WARNING_S
         )
         return [] if expiring is None else [expiring]
 
@@ -205,9 +206,11 @@ class ClusterFiles:
 
     def _read_files(self) -> Iterator[tuple[Path, Mapping[str, object], TrustBundle]]:
         """Yield the path, settings and credentials of each file that belongs to this cluster."""
-        cluster_id = read_tables_and_bundle(self._directory.cluster_file)[0].get("cluster_id")
+        cluster_id = read_raw_settings_and_credentials(self._directory.cluster_file)[0].get(
+            "cluster_id"
+        )
         for path in sorted(self.root.glob(f"*{CREDENTIALS_FILE_SUFFIX}")):
-            settings, bundle = read_tables_and_bundle(path)
+            settings, bundle = read_raw_settings_and_credentials(path)
             if bundle is not None and settings.get("cluster_id") == cluster_id:
                 yield path, settings, bundle
 
@@ -223,7 +226,7 @@ class ClusterFiles:
                 return path.stem, nodes
         return name, [name]
 
-    def rewrite(self, settings: ClusterSettings) -> list[Path]:
+    def write_settings_to_all_files(self, settings: ClusterSettings) -> list[Path]:
         """Write new settings to all node files and operator files, keeping each file's overrides.
 
         A node file is deleted if all its nodes have been removed. Returns the deleted files.
@@ -250,10 +253,10 @@ class ClusterFiles:
     def write_node_file(self, settings: ClusterSettings, host: Host) -> Path:
         """Write the node file for a new or replaced host, and return its path."""
         return _write_node_file(
-            self.root, settings, self.signing_key(), host, self.shared_host_names()
+            self.root, settings, self.signing_key(), host, self.host_names_in_all_certificates()
         )
 
-    def shared_host_names(self) -> set[str]:
+    def host_names_in_all_certificates(self) -> set[str]:
         """Return the host names that are in every node's certificate, such as a load balancer's."""
         from kvnode.security.authority import certificate_hosts  # noqa: PLC0415 (as above)
 
@@ -266,7 +269,7 @@ class ClusterFiles:
             node.host for node in self._directory.settings().node
         }
 
-    def renew(
+    def renew_node_certificates(
         self, nodes: Sequence[NodeSettings], names: Iterable[str] | None = None
     ) -> Mapping[str, Credentials]:
         """Issue new credentials for nodes, and write them to their hosts' files.
@@ -274,7 +277,7 @@ class ClusterFiles:
         ``names`` are the extra host names for the certificates. None keeps the current ones.
         """
         signing, settings = self.signing_key(), self._directory.settings()
-        names = self.shared_host_names() if names is None else names
+        names = self.host_names_in_all_certificates() if names is None else names
         files = self.node_files()
         listen_addresses = {
             credentials.name: credentials.listen
@@ -296,7 +299,7 @@ class ClusterFiles:
             )
         return renewed
 
-    def renew_operator(self) -> None:
+    def renew_operator_certificate(self) -> None:
         """Replace the certificate in the credentials file of the operator who runs this command."""
         path = self._directory.cluster_file
         bundle, settings = read_trust_bundle(path), read_cluster_file(path)
@@ -307,10 +310,10 @@ class ClusterFiles:
             self.signing_key().issue_operator_bundle(settings, bundle.credentials[0].name),
         )
 
-    def new_operator(self, name: str) -> Path:
+    def create_operator_credentials(self, name: str) -> Path:
         """Create a credentials file for an additional operator, and return its path."""
         if not is_valid_name(name):
-            raise UsageError(f"{name!r} is not a valid operator name: {NAME_RULE}.")
+            raise UsageError(f"{name!r} is not a valid operator name: {VALID_NAME_HELP_TEXT}.")
         path = self.root / f"{_DEFAULT_OPERATOR_NAME}-{name}{CREDENTIALS_FILE_SUFFIX}"
         if path.exists():
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")

@@ -9,7 +9,7 @@ Rules
    only after it has stopped.
 4. Running nodes learn about new nodes by gossip. So only the files in the operator's directory are
    written. The operator copies a new host's node file from there.
-5. Before a node file is created, ``update_files_from_nodes`` copies changes that were made on
+5. Before a node file is created, ``sync_config_files_from_nodes`` copies changes that were made on
    the hosts or by other operators into the local files. This is needed, for example, so that a new
    host accepts the same tokens as the others.
 """
@@ -29,7 +29,7 @@ from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory, has_database, nodes_by_name
 from cluster.errors import CommandError, UsageError, interruptible
 from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles
-from cluster.hosts.plan import Host, HostSpec, plan_new_host, plan_replacement
+from cluster.hosts.plan import Host, HostSpec, plan_host_replacement, plan_new_host
 from cluster.local import balancer, launch, processes, startup
 from cluster.local.launch import is_running
 from cluster.terminal import print_text
@@ -37,17 +37,17 @@ from kvnode.config.clusterfile import find_node, override_settings
 from kvnode.config.ports import node_ports
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
-from kvnode.views.layout import LayoutView, PlanView, StagedChanges
-from kvnode.views.nodes import AccessView, Address, JobView
+from kvnode.views.layout import LayoutPlanView, LayoutView, StagedChanges
+from kvnode.views.nodes import JobView, NodeAddress, TokensAndQuotasView
 from kvnode.views.pasting import host_part_of_node_id
 
 #: How long ``admit_nodes`` retries a commit while the node that initiates layout changes has not
 #: connected to a new node yet. That node retries its connection at least every 2 s.
-_CONNECT_TIMEOUT_S: Final = 15.0
+_NEW_NODE_CONNECT_TIMEOUT_S: Final = 15.0
 _POLL_INTERVAL_S: Final = 0.5
 
 
-def plan_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> Host:
+def resolve_host_argument(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> Host:
     """Return the ``Host`` for a NODE=HOST argument.
 
     If the cluster file already has the host, its existing nodes are used. Otherwise new nodes are
@@ -57,7 +57,7 @@ def plan_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> H
         node for node in settings.node if spec.name in (node.id, host_part_of_node_id(node.id))
     )
     if known and all(spec.host in ("", node.host) for node in known):
-        return Host(spec.name, known, spec.listen)
+        return Host(spec.name, known, spec.listen_address)
     return plan_new_host(settings, spec, per_host)
 
 
@@ -65,17 +65,17 @@ def add_local_nodes(
     var: ClusterDirectory, specs: Sequence[HostSpec], console: Console
 ) -> list[NodeSettings]:
     """Add nodes to a local cluster's file, create their databases and start them."""
-    with interruptible(), var.locked():
+    with interruptible(), var.lock_local_cluster():
         settings, nodes = var.settings(), list[NodeSettings]()
         launch.check_not_started_elsewhere(
             var, nodes_by_name(var, [*Responses(settings.node, readiness_request).received])
         )
         for spec in specs:
-            (node,) = plan_host(settings, spec).nodes
+            (node,) = resolve_host_argument(settings, spec).nodes
             nodes.append(node)
             if node in settings.node:
                 # Reject members, or one that has lost its disk would get an empty database.
-                if node.id in fetch_current_layout(settings, node.region).own_layout.ids:
+                if node.id in fetch_current_layout(settings, node.region).own_region_layout.ids:
                     raise CommandError(f"{node.id} is already a member of region {node.region}.")
                 continue
             processes.check_ports_free(
@@ -83,7 +83,7 @@ def add_local_nodes(
                 "choose another node name, because the ports are derived from the name",
             )
             settings = replace(settings, node=(*settings.node, node))
-            var.rewrite(settings)
+            var.update_nodes_in_cluster_file(settings)
             print_text(console, f"added {node.id} in zone {node.zone} to {var.cluster_file}")
         # The directory may exist already, as the mount point of the new node's disk.
         empty = [node for node in nodes if not has_database(var.node_directory(node.id))]
@@ -95,14 +95,14 @@ def add_local_nodes(
                 if unresponsive := [
                     process.id
                     for process in starting
-                    if process.unready_reason == startup.NO_RESPONSE_YET
+                    if process.unready_reason == startup.NO_RESPONSE_YET_MESSAGE
                 ]:
                     raise CommandError(
                         f"no response from {', '.join(unresponsive)} after starting. Check `stele "
                         "logs`."
                     )
             print_text(console, f"{', '.join(stopped)} started, and not yet a member")
-        balancer.update_edge(var, settings)
+        balancer.update_load_balancer_nodes(var, settings)
     return nodes
 
 
@@ -115,19 +115,19 @@ def add_host(
     ids of the nodes.
     """
     files = ClusterFiles(var)
-    update_files_from_nodes(var, var.settings().node, console)
+    sync_config_files_from_nodes(var, var.settings().node, console)
     settings = var.settings()
-    host = plan_host(settings, spec, per_host)
+    host = resolve_host_argument(settings, spec, per_host)
     region = host.nodes[0].region
     layout = fetch_current_layout(settings, region)
-    if host.nodes[0].id in layout.own_layout.ids:
+    if host.nodes[0].id in layout.own_region_layout.ids:
         raise UsageError(
             f"{spec.name} is already a member of region {region}. To move it to another host, "
             f"run `stele replace {spec.name}=HOST`."
         )
     # Fail on a missing CA key before the change is staged.
     files.signing_key()
-    first = find_node(settings, layout.initiating_node)
+    first = find_node(settings, layout.change_initiator_node)
     send_admin_request(first, "layout/stage", StagedChanges, StagedChanges(add=host.nodes))
     # A node with this name may have had another address, which the other hosts' files still have.
     _announce_addresses([first], host.nodes)
@@ -136,7 +136,7 @@ def add_host(
     if added:
         updated = replace(settings, node=(*settings.node, *added))
         path = files.write_node_file(updated, host)
-        files.rewrite(updated)
+        files.write_settings_to_all_files(updated)
         print_text(console, f"created {path}, and staged {spec.name} to join region {region}")
     return path, [node.id for node in host.nodes]
 
@@ -148,10 +148,10 @@ def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -
     startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
     first, deadline_s = (
         jobs.layout_change_initiator(settings, region),
-        time.monotonic() + _CONNECT_TIMEOUT_S,
+        time.monotonic() + _NEW_NODE_CONNECT_TIMEOUT_S,
     )
     while True:
-        epoch = send_admin_request(first, "layout/plan", PlanView).epoch
+        epoch = send_admin_request(first, "layout/plan", LayoutPlanView).epoch
         try:
             send_admin_request(first, "layout/commit", JobView, {"epoch": epoch})
         except CommandError:
@@ -170,11 +170,11 @@ def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tup
     """
     files = ClusterFiles(var)
     stem, names = files.find_host(spec.name)
-    update_files_from_nodes(
+    sync_config_files_from_nodes(
         var, [node for node in var.settings().node if node.id not in names], console
     )
     settings = var.settings()
-    updated, host = plan_replacement(settings, names, stem, spec)
+    updated, host = plan_host_replacement(settings, names, stem, spec)
     if running := [node for node in settings.node if node.id in names and is_running(node)]:
         name, address = running[0].id, running[0].host
         raise CommandError(
@@ -186,18 +186,20 @@ def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tup
     _announce_addresses([node for node in settings.node if node.id not in names], moved)
     for node in moved:
         print_text(console, f"the other nodes now expect {node.id} at {node.host}")
-    files.rewrite(updated)
+    files.write_settings_to_all_files(updated)
     return path, names
 
 
 def _announce_addresses(others: Sequence[NodeSettings], moved: Sequence[NodeSettings]) -> None:
     """Send the addresses of moved nodes to one running node, which gossips them to the rest."""
     for node in moved:
-        address = Address(node.host, *node.ports)
-        first_response(others, api.post(f"/admin/nodes/{node.id}/address", AccessView, address))
+        address = NodeAddress(node.host, *node.ports)
+        first_response(
+            others, api.post(f"/admin/nodes/{node.id}/address", TokensAndQuotasView, address)
+        )
 
 
-def update_files_from_nodes(
+def sync_config_files_from_nodes(
     var: ClusterDirectory, responding: Sequence[NodeSettings], console: Console
 ) -> bool:
     """Update the operator's files with the nodes' current addresses and settings.
@@ -207,7 +209,7 @@ def update_files_from_nodes(
     files = ClusterFiles(var)
     settings = var.settings()
     try:
-        nodes = _current_nodes(settings, responding)
+        nodes = _nodes_with_current_addresses(settings, responding)
     except Unreachable:
         return False
     updates, changed = list[str](), dict[str, dict[str, Any]]()
@@ -220,7 +222,7 @@ def update_files_from_nodes(
     if not updates:
         return False
     try:
-        files.rewrite(
+        files.write_settings_to_all_files(
             override_settings(replace(settings, node=nodes), changed, "the nodes' settings")
         )
     except OSError as error:
@@ -233,17 +235,19 @@ def update_files_from_nodes(
     return True
 
 
-def _current_nodes(
+def _nodes_with_current_addresses(
     settings: ClusterSettings, responding: Sequence[NodeSettings]
 ) -> tuple[NodeSettings, ...]:
     """Return all nodes with their current addresses, including members that ``settings`` lacks."""
 
-    def fetch(node: NodeSettings, timeout_s: float) -> tuple[LayoutView, AccessView, list[str]]:
+    def fetch(
+        node: NodeSettings, timeout_s: float
+    ) -> tuple[LayoutView, TokensAndQuotasView, list[str]]:
         layout, access = (
             routes.layout_request(node, timeout_s),
             routes.tokens_and_quotas_request(node, timeout_s),
         )
-        return layout, access, routes.regions_request(node, timeout_s).gone_regions
+        return layout, access, routes.region_states_request(node, timeout_s).gone_regions
 
     layout, access, gone = first_response(responding, fetch)
     nodes = {node.id: node for node in settings.node}
@@ -273,19 +277,21 @@ def _changed_settings(
     except Unreachable:
         # Nodes of older releases do not report their settings.
         return
-    for table, values in settings.tables.items():
+    for table, values in settings.values_by_section.items():
         for key, value in values.items():
             reported = [tables[table][key] for tables in reports if key in tables.get(table, {})]
             if reported and (common := max(reported, key=reported.count)) != value:
                 yield table, key, common
 
 
-def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> None:
+def remove_nodes_from_cluster_files(
+    var: ClusterDirectory, names: Sequence[str], console: Console
+) -> None:
     """Remove nodes from the cluster's files. They must be stopped and no longer members."""
     settings, nodes = var.settings(), nodes_by_name(var, names)
     # A host's name stands for all of its nodes.
     names = [node.id for node in nodes]
-    with var.files_locked():
+    with var.lock_cluster_files():
         for node in nodes:
             if processes.find(var, node.id) or is_running(node):
                 raise CommandError(
@@ -303,15 +309,15 @@ def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> Non
         # Remove all nodes in one write: a partly removed region would have too few nodes to be
         # valid.
         if settings.secure:
-            for gone in ClusterFiles(var).rewrite(updated):
+            for gone in ClusterFiles(var).write_settings_to_all_files(updated):
                 print_text(console, f"removed {gone}, which had no other nodes")
         else:
-            var.rewrite(updated)
+            var.update_nodes_in_cluster_file(updated)
         for name in names:
             var.pid_file(name).unlink(missing_ok=True)
             print_text(console, f"removed {name} from {var.cluster_file}")
         launch.archive_old_data(var, names, console)
-        balancer.update_edge(var, updated)
+        balancer.update_load_balancer_nodes(var, updated)
 
 
 def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -> set[str]:
@@ -321,11 +327,11 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
     """
     gone, names = fetch_gone_regions(settings), [node.id for node in nodes]
     regions = [region for region in settings.region_names if region not in gone]
-    views = {region: _fetch_layout_views_or_advise(settings, region) for region in regions}
+    views = {region: _fetch_layouts_or_explain_failure(settings, region) for region in regions}
     members = {
         name
         for region_views in views.values()
-        for name in newest_layout_view(region_views).own_layout.ids
+        for name in newest_layout_view(region_views).own_region_layout.ids
     }
     for node in nodes:
         region_ids = [peer.id for peer in settings.region_nodes(node.region)]
@@ -341,7 +347,7 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
             )
         for view in views.get(node.region, ()):
             # Unstage the node, or the next commit would wait for it.
-            if view.node == view.initiating_node and node in view.staged.add:
+            if view.node == view.change_initiator_node and node in view.staged.add:
                 first = find_node(settings, view.node)
                 send_admin_request(
                     first, "layout/stage", StagedChanges, StagedChanges(remove=(node.node_id,))
@@ -349,7 +355,7 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
     return members
 
 
-def _fetch_layout_views_or_advise(settings: ClusterSettings, region: str) -> list[LayoutView]:
+def _fetch_layouts_or_explain_failure(settings: ClusterSettings, region: str) -> list[LayoutView]:
     """Fetch a region's layout from its nodes.
 
     Raises Unreachable if no node responds. In a multi-region cluster, the error suggests ``stele
@@ -368,5 +374,5 @@ def fetch_gone_regions(settings: ClusterSettings) -> list[str]:
     """Return the regions that any node reports as declared gone (permanently lost)."""
     if len(settings.region_names) == 1:
         return []
-    views = Responses(settings.node, routes.regions_request).received.values()
+    views = Responses(settings.node, routes.region_states_request).received.values()
     return list(dict.fromkeys(region for view in views for region in view.gone_regions))

@@ -58,7 +58,7 @@ class HostSpec(NamedTuple):
     #: The advertised address, without brackets.
     host: str
     #: The listen address, if it differs from the advertised one.
-    listen: str = ""
+    listen_address: str = ""
     region: str = ""
     zone: str = ""
     weight: float = 1.0
@@ -71,7 +71,7 @@ class Host(NamedTuple):
     name: str
     nodes: tuple[NodeSettings, ...]
     #: The nodes' listen address, if it differs from the advertised one.
-    listen: str = ""
+    listen_address: str = ""
 
 
 def parse_host_spec(argument: str) -> HostSpec:
@@ -144,7 +144,7 @@ def parse_certificate_names(arguments: Sequence[str]) -> list[str]:
     ]
 
 
-def plan(
+def plan_secure_cluster(
     cluster_id: str,
     specs: Sequence[HostSpec],
     *,
@@ -166,14 +166,14 @@ def plan(
         for name in _node_ids(spec.name, per_host):
             nodes.append(_node_settings(name, spec, port_base + used[spec.host]))
             used[spec.host] += 1
-        hosts.append(Host(spec.name, tuple(nodes), spec.listen))
+        hosts.append(Host(spec.name, tuple(nodes), spec.listen_address))
     all_nodes = tuple(node for host in hosts for node in host.nodes)
     return apply_initial_settings(
         ClusterSettings(cluster_id=cluster_id, secure=True, node=all_nodes), config
     ), hosts
 
 
-def plan_conversion(
+def plan_conversion_to_secure(
     settings: ClusterSettings, specs: Sequence[HostSpec], *, port_base: int = PORT_BASE_DEFAULT
 ) -> tuple[ClusterSettings, list[Host]]:
     """Return the settings and hosts for converting a local cluster into a secure one.
@@ -193,7 +193,7 @@ def plan_conversion(
             by_name[node.id]._replace(region=node.region, zone=node.zone, weight=node.weight)
             for node in settings.node
         ]
-        _, hosts = plan(settings.cluster_id, specs_in_order, port_base=port_base)
+        _, hosts = plan_secure_cluster(settings.cluster_id, specs_in_order, port_base=port_base)
     secure = msgspec.structs.replace(
         settings,
         secure=True,
@@ -220,10 +220,10 @@ def plan_new_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) 
     for name in names:
         node = plan_new_node(settings, name, spec.region, spec.zone, spec.weight, spec.host)
         settings = msgspec.structs.replace(settings, node=(*settings.node, node))
-    return Host(spec.name, settings.node[-per_host:], spec.listen)
+    return Host(spec.name, settings.node[-per_host:], spec.listen_address)
 
 
-def plan_replacement(
+def plan_host_replacement(
     settings: ClusterSettings, names: Sequence[str], file: str, spec: HostSpec
 ) -> tuple[ClusterSettings, Host]:
     """Plan the move of the named nodes to a replacement host.
@@ -238,7 +238,7 @@ def plan_replacement(
     if not nodes:
         raise UsageError(f"there is no node {spec.name}. The nodes are {', '.join(all_nodes)}.")
     updated = msgspec.structs.replace(settings, node=tuple(all_nodes.values()))
-    return validate_settings(updated, spec.name), Host(file, nodes, spec.listen)
+    return validate_settings(updated, spec.name), Host(file, nodes, spec.listen_address)
 
 
 def _node_ids(name: str, per_host: int) -> list[str]:

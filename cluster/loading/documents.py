@@ -6,8 +6,8 @@ Rules
 2. A document without an idempotency key gets a key that is derived from its content, TTL and
    attributes. Identical documents therefore have the same key in every run and file, and are stored
    only once. With ``--keep-equal``, a counter is added to each duplicate's key, so duplicates are
-   stored too. The result of ``derive_key`` must never change, or a repeated load would store its
-   documents a second time.
+   stored too. The result of ``derive_idempotency_key`` must never change, or a repeated load would
+   store its documents a second time.
 3. Input that the server would reject is rejected here, where its file and line are known.
 """
 
@@ -33,25 +33,25 @@ _TTL_AS_UNIX_TIME_THRESHOLD: Final = 10**9
 _WHOLE_NUMBER_PATTERN: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
-class Position(NamedTuple):
+class FilePosition(NamedTuple):
     """A position in a file. Lines count from 1, and line 0 means the whole file."""
 
     file: str
     line: int = 0
     #: The object's number, from 1, in a JSON array or among multi-line objects; otherwise 0.
-    object_number: int = 0
+    json_object_number: int = 0
 
     def __str__(self) -> str:
         line = f":{self.line}" if self.line else ""
         return f"{self.file}{line}" + (
-            f" (object {self.object_number})" if self.object_number else ""
+            f" (object {self.json_object_number})" if self.json_object_number else ""
         )
 
 
 class Document(msgspec.Struct, frozen=True):
     """A valid document that was read from a file."""
 
-    position: Position
+    position: FilePosition
     #: Bytes only if the content is not UTF-8.
     content: str | bytes
     idempotency_key: str
@@ -60,7 +60,7 @@ class Document(msgspec.Struct, frozen=True):
     attributes: dict[str, Any] | None = None
 
     @property
-    def data(self) -> bytes:
+    def content_as_bytes(self) -> bytes:
         """The content as bytes."""
         return self.content.encode() if isinstance(self.content, str) else self.content
 
@@ -74,48 +74,48 @@ class Document(msgspec.Struct, frozen=True):
         return fields | {name: value for name, value in optional.items() if value}
 
 
-class Rejection(msgspec.Struct, frozen=True, gc=False):
+class RejectedInput(msgspec.Struct, frozen=True, gc=False):
     """Input that cannot be stored, with its position and the reason."""
 
-    position: Position
+    position: FilePosition
     reason: str
 
 
-class UnreadableFile(Rejection, frozen=True, gc=False):
+class UnreadableFile(RejectedInput, frozen=True, gc=False):
     """A rejection of a whole file, or of the rest of a file, that cannot be read."""
 
 
-class Rejections(msgspec.Struct):
+class RejectedInputs(msgspec.Struct):
     """Counts rejected inputs. Only the first ``LISTED_MAX`` are kept, as there may be millions."""
 
     LISTED_MAX: ClassVar = 1000
     count: int = 0
-    examples: list[Rejection] = []
+    examples: list[RejectedInput] = []
 
-    def add(self, rejection: Rejection) -> None:
+    def add(self, rejection: RejectedInput) -> None:
         self.count += 1
         if self.count <= self.LISTED_MAX:
             self.examples.append(rejection)
 
 
-class Duplicate(msgspec.Struct, frozen=True, gc=False):
+class DuplicateDocument(msgspec.Struct, frozen=True, gc=False):
     """A document with the same content and idempotency key as an earlier one."""
 
-    position: Position
+    position: FilePosition
     idempotency_key: str
 
 
-class Skipped(msgspec.Struct, frozen=True, gc=False):
+class SkippedInput(msgspec.Struct, frozen=True, gc=False):
     """Part of a file that is deliberately not loaded, such as a table's title or a column."""
 
-    position: Position
+    position: FilePosition
     description: str
 
 
-ParsedItem = Document | Rejection | Skipped
+ParsedItem = Document | RejectedInput | SkippedInput
 
 
-def derive_key(
+def derive_idempotency_key(
     content: bytes,
     ttl_seconds: int | None,
     earlier: int = 0,
@@ -135,7 +135,7 @@ def derive_key(
 
 
 def build_document(
-    position: Position,
+    position: FilePosition,
     content: bytes,
     key: object = None,
     ttl: object = None,
@@ -144,7 +144,7 @@ def build_document(
     binary: bool = False,
     attributes: dict[str, Any] | None = None,
     names: tuple[str, str] = ("idempotency_key", "ttl_seconds"),
-) -> Document | Rejection:
+) -> Document | RejectedInput:
     """Build a document, or a rejection if its content, key or TTL is invalid.
 
     Args:
@@ -167,27 +167,29 @@ def build_document(
             names[1], ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}"
         )
     if reason:
-        return Rejection(position, reason)
+        return RejectedInput(position, reason)
     value: str | bytes = content
     try:
         value = content.decode()
     except UnicodeDecodeError as error:
         if not binary:
-            return Rejection(position, invalid_utf_8_message(error.start))
-    chosen_key = str(key) if key else derive_key(content, seconds, attributes=attributes)
+            return RejectedInput(position, invalid_utf_8_message(error.start))
+    chosen_key = (
+        str(key) if key else derive_idempotency_key(content, seconds, attributes=attributes)
+    )
     return Document(position, value, chosen_key, seconds, attributes or None)
 
 
-class Columns(NamedTuple):
+class KeyAndTtlColumns(NamedTuple):
     """The names of the table columns or JSON fields that hold a document's key and TTL."""
 
     key: str
-    ttl: str
+    ttl_column: str
     #: The columns that are not stored.
-    ignored_names: list[str]
+    ignored_columns: list[str]
 
     @classmethod
-    def from_names(cls, names: Collection[str], content: str) -> "Columns":
+    def from_names(cls, names: Collection[str], content: str) -> "KeyAndTtlColumns":
         """Find the key and TTL columns. ``ttl_seconds`` is preferred to its alias ``ttl``."""
         key, ttl = (
             alias if alias in names and alias != content and field not in names else field
@@ -197,7 +199,7 @@ class Columns(NamedTuple):
 
     def to_document(
         self,
-        position: Position,
+        position: FilePosition,
         content: bytes,
         key: object,
         ttl: object,
@@ -205,13 +207,16 @@ class Columns(NamedTuple):
         raw: bool = False,
         binary: bool = False,
         attributes: dict[str, Any] | None = None,
-    ) -> Document | Rejection:
+    ) -> Document | RejectedInput:
         """Build a document or a rejection from the values in these columns."""
-        if self.ttl in FIELD_ALIASES and (parse_ttl(ttl) or 0) >= _TTL_AS_UNIX_TIME_THRESHOLD:
-            return Rejection(
+        if (
+            self.ttl_column in FIELD_ALIASES
+            and (parse_ttl(ttl) or 0) >= _TTL_AS_UNIX_TIME_THRESHOLD
+        ):
+            return RejectedInput(
                 position,
-                f"{self.ttl} is {format_value(ttl)}, which looks like a Unix time; convert it to "
-                "the seconds that remain, or name the column ttl_seconds if it is a duration",
+                f"{self.ttl_column} is {format_value(ttl)}, which looks like a Unix time; convert "
+                "it to the seconds that remain, or name the column ttl_seconds if it is a duration",
             )
         return build_document(
             position,
@@ -221,7 +226,7 @@ class Columns(NamedTuple):
             raw=raw,
             binary=binary,
             attributes=attributes,
-            names=(self.key, self.ttl),
+            names=(self.key, self.ttl_column),
         )
 
 

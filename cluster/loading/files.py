@@ -27,31 +27,31 @@ from typing import IO, BinaryIO, Final
 
 import msgspec
 
-from cluster.encodings import Line, input_record_bytes_max, split_lines
+from cluster.encodings import NumberedLine, input_record_bytes_max, split_lines
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.loading import formats
 from cluster.loading.documents import (
     Document,
-    Duplicate,
+    DuplicateDocument,
+    FilePosition,
     ParsedItem,
-    Position,
-    Rejection,
-    Skipped,
+    RejectedInput,
+    SkippedInput,
     UnreadableFile,
-    derive_key,
+    derive_idempotency_key,
 )
 from cluster.loading.formats import InputOptions
 from cluster.zstd import zstd
-from kvnode.config.encodings import Unreadable
+from kvnode.config.encodings import UnreadableFileError
 from kvnode.record import CONTENT_BYTES_MAX
 
-STANDARD_INPUT: Final = "-"
-_BLOCK_BYTES: Final = 64 * 1024
+STDIN_PATH_ARGUMENT: Final = "-"
+_READ_BLOCK_BYTES: Final = 64 * 1024
 #: The length of the hashes that ``short_digest`` returns.
-DIGEST_BYTES: Final = 12
+SHORT_DIGEST_BYTES: Final = 12
 #: Packs the first occurrence of an idempotency key: the document's digest, the number of its source
 #: file, its line number and its object number.
-_DIGEST_AND_POSITION_STRUCT: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
+_KEY_FIRST_OCCURRENCE_STRUCT: Final = struct.Struct(f"<{SHORT_DIGEST_BYTES}sIQQ")
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 #: The limit on how much of a pipe is spooled to disk.
 _SPOOL_BYTES_MAX: Final = 8 * 1024**3
@@ -62,13 +62,13 @@ _COMPRESSION_CHECK_AFTER_BYTES: Final = 256 * 1024**2
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
 
-class SourceError(CommandError):
+class InputPathError(CommandError):
     """A path does not exist, or contains no files to load."""
 
     default_exit_code = EXIT_USAGE
 
 
-class Source:
+class InputFile:
     """An input file that can be read any number of times.
 
     Args:
@@ -89,20 +89,20 @@ class Source:
             self._spool.close()
 
 
-class SkippedSource(Source):
+class SkippedInputFile(InputFile):
     """An input file that is skipped instead of read. ``reason`` explains why."""
 
-    def __init__(self, reason: UnreadableFile | Skipped) -> None:
+    def __init__(self, reason: UnreadableFile | SkippedInput) -> None:
         super().__init__(Path(reason.position.file))
         self.reason = reason
 
 
-def spool_pipe(name: str, stream: BinaryIO) -> Source:
+def copy_pipe_to_temporary_file(name: str, stream: BinaryIO) -> InputFile:
     """Copy a pipe's content to a temporary file, so that it can be read more than once."""
     file = NamedTemporaryFile(prefix="stele-load-")  # noqa: SIM115 (the source closes it)
     problem = ""
     try:
-        while not problem and (block := stream.read(_BLOCK_BYTES)):
+        while not problem and (block := stream.read(_READ_BLOCK_BYTES)):
             file.write(block)
             if file.tell() > _SPOOL_BYTES_MAX:
                 problem = "the input is too large for a pipe; save it to a file, and load that"
@@ -113,44 +113,46 @@ def spool_pipe(name: str, stream: BinaryIO) -> Source:
         file.close()
         raise
     if not problem:
-        return Source(Path(file.name), name, file)
+        return InputFile(Path(file.name), name, file)
     file.close()
-    return SkippedSource(UnreadableFile(Position(name), problem))
+    return SkippedInputFile(UnreadableFile(FilePosition(name), problem))
 
 
-def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) -> list[Source]:
+def find_input_files(
+    paths: Iterable[Path], standard_input: BinaryIO | None = None
+) -> list[InputFile]:
     """Return the input files for ``paths``. Directories are searched recursively, in name order.
 
     The path ``-`` is standard input. Symlinks are followed, but each file is returned only once. In
     directories, hidden files and the ``.dat`` indexes of fortune files are skipped. Raises
-    SourceError if there are no files.
+    InputPathError if there are no files.
     """
     paths = list(paths)
-    found_sources: dict[Path, Source] = {}
+    found_sources: dict[Path, InputFile] = {}
     for path in paths:
-        stream = standard_input if str(path) == STANDARD_INPUT else None
+        stream = standard_input if str(path) == STDIN_PATH_ARGUMENT else None
         resolved = path.resolve() if stream is None else path
         if resolved in found_sources:
             continue
         if stream is not None:
-            found_sources[resolved] = spool_pipe("standard input", stream)
+            found_sources[resolved] = copy_pipe_to_temporary_file("standard input", stream)
         elif not path.exists():
-            raise SourceError(f"{path} does not exist.")
+            raise InputPathError(f"{path} does not exist.")
         elif path.is_dir():
             for file in _walk_files(path):
                 found_sources.setdefault(Path(file.name).resolve(), file)
         elif path.is_file():
-            found_sources[resolved] = Source(path)
+            found_sources[resolved] = InputFile(path)
         else:
             # A named pipe, such as the shell creates for <(command).
             with path.open("rb") as pipe:
-                found_sources[resolved] = spool_pipe(str(path), pipe)
+                found_sources[resolved] = copy_pipe_to_temporary_file(str(path), pipe)
     if not found_sources:
-        raise SourceError(f"{', '.join(map(str, paths))} contains no files to load.")
+        raise InputPathError(f"{', '.join(map(str, paths))} contains no files to load.")
     return list(found_sources.values())
 
 
-def _walk_files(directory: Path) -> Iterator[Source]:
+def _walk_files(directory: Path) -> Iterator[InputFile]:
     """Yield a directory's files recursively.
 
     Symlinks come last, so that a file is found under its real name before any link to it.
@@ -159,7 +161,7 @@ def _walk_files(directory: Path) -> Iterator[Source]:
     while folders or links:
         path = folders.pop() if folders else links.popleft()
         if not path.is_dir():
-            yield Source(path)
+            yield InputFile(path)
             continue
         if path.resolve() in entered:
             continue
@@ -169,7 +171,7 @@ def _walk_files(directory: Path) -> Iterator[Source]:
                 entries = sorted(scanned, key=attrgetter("name"))
         except OSError as error:
             reason = f"the directory cannot be read ({error.strerror})"
-            yield SkippedSource(UnreadableFile(Position(str(path)), reason))
+            yield SkippedInputFile(UnreadableFile(FilePosition(str(path)), reason))
             continue
         inner = []
         hidden = [entry.name for entry in entries if entry.name.startswith(".")]
@@ -181,19 +183,21 @@ def _walk_files(directory: Path) -> Iterator[Source]:
             elif entry.is_dir():
                 inner.append(file)
             elif not entry.is_file():
-                yield SkippedSource(Skipped(Position(str(file)), "not a regular file"))
-            elif not (file.suffix == ".dat" and file.stem in names and _is_strfile_index(file)):
-                yield Source(file)
+                yield SkippedInputFile(SkippedInput(FilePosition(str(file)), "not a regular file"))
+            elif not (
+                file.suffix == ".dat" and file.stem in names and _is_fortune_index_file(file)
+            ):
+                yield InputFile(file)
         folders.extend(reversed(inner))
         if hidden:
             more = f" and {len(hidden) - 3:,} more" if len(hidden) > 3 else ""
             description = (
                 f"hidden files ({', '.join(hidden[:3])}{more}); name them explicitly to load them"
             )
-            yield SkippedSource(Skipped(Position(str(path)), description))
+            yield SkippedInputFile(SkippedInput(FilePosition(str(path)), description))
 
 
-def _is_strfile_index(file: Path) -> bool:
+def _is_fortune_index_file(file: Path) -> bool:
     """Return whether a file looks like the binary ``.dat`` index of a fortune file."""
     try:
         with file.open("rb") as stream:
@@ -202,41 +206,45 @@ def _is_strfile_index(file: Path) -> bool:
         return False
 
 
-def read_items(sources: Iterable[Source], options: InputOptions) -> Iterator[ParsedItem]:
+def parse_input_files(sources: Iterable[InputFile], options: InputOptions) -> Iterator[ParsedItem]:
     """Yield the documents, rejections and skipped parts of all sources, including duplicates."""
-    items = chain.from_iterable(_read_source(source, options) for source in sources)
-    return _make_duplicate_keys_unique(items) if options.keep_equal else items
+    items = chain.from_iterable(_read_input_file(source, options) for source in sources)
+    return _make_duplicate_keys_unique(items) if options.keep_duplicates else items
 
 
-def read_documents(
-    sources: Sequence[Source], options: InputOptions, seen: dict[bytes, bytes]
-) -> Iterator[ParsedItem | Duplicate]:
+def read_deduplicated_documents(
+    sources: Sequence[InputFile], options: InputOptions, seen: dict[bytes, bytes]
+) -> Iterator[ParsedItem | DuplicateDocument]:
     """Read all sources, and yield only the first document for each idempotency key.
 
-    If a later document has the same key and content, it is yielded as a ``Duplicate``. If it has
-    the same key but differs, it is yielded as a ``Rejection``.
+    If a later document has the same key and content, it is yielded as a ``DuplicateDocument``. If
+    it has the same key but differs, it is yielded as a ``RejectedInput``.
 
     Args:
         seen: Records the first document with each key. Pass an empty dictionary, or the dictionary
             from an earlier pass over the same sources.
     """
     numbers = {source.name: number for number, source in enumerate(sources)}
-    for item in read_items(sources, options):
+    for item in parse_input_files(sources, options):
         if not isinstance(item, Document):
             yield item
             continue
         (file, *where), key = item.position, item.idempotency_key
-        body = short_digest(derive_key(item.data, item.ttl_seconds, attributes=item.attributes))
-        occurrence = _DIGEST_AND_POSITION_STRUCT.pack(body, numbers[file], *where)
+        body = short_digest(
+            derive_idempotency_key(
+                item.content_as_bytes, item.ttl_seconds, attributes=item.attributes
+            )
+        )
+        occurrence = _KEY_FIRST_OCCURRENCE_STRUCT.pack(body, numbers[file], *where)
         first = seen.setdefault(short_digest(key), occurrence)
-        first_body, number, *where = _DIGEST_AND_POSITION_STRUCT.unpack(first)
+        first_body, number, *where = _KEY_FIRST_OCCURRENCE_STRUCT.unpack(first)
         if first == occurrence:
             yield item
         elif first_body == body:
-            yield Duplicate(item.position, key)
+            yield DuplicateDocument(item.position, key)
         else:
-            position = Position(sources[number].name, *where)
-            yield Rejection(
+            position = FilePosition(sources[number].name, *where)
+            yield RejectedInput(
                 item.position, f"the idempotency key is already used by the document at {position}"
             )
 
@@ -249,19 +257,23 @@ def _make_duplicate_keys_unique(items: Iterable[ParsedItem]) -> Iterator[ParsedI
     seen: Counter[bytes] = Counter()
     for item in items:
         if isinstance(item, Document):
-            content, attributes = item.data, item.attributes
-            if item.idempotency_key == derive_key(content, item.ttl_seconds, 0, attributes):
+            content, attributes = item.content_as_bytes, item.attributes
+            if item.idempotency_key == derive_idempotency_key(
+                content, item.ttl_seconds, 0, attributes
+            ):
                 key_digest = short_digest(item.idempotency_key)
-                key = derive_key(content, item.ttl_seconds, seen[key_digest], attributes)
+                key = derive_idempotency_key(
+                    content, item.ttl_seconds, seen[key_digest], attributes
+                )
                 seen[key_digest] += 1
                 yield msgspec.structs.replace(item, idempotency_key=key)
                 continue
         yield item
 
 
-def _read_source(source: Source, options: InputOptions) -> Iterator[ParsedItem]:
+def _read_input_file(source: InputFile, options: InputOptions) -> Iterator[ParsedItem]:
     """Read one source. Errors become rejections, so that the other sources are still read."""
-    if isinstance(source, SkippedSource):
+    if isinstance(source, SkippedInputFile):
         yield source.reason
         return
     has_yielded = False
@@ -270,19 +282,23 @@ def _read_source(source: Source, options: InputOptions) -> Iterator[ParsedItem]:
             # A binary file is stored as it is, even if it is an archive.
             is_binary = options.file_format is formats.InputFormat.BINARY
             blocks = (
-                iter(partial(stream.read, _BLOCK_BYTES), b"") if is_binary else _decompress(stream)
+                iter(partial(stream.read, _READ_BLOCK_BYTES), b"")
+                if is_binary
+                else _decompress(stream)
             )
-            for item in formats.read(source.name, blocks, options):
+            for item in formats.parse_file(source.name, blocks, options):
                 yield item
                 has_yielded = True
-    except Unreadable as error:
+    except UnreadableFileError as error:
         rest = "; the rest of the file was not read" if has_yielded else ""
-        yield UnreadableFile(Position(source.name, error.line), f"{error}{rest}")
+        yield UnreadableFile(FilePosition(source.name, error.line), f"{error}{rest}")
     except OSError as error:
-        yield UnreadableFile(Position(source.name), f"cannot be read ({error.strerror or error})")
+        yield UnreadableFile(
+            FilePosition(source.name), f"cannot be read ({error.strerror or error})"
+        )
 
 
-def read_lines(source: Source) -> Iterator[Line]:
+def read_lines(source: InputFile) -> Iterator[NumberedLine]:
     """Yield the lines of a UTF-8 source. Raises Unreadable or OSError."""
     with source.open() as stream:
         yield from split_lines(_decompress(stream), input_record_bytes_max(CONTENT_BYTES_MAX))
@@ -298,21 +314,21 @@ def _decompress(stream: BufferedReader) -> Iterator[bytes]:
         unpacked = zstd.ZstdFile(stream)
     length = 0
     try:
-        while block := unpacked.read(_BLOCK_BYTES):
+        while block := unpacked.read(_READ_BLOCK_BYTES):
             length += len(block)
             allowed = max(_COMPRESSION_CHECK_AFTER_BYTES, _COMPRESSION_RATIO_MAX * stream.tell())
             if unpacked is not stream and length > allowed:
-                raise Unreadable(
+                raise UnreadableFileError(
                     f"the file expands to more than {_COMPRESSION_RATIO_MAX} times its size, "
                     "which is implausible for text; to load it anyway, decompress it first"
                 )
             yield block
     except (EOFError, BadGzipFile, zlib.error, zstd.ZstdError) as error:
-        raise Unreadable(
+        raise UnreadableFileError(
             "the compressed data is corrupt or truncated; use another copy of the file"
         ) from error
 
 
 def short_digest(text: str) -> bytes:
     """Return a short hash of a string, for storing in place of the string to save memory."""
-    return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
+    return hashlib.blake2b(text.encode(), digest_size=SHORT_DIGEST_BYTES).digest()

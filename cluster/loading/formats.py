@@ -19,19 +19,19 @@ from typing import Any, Final
 
 import msgspec
 
-from cluster.encodings import Line, input_record_bytes_max, split_lines, to_utf_8
+from cluster.encodings import NumberedLine, input_record_bytes_max, split_lines, to_utf_8
 from cluster.loading import jsonfiles, tables
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
     FIELD_ALIASES,
     Document,
+    FilePosition,
     ParsedItem,
-    Position,
-    Rejection,
-    Skipped,
+    RejectedInput,
+    SkippedInput,
     build_document,
 )
-from kvnode.config.encodings import Unreadable, detect_encoding
+from kvnode.config.encodings import UnreadableFileError, detect_encoding
 from kvnode.record import V1_CONTENT_BYTES_MAX
 
 
@@ -55,11 +55,11 @@ class InputOptions(msgspec.Struct, frozen=True):
     file_format: InputFormat | None = None
     #: A name that ``canonical_encoding`` has returned.
     encoding: str | None = None
-    separator: str | None = None
+    column_separator: str | None = None
     #: The column or field that holds the content.
-    column: str | None = None
+    content_column: str | None = None
     #: Whether equal documents without a key are each stored.
-    keep_equal: bool = False
+    keep_duplicates: bool = False
     #: The cluster's size limit for a document.
     content_bytes_max: int = V1_CONTENT_BYTES_MAX
     #: The attributes for documents that are whole files.
@@ -77,22 +77,22 @@ _FORMATS_BY_EXTENSION: Final = {
 COMPRESSED_EXTENSIONS: Final = (".gz", ".gzip", ".zst", ".zstd")
 #: Only files with these extensions are detected as fortune files. A line with a single % is not
 #: enough, because other files, such as TeX sources, have such lines too.
-_FORTUNE_EXTENSIONS: Final = ("", ".txt", ".u8", ".fortune", ".fortunes")
+_FORTUNE_FILE_EXTENSIONS: Final = ("", ".txt", ".u8", ".fortune", ".fortunes")
 #: The start of an object, or of an array that is empty or starts with an object. Plain text rarely
 #: starts like that.
 _JSON_START_PATTERN: Final = re.compile(rb'\{\s*["}]|\[\s*(?:\{|\]|\Z)')
 #: Matches a comment in TeX, Erlang, MATLAB, Prolog or PostScript. A file with such a comment is not
 #: detected as a fortune file.
 _SOURCE_CODE_PERCENT_COMMENT_PATTERN: Final = re.compile(rb"%(?:%|[ \t]+\S)")
-_ARRAY_START_PATTERN: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
+_JSON_ARRAY_START_PATTERN: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 
 
-def read(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[ParsedItem]:
+def parse_file(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[ParsedItem]:
     """Yield the documents of one file, in any encoding and format. Raises Unreadable."""
     limit = options.content_bytes_max
     for item in _read_any_format(name, blocks, options):
-        if isinstance(item, Document) and (size := len(item.data)) > limit:
-            yield Rejection(item.position, f"{size:,} bytes, more than the limit of {limit:,}")
+        if isinstance(item, Document) and (size := len(item.content_as_bytes)) > limit:
+            yield RejectedInput(item.position, f"{size:,} bytes, more than the limit of {limit:,}")
         else:
             yield item
 
@@ -109,26 +109,26 @@ def _read_any_format(
     head = next(text, b"")
     if not head.strip() and options.file_format is not InputFormat.TEXT:
         if next(text, b""):
-            raise Unreadable("the file starts with a long run of blank lines; remove them")
-        yield Skipped(Position(name), "the file is empty")
+            raise UnreadableFileError("the file starts with a long run of blank lines; remove them")
+        yield SkippedInput(FilePosition(name), "the file is empty")
         return
     file_format = options.file_format or detect_format(name, head)
     all_blocks, limit = chain([head], text), input_record_bytes_max(options.content_bytes_max)
     lines = split_lines(all_blocks, limit)
     match file_format:
         case InputFormat.JSON | InputFormat.JSONL if is_json_lines(head):
-            yield from jsonfiles.read_lines(name, lines, options.column, limit)
+            yield from jsonfiles.read_lines(name, lines, options.content_column, limit)
         case InputFormat.JSON | InputFormat.JSONL:
-            yield from jsonfiles.read_objects(name, all_blocks, options.column, limit)
+            yield from jsonfiles.read_objects(name, all_blocks, options.content_column, limit)
         case InputFormat.CSV | InputFormat.TSV:
             separators = (
                 tables.CSV_SEPARATORS if file_format is InputFormat.CSV else tables.TSV_SEPARATORS
             )
-            candidates = [options.separator] if options.separator else separators
-            header = tables.find_header(head.splitlines(), candidates, options.column)
+            candidates = [options.column_separator] if options.column_separator else separators
+            header = tables.find_header(head.splitlines(), candidates, options.content_column)
             yield from tables.read_table(name, lines, header, limit)
         case InputFormat.FORTUNE | InputFormat.LINES:
-            yield from _read_lines_or_fortunes(
+            yield from _split_text_into_documents(
                 name, lines, limit, per_line=file_format is InputFormat.LINES
             )
         case InputFormat.TEXT:
@@ -142,7 +142,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     body = _strip_leading_comments(lines)
     is_json = _JSON_START_PATTERN.match(body) is not None
     if is_json and by_extension in (InputFormat.CSV, InputFormat.TSV):
-        raise Unreadable(
+        raise UnreadableFileError(
             f"the file has a {_extension(name)} extension but looks like JSON; pass --format json "
             f"or --format {by_extension}"
         )
@@ -151,7 +151,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     has_separator = any(map(_is_fortune_separator, lines))
     first = next((line for line in lines if line.strip()), b"")
     if is_json and has_separator and not jsonfiles.is_complete_object(first):
-        raise Unreadable(
+        raise UnreadableFileError(
             "the file looks like JSON, but also has lines with only a %, which separate "
             "documents in the Unix fortune format; pass --format json or --format fortune"
         )
@@ -159,13 +159,13 @@ def detect_format(name: str, head: bytes) -> InputFormat:
         return InputFormat.JSON
     if (
         has_separator
-        and _extension(name) in _FORTUNE_EXTENSIONS
+        and _extension(name) in _FORTUNE_FILE_EXTENSIONS
         and not any(map(_SOURCE_CODE_PERCENT_COMMENT_PATTERN.match, lines))
     ):
         return InputFormat.FORTUNE
-    if _starts_with_header(body):
+    if _starts_with_csv_header(body):
         return InputFormat.CSV
-    raise Unreadable(
+    raise UnreadableFileError(
         "the file is plain text with no document separators; pass --format text for one document "
         "per file, --format lines for one per line, or --format fortune or csv"
     )
@@ -174,7 +174,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
 def is_json_lines(head: bytes) -> bool:
     """Return whether a JSON file has one object per line, without an enclosing array."""
     lines = _strip_leading_comments(head.splitlines()).splitlines()
-    is_array = _ARRAY_START_PATTERN.match(b"\n".join(lines[:2])) is not None
+    is_array = _JSON_ARRAY_START_PATTERN.match(b"\n".join(lines[:2])) is not None
     return not is_array and any(map(jsonfiles.is_complete_object, lines))
 
 
@@ -193,7 +193,7 @@ def _strip_leading_comments(lines: list[bytes]) -> bytes:
     return b""
 
 
-def _starts_with_header(body: bytes) -> bool:
+def _starts_with_csv_header(body: bytes) -> bool:
     """Return whether the first line is a CSV header with ``content`` and other known columns."""
     first = body.splitlines()[0].decode(errors="replace") if body else ""
     candidates = [{*tables.column_names(first, separator)} for separator in tables.CSV_SEPARATORS]
@@ -205,9 +205,9 @@ def _is_fortune_separator(line: bytes) -> bool:
     return line.rstrip() == b"%"
 
 
-def _read_lines_or_fortunes(
-    file: str, lines: Iterable[Line], limit: int, *, per_line: bool
-) -> Iterator[Document | Rejection]:
+def _split_text_into_documents(
+    file: str, lines: Iterable[NumberedLine], limit: int, *, per_line: bool
+) -> Iterator[Document | RejectedInput]:
     """Split a text file into documents.
 
     If ``per_line`` is set, each line is a document. Otherwise the file is in the format of the Unix
@@ -219,17 +219,17 @@ def _read_lines_or_fortunes(
         if not separates and len(text) <= limit:
             text += line
         if separates or per_line:
-            yield from _parse_text_document(Position(file, first), text, limit)
+            yield from _parse_text_document(FilePosition(file, first), text, limit)
             first, text = number + 1, bytearray()
-    yield from _parse_text_document(Position(file, first), text, limit)
+    yield from _parse_text_document(FilePosition(file, first), text, limit)
 
 
 def _parse_text_document(
-    position: Position, text: bytearray, limit: int
-) -> Iterator[Document | Rejection]:
+    position: FilePosition, text: bytearray, limit: int
+) -> Iterator[Document | RejectedInput]:
     """Yield a document or a rejection for ``text``, or nothing if the text is blank."""
     if len(text) > limit:
-        yield Rejection(position, f"over {limit:,} bytes, more than the cluster accepts")
+        yield RejectedInput(position, f"over {limit:,} bytes, more than the cluster accepts")
     elif text.strip():
         yield build_document(
             position, bytes(text).removesuffix(b"\n").removesuffix(b"\r"), raw=True
@@ -238,7 +238,7 @@ def _parse_text_document(
 
 def _read_as_one_document(
     file: str, blocks: Iterable[bytes], options: InputOptions
-) -> Document | Rejection:
+) -> Document | RejectedInput:
     """Read a whole file as one document, including its final line break. Raises Unreadable."""
     content, limit, binary = (
         b"",
@@ -248,12 +248,12 @@ def _read_as_one_document(
     for block in blocks:
         content += block
         if len(content) > limit:
-            raise Unreadable(
+            raise UnreadableFileError(
                 f"the file has more than {limit:,} bytes, the limit in "
                 "documents.content_bytes_max; split the file, or raise that setting"
             )
     if not (content if binary else content.strip()):
-        raise Unreadable("the file is empty")
+        raise UnreadableFileError("the file is empty")
     return build_document(
-        Position(file), content, raw=not binary, binary=binary, attributes=options.attributes
+        FilePosition(file), content, raw=not binary, binary=binary, attributes=options.attributes
     )

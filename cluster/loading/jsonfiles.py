@@ -30,31 +30,31 @@ import msgspec
 
 from cluster.encodings import (
     INPUT_RECORD_BYTES_MAX,
-    Line,
+    NumberedLine,
     count_line_breaks,
     format_value,
     keep_crlf_together,
 )
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
-    Columns,
     Document,
+    FilePosition,
+    KeyAndTtlColumns,
     ParsedItem,
-    Position,
-    Rejection,
-    Skipped,
+    RejectedInput,
+    SkippedInput,
     invalid_utf_8_message,
 )
 from kvnode.attributes import Attributes
-from kvnode.config.encodings import Unreadable
+from kvnode.config.encodings import UnreadableFileError
 
 COMMENT_PREFIXES: Final = (b"#", b"//")
-_TOO_LONG_MESSAGE: Final = "longer than {:,} bytes, more than the cluster accepts"
+_DOCUMENT_TOO_LONG_MESSAGE: Final = "longer than {:,} bytes, more than the cluster accepts"
 #: To find the end of an object that is too long, up to this multiple of the limit is read.
 _READ_AHEAD_MULTIPLE_OF_SIZE_LIMIT: Final = 4
 _ERROR_EXCERPT_CHARS: Final = 20
 #: The limit on ignored fields that are reported per file. Every object could have new ones.
-_REPORTED_FIELDS_MAX: Final = 100
+_IGNORED_FIELDS_REPORTED_MAX: Final = 100
 _LEADING_COMMENTS_PATTERN: Final = re.compile(r"(?:\s*(?:#|//)[^\r\n]*)*")
 _TRAILING_COMMA_PATTERN: Final = re.compile(r",\s*}")
 #: The characters allowed between objects. Concatenated files may have a byte-order mark there.
@@ -70,7 +70,10 @@ def is_complete_object(line: bytes) -> bool:
 
 
 def read_lines(
-    file: str, lines: Iterable[Line], field: str | None = None, limit: int = INPUT_RECORD_BYTES_MAX
+    file: str,
+    lines: Iterable[NumberedLine],
+    field: str | None = None,
+    limit: int = INPUT_RECORD_BYTES_MAX,
 ) -> Iterator[ParsedItem]:
     """Yield a document or a rejection for each line of a JSON lines file.
 
@@ -84,9 +87,9 @@ def read_lines(
         if not text or (not has_started and text.startswith(COMMENT_PREFIXES)):
             continue
         has_started = True
-        position = Position(file, number)
+        position = FilePosition(file, number)
         if len(line) > limit:
-            yield Rejection(position, f"the line is {_TOO_LONG_MESSAGE.format(limit)}")
+            yield RejectedInput(position, f"the line is {_DOCUMENT_TOO_LONG_MESSAGE.format(limit)}")
             continue
         decoded = text.decode(errors="surrogateescape")
         try:
@@ -94,9 +97,9 @@ def read_lines(
             if rest := decoded[end:].strip(" \t,"):
                 raise json.JSONDecodeError("extra data", decoded, decoded.index(rest, end))
         except (ValueError, RecursionError) as error:
-            yield Rejection(position, _describe_syntax_error(error))
+            yield RejectedInput(position, _describe_syntax_error(error))
         else:
-            yield from _items_from_value(position, value, field, reported)
+            yield from _documents_from_json_value(position, value, field, reported)
 
 
 def read_objects(
@@ -108,18 +111,18 @@ def read_objects(
     """Yield the documents of a JSON file that is not one object per line. Raises Unreadable."""
     pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
-    offset = _skip_pattern(_LEADING_COMMENTS_PATTERN, text, 0)
+    offset = _offset_after_match(_LEADING_COMMENTS_PATTERN, text, 0)
     line += count_line_breaks(text[:offset])
     reported: set[str] = set()
     while True:
-        start = _skip_pattern(_BETWEEN_OBJECTS_PATTERN, text, offset)
+        start = _offset_after_match(_BETWEEN_OBJECTS_PATTERN, text, offset)
         gap, syntax_error = text[offset:start], ""
         line += count_line_breaks(gap)
         arrays += gap.count("[") - gap.count("]")
         if start < len(text):
             if text[start] != "{":
                 excerpt = format_value(text[start : start + _ERROR_EXCERPT_CHARS])
-                raise Unreadable(
+                raise UnreadableFileError(
                     f"expected an object, but found {excerpt}; each document must be a JSON object",
                     line,
                 )
@@ -129,11 +132,13 @@ def read_objects(
                 syntax_error = _describe_syntax_error(error, start)
             else:
                 item += 1
-                position = Position(file, line, item)
+                position = FilePosition(file, line, item)
                 if offset - start > limit:
-                    yield Rejection(position, f"the object is {_TOO_LONG_MESSAGE.format(limit)}")
+                    yield RejectedInput(
+                        position, f"the object is {_DOCUMENT_TOO_LONG_MESSAGE.format(limit)}"
+                    )
                 else:
-                    yield from _items_from_value(position, value, field, reported)
+                    yield from _documents_from_json_value(position, value, field, reported)
                 line += count_line_breaks(text[start:offset])
                 continue
         # The rest of the object may be in the next piece.
@@ -146,35 +151,35 @@ def read_objects(
             break
         text, offset = text[start:] + piece, 0
     if syntax_error:
-        raise Unreadable(f"{syntax_error}; cannot find the start of the next object", line)
+        raise UnreadableFileError(f"{syntax_error}; cannot find the start of the next object", line)
     if arrays:
-        raise Unreadable(
+        raise UnreadableFileError(
             "the brackets of a JSON array are unbalanced; check whether the file is truncated", line
         )
 
 
-def _skip_pattern(pattern: re.Pattern[str], text: str, offset: int) -> int:
+def _offset_after_match(pattern: re.Pattern[str], text: str, offset: int) -> int:
     match = pattern.match(text, offset)
     return match.end() if match else offset
 
 
-class _RepeatedField(NamedTuple):
+class _DuplicateJsonKey(NamedTuple):
     """Returned by the JSON decoder in place of an object that has the same field twice."""
 
     field: str
 
 
-def _build_dict_or_report_repeated_field(
+def _build_dict_or_report_duplicate_key(
     pairs: list[tuple[str, object]],
-) -> dict[str, object] | _RepeatedField:
+) -> dict[str, object] | _DuplicateJsonKey:
     fields = dict(pairs)
     if len(fields) == len(pairs):
         return fields
     names = [name for name, _ in pairs]
-    return _RepeatedField(next(name for name in names if names.count(name) > 1))
+    return _DuplicateJsonKey(next(name for name in names if names.count(name) > 1))
 
 
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_build_dict_or_report_repeated_field)
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_build_dict_or_report_duplicate_key)
 
 
 def _decode_value(text: str, offset: int) -> tuple[object, int]:
@@ -201,48 +206,48 @@ def _describe_syntax_error(error: Exception, start: int = 0) -> str:
     return f"not valid JSON at character {error.pos - start + 1}: {format_value(rest)}"
 
 
-def _items_from_value(
-    position: Position, value: object, field: str | None, reported: set[str]
+def _documents_from_json_value(
+    position: FilePosition, value: object, field: str | None, reported: set[str]
 ) -> Iterator[ParsedItem]:
     """Yield the document or rejection for one JSON value.
 
-    Each ignored field is reported once, by a ``Skipped`` item that precedes the document.
+    Each ignored field is reported once, by a ``SkippedInput`` item that precedes the document.
 
     Args:
         reported: The names of the fields that were already reported. It is updated in place.
     """
     if not isinstance(value, dict):
         reason = f'expected an object such as {{"content": "..."}}, but found {format_value(value)}'
-        if isinstance(value, _RepeatedField):
+        if isinstance(value, _DuplicateJsonKey):
             reason = f"the field {format_value(value.field)} appears twice; remove one"
-        yield Rejection(position, reason)
+        yield RejectedInput(position, reason)
         return
     is_base64 = field is None and value.get("encoding") == "base64"
     if is_base64:
         del value["encoding"]
     has_attributes = field is None and isinstance(value.get("attributes"), dict)
     attributes = value.pop("attributes") if has_attributes else None
-    columns = Columns.from_names(value, field or "content")
+    columns = KeyAndTtlColumns.from_names(value, field or "content")
     item = _document_from_object(position, value, field, columns, attributes, is_base64=is_base64)
-    for name in columns.ignored_names if isinstance(item, Document) else ():
-        if name not in reported and len(reported) <= _REPORTED_FIELDS_MAX:
+    for name in columns.ignored_columns if isinstance(item, Document) else ():
+        if name not in reported and len(reported) <= _IGNORED_FIELDS_REPORTED_MAX:
             reported.add(name)
-            more = ", and perhaps others," * (len(reported) > _REPORTED_FIELDS_MAX)
-            yield Skipped(position, f"the field {format_value(name)}{more} is not stored")
+            more = ", and perhaps others," * (len(reported) > _IGNORED_FIELDS_REPORTED_MAX)
+            yield SkippedInput(position, f"the field {format_value(name)}{more} is not stored")
     yield item
 
 
 def _document_from_object(
-    position: Position,
+    position: FilePosition,
     value: dict[str, object],
     field: str | None,
-    columns: Columns,
+    columns: KeyAndTtlColumns,
     attributes: dict[str, Any] | None,
     *,
     is_base64: bool,
-) -> Document | Rejection:
+) -> Document | RejectedInput:
     """Build a document or a rejection from a decoded object."""
-    others = columns.ignored_names
+    others = columns.ignored_columns
     if others and field is None:
         suggestions = difflib.get_close_matches(others[0], DOCUMENT_FIELDS, n=1)
         hint = (
@@ -251,7 +256,7 @@ def _document_from_object(
             else "pass --column content to ignore it"
         )
         if suggestions or "content" in value:
-            return Rejection(position, f"unknown field {format_value(others[0])}; {hint}")
+            return RejectedInput(position, f"unknown field {format_value(others[0])}; {hint}")
     field = field or "content"
     if field not in value:
         field_names = ", ".join(map(format_value, others[:8]))
@@ -260,10 +265,10 @@ def _document_from_object(
             if field_names
             else ""
         )
-        return Rejection(position, f"there is no field {field}{advice}")
+        return RejectedInput(position, f"there is no field {field}{advice}")
     content = value[field]
     if not isinstance(content, str):
-        return Rejection(position, f"{field} is {format_value(content)}; it must be a string")
+        return RejectedInput(position, f"{field} is {format_value(content)}; it must be a string")
     try:
         encoded = base64.b64decode(content, validate=True) if is_base64 else content.encode()
         if attributes:
@@ -277,8 +282,8 @@ def _document_from_object(
     except ValueError:
         reason = f"{field} is not valid Base64"
     else:
-        key, ttl = value.get(columns.key), value.get(columns.ttl)
+        key, ttl = value.get(columns.key), value.get(columns.ttl_column)
         return columns.to_document(
             position, encoded, key, ttl, binary=is_base64, attributes=attributes
         )
-    return Rejection(position, reason)
+    return RejectedInput(position, reason)

@@ -26,13 +26,13 @@ from cluster.concurrency import for_each_concurrently
 from cluster.errors import EXIT_UNREACHABLE, CommandError, UsageError
 from cluster.loading.documents import (
     Document,
-    Duplicate,
-    Rejection,
-    Rejections,
-    Skipped,
+    DuplicateDocument,
+    RejectedInput,
+    RejectedInputs,
+    SkippedInput,
     UnreadableFile,
 )
-from cluster.loading.files import Source, read_documents, short_digest
+from cluster.loading.files import InputFile, read_deduplicated_documents, short_digest
 from cluster.loading.formats import InputOptions
 from docservice.client import Options
 
@@ -44,7 +44,7 @@ _DOCUMENTS_PER_BATCH: Final = 200
 _BATCH_TARGET_BYTES: Final = 1024 * 1024
 _RETRY_DELAY_S: Final = 0.5
 #: How far this machine's clock may be behind those of the nodes.
-_CLOCK_SKEW_S: Final = 60.0
+_CLOCK_SKEW_TOLERANCE_S: Final = 60.0
 
 #: Problem codes that reject a single document, with their messages. Other errors abort the load.
 _REJECTION_MESSAGES: Final = {
@@ -57,7 +57,10 @@ _REJECTION_MESSAGES: Final = {
     "content-too-large": "the cluster rejects the document as too large",
 }
 #: The messages, by problem code, for a document that was stored but cannot be read back.
-_READ_BACK_ERRORS: Final = {"not-found": "not found", "deleted": "deleted in the meantime"}
+_READ_BACK_MESSAGE_BY_ERROR_CODE: Final = {
+    "not-found": "not found",
+    "deleted": "deleted in the meantime",
+}
 
 Clients = Sequence[stele.AsyncClient]
 
@@ -85,40 +88,44 @@ def create_clients(urls: Sequence[str], options: Options) -> Clients:
 class InputScan:
     """Scans the input files, and counts their documents, duplicates and rejections."""
 
-    sources: Sequence[Source]
+    input_files: Sequence[InputFile]
     options: InputOptions
     report_skipped: Callable[[str], None]
     _first_occurrence_by_key: dict[bytes, bytes] = field(default_factory=dict)
     document_count: int = 0
     #: The number of documents that equal an earlier one.
     duplicate_count: int = 0
-    rejections: Rejections = field(default_factory=Rejections)
+    rejections: RejectedInputs = field(default_factory=RejectedInputs)
     #: The number of rejections that concern a whole file, or the rest of one.
     unreadable_file_count: int = 0
 
     def read_and_count(self) -> Iterator[Document]:
         """Yield each document, count duplicates and rejections, and report skipped input."""
-        for item in read_documents(self.sources, self.options, self._first_occurrence_by_key):
+        for item in read_deduplicated_documents(
+            self.input_files, self.options, self._first_occurrence_by_key
+        ):
             match item:
                 case Document():
                     self.document_count += 1
                     yield item
-                case Duplicate():
+                case DuplicateDocument():
                     self.duplicate_count += 1
-                case Rejection():
+                case RejectedInput():
                     self.rejections.add(item)
                     self.unreadable_file_count += isinstance(item, UnreadableFile)
-                case Skipped():
+                case SkippedInput():
                     self.report_skipped(f"skipped {item.position}: {item.description}")
 
-    def read(self) -> Iterator[Document]:
+    def reread_documents(self) -> Iterator[Document]:
         """Read the files again, and yield the same documents as the first pass."""
-        return (item for item in self.read_with_duplicates() if isinstance(item, Document))
+        return (item for item in self.reread_with_duplicates() if isinstance(item, Document))
 
-    def read_with_duplicates(self) -> Iterator[Document | Duplicate]:
+    def reread_with_duplicates(self) -> Iterator[Document | DuplicateDocument]:
         """Read the files again, and yield their documents and duplicates."""
-        items = read_documents(self.sources, self.options, self._first_occurrence_by_key)
-        return (item for item in items if isinstance(item, Document | Duplicate))
+        items = read_deduplicated_documents(
+            self.input_files, self.options, self._first_occurrence_by_key
+        )
+        return (item for item in items if isinstance(item, Document | DuplicateDocument))
 
 
 @dataclass
@@ -128,16 +135,16 @@ class Loader:
     #: The consistency level for creates.
     consistency: stele.How
     #: How long a read is retried while a document is missing.
-    retry_for_s: float
+    retry_timeout_s: float
     created_count: int = 0
     already_stored_count: int = 0
     verified_count: int = 0
     #: Documents whose TTL has passed, before or during this load.
     expired_count: int = 0
     #: Documents that the cluster rejects permanently.
-    rejections: Rejections = field(default_factory=Rejections)
+    rejections: RejectedInputs = field(default_factory=RejectedInputs)
     #: Documents that were stored, but could not be read back with the same content.
-    read_back_failures: Rejections = field(default_factory=Rejections)
+    read_back_failures: RejectedInputs = field(default_factory=RejectedInputs)
     #: The ids of stored documents, by the digest of their key.
     _id_by_key_digest: dict[bytes, str] = field(default_factory=dict)
 
@@ -189,14 +196,14 @@ class Loader:
 
         A missing document is requested again, because its replicas may be restarting.
         """
-        deadline_s = time.monotonic() + self.retry_for_s
+        deadline_s = time.monotonic() + self.retry_timeout_s
         results: dict[str, stele.Document | stele.SteleError] = {}
         while ids:
             results |= zip(ids, await client.get_many(ids, concurrency=1), strict=True)
             ids = [
                 document_id
                 for document_id in ids
-                if _problem_code(results[document_id]) == "not-found"
+                if _api_error_code(results[document_id]) == "not-found"
             ]
             if time.monotonic() > deadline_s:
                 break
@@ -205,11 +212,11 @@ class Loader:
         return results
 
     def _count_rejection(self, document: Document, error: stele.SteleError) -> None:
-        if _problem_code(error) == "deleted" and document.ttl_seconds is not None:
+        if _api_error_code(error) == "deleted" and document.ttl_seconds is not None:
             # An earlier run stored it. The response does not distinguish expiry from a delete.
             self.expired_count += 1
-        elif reason := _REJECTION_MESSAGES.get(_problem_code(error)):
-            self.rejections.add(Rejection(document.position, reason))
+        elif reason := _REJECTION_MESSAGES.get(_api_error_code(error)):
+            self.rejections.add(RejectedInput(document.position, reason))
         else:
             raise self._fatal_error(error)
 
@@ -220,20 +227,23 @@ class Loader:
         result: stele.Document | stele.SteleError,
     ) -> None:
         if isinstance(result, stele.Document):
-            if result.data == document.data:
+            if result.data == document.content_as_bytes:
                 self.verified_count += 1
                 return
             problem = "the content differs"
-        elif _problem_code(result) not in _READ_BACK_ERRORS:
+        elif _api_error_code(result) not in _READ_BACK_MESSAGE_BY_ERROR_CODE:
             raise self._fatal_error(result)
         else:
             expires_at = created.delete_at
-            if expires_at is not None and expires_at.timestamp() <= time.time() + _CLOCK_SKEW_S:
+            if (
+                expires_at is not None
+                and expires_at.timestamp() <= time.time() + _CLOCK_SKEW_TOLERANCE_S
+            ):
                 self.expired_count += 1
                 return
-            problem = _READ_BACK_ERRORS[_problem_code(result)]
+            problem = _READ_BACK_MESSAGE_BY_ERROR_CODE[_api_error_code(result)]
         self.read_back_failures.add(
-            Rejection(document.position, f"{created.id} read back: {problem}")
+            RejectedInput(document.position, f"{created.id} read back: {problem}")
         )
 
     def id_for_key(self, idempotency_key: str) -> str | None:
@@ -242,7 +252,7 @@ class Loader:
 
     def _fatal_error(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
-            message = f"no node has responded for {self.retry_for_s:g} s ({error})"
+            message = f"no node has responded for {self.retry_timeout_s:g} s ({error})"
             return LoadError(message, EXIT_UNREACHABLE)
         if isinstance(error, stele.ProblemError):
             return LoadError(error.problem.detail or error.problem.title)
@@ -254,7 +264,7 @@ def _batches(documents: Iterable[Document]) -> Iterator[list[Document]]:
     size = 0
     for document in documents:
         batch.append(document)
-        size += len(document.data)
+        size += len(document.content_as_bytes)
         if len(batch) == _DOCUMENTS_PER_BATCH or size >= _BATCH_TARGET_BYTES:
             yield batch
             batch, size = [], 0
@@ -262,5 +272,5 @@ def _batches(documents: Iterable[Document]) -> Iterator[list[Document]]:
         yield batch
 
 
-def _problem_code(result: object) -> str:
+def _api_error_code(result: object) -> str:
     return result.problem.code if isinstance(result, stele.ProblemError) else ""

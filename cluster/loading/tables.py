@@ -21,18 +21,18 @@ from typing import Final
 
 import msgspec
 
-from cluster.encodings import INPUT_RECORD_BYTES_MAX, Line, format_value
+from cluster.encodings import INPUT_RECORD_BYTES_MAX, NumberedLine, format_value
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
     FIELD_ALIASES,
-    Columns,
     Document,
+    FilePosition,
+    KeyAndTtlColumns,
     ParsedItem,
-    Position,
-    Rejection,
-    Skipped,
+    RejectedInput,
+    SkippedInput,
 )
-from kvnode.config.encodings import Unreadable
+from kvnode.config.encodings import UnreadableFileError
 
 CSV_SEPARATORS: Final = (",", ";", "\t", "|")
 TSV_SEPARATORS: Final = ("\t", ",", ";", "|")
@@ -57,8 +57,10 @@ class Header(msgspec.Struct, frozen=True):
     has_space_after_separator: bool = False
 
     @property
-    def columns(self) -> Columns:
-        return Columns.from_names([name for name in self.column_names if name], self.content_column)
+    def key_and_ttl_columns(self) -> KeyAndTtlColumns:
+        return KeyAndTtlColumns.from_names(
+            [name for name in self.column_names if name], self.content_column
+        )
 
 
 def find_header(
@@ -71,11 +73,11 @@ def find_header(
         column: The value of ``--column``: the name of the content column. If it is given, unknown
             columns are ignored instead of rejected.
     """
-    content_name = _normalise_name(column or "content")
+    content_name = _normalise_column_name(column or "content")
     rows: list[Header] = []
     for number, line in enumerate(lines[:HEADER_SEARCH_LINES_MAX], 1):
         text = line.decode(errors="replace").strip("\r\n")
-        if separator := _declared_separator(text):
+        if separator := _parse_excel_separator_line(text):
             separators = (separator,)
             continue
         for separator in separators:
@@ -84,7 +86,9 @@ def find_header(
             if any(names):
                 rows.append(Header(number, separator, names, content_name, is_spaced))
     if not rows:
-        raise Unreadable("the table has no header row; add one with a column named 'content'")
+        raise UnreadableFileError(
+            "the table has no header row; add one with a column named 'content'"
+        )
     known = {*DOCUMENT_FIELDS, *FIELD_ALIASES, content_name}
     # A comma inside a value splits only that line, whereas the real separator splits most lines.
     split_counts = Counter(row.separator for row in rows if len(row.column_names) > 1)
@@ -98,7 +102,7 @@ def find_header(
     )
     # Below the header, such lines may be part of a document.
     if any(line.startswith(b"```") for line in lines[: best.line_number]):
-        raise Unreadable(
+        raise UnreadableFileError(
             "the file has a Markdown code fence (```) above the table; remove those lines"
         )
     is_single_column = len(best.column_names) == 1
@@ -115,7 +119,7 @@ def find_header(
         best = rows[0]
     if content_name not in best.column_names:
         available = ", ".join(name or "(no name)" for name in best.column_names[:8])
-        raise Unreadable(
+        raise UnreadableFileError(
             f"there is no column {content_name}; the columns are {available}. Pass --column NAME "
             f'to choose one. If the file has no header row, add a header line "{content_name}"'
         )
@@ -126,24 +130,27 @@ def find_header(
 def column_names(line: str, separator: str) -> tuple[str, ...]:
     """Split a line into cells, and normalise them as column names."""
     try:
-        return tuple(map(_normalise_name, next(csv.reader([line], delimiter=separator), ())))
+        return tuple(map(_normalise_column_name, next(csv.reader([line], delimiter=separator), ())))
     except csv.Error:
         return ()
 
 
 def read_table(
-    file: str, lines: Iterable[Line], header: Header, limit: int = INPUT_RECORD_BYTES_MAX
+    file: str, lines: Iterable[NumberedLine], header: Header, limit: int = INPUT_RECORD_BYTES_MAX
 ) -> Iterator[ParsedItem]:
     """Yield a document or a rejection for each row of a table. Raises Unreadable."""
     lines = iter(lines)
     above = [line for _, line in (next(lines) for _ in range(header.line_number))][:-1]
     titles = [number for number, line in enumerate(above, 1) if line.strip(b'\r\n\t ,;|"')]
-    if titles and not _declared_separator(above[titles[0] - 1].decode(errors="replace").strip()):
-        yield Skipped(Position(file, titles[0]), "a title above the header row")
-    columns = header.columns
-    for name in columns.ignored_names:
-        yield Skipped(
-            Position(file, header.line_number), f"the column {format_value(name)} is not stored"
+    if titles and not _parse_excel_separator_line(
+        above[titles[0] - 1].decode(errors="replace").strip()
+    ):
+        yield SkippedInput(FilePosition(file, titles[0]), "a title above the header row")
+    columns = header.key_and_ttl_columns
+    for name in columns.ignored_columns:
+        yield SkippedInput(
+            FilePosition(file, header.line_number),
+            f"the column {format_value(name)} is not stored",
         )
     row_start, length = 0, 0
 
@@ -153,7 +160,7 @@ def read_table(
         for _, line in lines:
             length += len(line)
             if length > limit:
-                raise Unreadable(
+                raise UnreadableFileError(
                     f"the row that starts here does not end within {limit:,} bytes; check for an "
                     "unclosed quote",
                     row_start,
@@ -172,18 +179,18 @@ def read_table(
         except StopIteration:
             return
         except csv.Error:
-            raise Unreadable(
+            raise UnreadableFileError(
                 "this row has an unclosed or misplaced quote; close it, or double each quote "
                 "that is inside a value",
                 row_start,
             ) from None
         if any(cell.strip() for cell in cells):
-            yield _parse_row(Position(file, row_start), cells, header, columns)
+            yield _parse_row(FilePosition(file, row_start), cells, header, columns)
 
 
 def _parse_row(
-    position: Position, cells: list[str], header: Header, columns: Columns
-) -> Document | Rejection:
+    position: FilePosition, cells: list[str], header: Header, columns: KeyAndTtlColumns
+) -> Document | RejectedInput:
     names, extra_cells = header.column_names, cells[len(header.column_names) :]
     by_name = dict(zip(names, cells, strict=False))
     content = by_name.get(header.content_column, "")
@@ -198,9 +205,9 @@ def _parse_row(
     elif content[0] == " " and content.lstrip().startswith('"'):
         reason = "there is a space before the opening quote of the content; remove it"
     if reason:
-        return Rejection(position, reason)
+        return RejectedInput(position, reason)
     key = by_name.get(columns.key) or None
-    ttl = by_name.get(columns.ttl, "").strip() or None
+    ttl = by_name.get(columns.ttl_column, "").strip() or None
     return columns.to_document(
         position, content.encode(errors="surrogateescape"), key, ttl, raw=True
     )
@@ -215,23 +222,25 @@ def _too_many_cells_message(count: int, columns: int, separator: str) -> str:
 
 
 def _check_column_names(header: Header, *, has_column_option: bool) -> None:
-    key, ttl, others = header.columns
+    key, ttl, others = header.key_and_ttl_columns
     for name in (header.content_column, *DOCUMENT_FIELDS, key, ttl):
         if header.column_names.count(name) > 1:
-            raise Unreadable(f"two columns are named {name}; rename one", header.line_number)
+            raise UnreadableFileError(
+                f"two columns are named {name}; rename one", header.line_number
+            )
     if others and not has_column_option:
-        raise Unreadable(
+        raise UnreadableFileError(
             f"unknown column {format_value(others[0])}: only {', '.join(DOCUMENT_FIELDS)} can "
             "be stored; pass --column content to ignore it",
             header.line_number,
         )
 
 
-def _declared_separator(line: str) -> str:
+def _parse_excel_separator_line(line: str) -> str:
     """Parse Excel's optional first line, such as ``sep=;``. Return the separator, or ""."""
     return line[4] if line.lower().startswith("sep=") and len(line) == 5 else ""
 
 
-def _normalise_name(cell: str) -> str:
+def _normalise_column_name(cell: str) -> str:
     """Normalise a column name: ``TTL Seconds`` becomes ``ttl_seconds``."""
     return "_".join(cell.strip().lower().replace("-", " ").replace("_", " ").split())

@@ -27,14 +27,14 @@ from cluster.errors import CommandError, interruptible
 from cluster.local import balancer, processes, startup
 from cluster.local.startup import StartingProcess
 from cluster.local.supervisor import supervise
-from cluster.local.survey import check_databases_exist, never_ready_reason
-from cluster.planner import format_up_option_name, node_number, plan_cluster
+from cluster.local.survey import check_databases_exist, explain_stuck_startup
+from cluster.planner import format_option_with_make_variable, number_in_node_name, plan_cluster
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import apply_config_file
 from kvnode.config.commands import quote_path
-from kvnode.config.ports import edge_ports, node_ports, redis_ports
+from kvnode.config.ports import load_balancer_ports, node_ports, redis_ports
 from kvnode.config.secret import ClusterIdentity, read_secret
-from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
+from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
 
 #: The defaults for a new cluster. ``up`` receives None for each option that was not given.
 _NEW_CLUSTER_DEFAULTS: Final = {"nodes": 3, "regions": 2, "port_base": 8000}
@@ -59,8 +59,8 @@ def up(
 
     On any error, the processes that this call started are stopped again.
     """
-    var.require_local_for("up")
-    with interruptible(), var.locked(create=True):
+    var.require_local_cluster_for_command("up")
+    with interruptible(), var.lock_local_cluster(create=True):
         if var.has_cluster():
             settings = var.settings()
             _check_options_match_existing_cluster(var, settings, given, config, identity)
@@ -70,17 +70,17 @@ def up(
             settings = plan_cluster(
                 cluster_id=new_identity.cluster_id, config=config, **_NEW_CLUSTER_DEFAULTS | options
             )
-            edge = edge_ports(settings) if balancer.find_envoy() else ()
+            edge = load_balancer_ports(settings) if balancer.find_envoy() else ()
             processes.check_ports_free(
                 [*node_ports(settings.node), *redis_ports(settings, settings.node), *edge],
-                f"choose other ports with {format_up_option_name('port_base')}",
+                f"choose other ports with {format_option_with_make_variable('port_base')}",
             )
             with console.status(f"creating {len(settings.node)} databases"):
                 initialise = partial(startup.initialise_nodes, var, settings.node)
                 var.create(settings, initialise, new_identity.secret)
             print_text(console, f"created {var.cluster_file}")
-        with start_with_rollback(var, process_names(settings, console), console) as started:
-            find_never_ready_reason = partial(never_ready_reason, var, settings)
+        with start_with_rollback(var, process_names_to_run(settings, console), console) as started:
+            find_never_ready_reason = partial(explain_stuck_startup, var, settings)
             unready = startup.wait_until_ready(
                 started,
                 NO_PROGRESS_TIMEOUT_S,
@@ -89,7 +89,7 @@ def up(
                 find_never_ready_reason=find_never_ready_reason,
             )
             if unready:
-                logs = " ".join(quote_path(process.log) for process in unready)
+                logs = " ".join(quote_path(process.log_path) for process in unready)
                 raise CommandError(
                     f"no progress for {NO_PROGRESS_TIMEOUT_S:g} s while waiting for "
                     f"{startup.describe_unready_processes(unready)}. The processes that this "
@@ -98,17 +98,17 @@ def up(
     return settings
 
 
-def run(var: ClusterDirectory, console: Console) -> int:
+def run_cluster_in_foreground(var: ClusterDirectory, console: Console) -> int:
     """Supervise a local cluster in the foreground, and return the exit code."""
-    var.require_local("Pass a host's node file instead, and run this command on that host.")
-    with var.locked():
+    var.require_local_cluster("Pass a host's node file instead, and run this command on that host.")
+    with var.lock_local_cluster():
         settings = var.settings()
-        if processes.lock_holder(var.supervisor_lock_file):
+        if processes.file_lock_holder_pid(var.supervisor_lock_file):
             raise CommandError(
                 f"the nodes of {var.root} are already running. Stop them with "
-                f"{var.command('stele down')}."
+                f"{var.command_for_cluster('stele down')}."
             )
-        names = process_names(settings, console)
+        names = process_names_to_run(settings, console)
         stopped = [name for name in names if not processes.find(var, name)]
         check_databases_exist(var, settings, stopped)
         _check_and_prepare_start(var, settings, stopped)
@@ -117,30 +117,39 @@ def run(var: ClusterDirectory, console: Console) -> int:
     return supervise(var, keeps_running_when_idle=True)
 
 
-def process_names(settings: ClusterSettings, console: Console) -> list[str]:
+def process_names_to_run(settings: ClusterSettings, console: Console) -> list[str]:
     """Return the names of the processes to run: all nodes, and the load balancer if available."""
     nodes = [node.id for node in settings.node]
     if settings.edge.port and balancer.find_envoy():
-        return [EDGE, *nodes]
+        return [LOAD_BALANCER_NAME, *nodes]
     if settings.edge.port:
-        print_text(console, f"no {EDGE}: {_NO_ENVOY_MESSAGE}; clients use the nodes' own URLs")
+        print_text(
+            console,
+            f"no {LOAD_BALANCER_NAME}: {_NO_ENVOY_MESSAGE}; clients use the nodes' own URLs",
+        )
     return nodes
 
 
 def start(var: ClusterDirectory, names: Sequence[str], console: Console) -> list[StartingProcess]:
     """Start nodes or the load balancer by name, and return the processes that are not ready yet."""
-    with interruptible(), var.locked(), start_with_rollback(var, names, console) as started:
+    with (
+        interruptible(),
+        var.lock_local_cluster(),
+        start_with_rollback(var, names, console) as started,
+    ):
         startup.wait_until_ready(started, START_TIMEOUT_S, console)
         return [process for process in started if process.unready_reason is not None]
 
 
-def replace(var: ClusterDirectory, names: Sequence[str], console: Console) -> list[StartingProcess]:
+def restart_with_empty_databases(
+    var: ClusterDirectory, names: Sequence[str], console: Console
+) -> list[StartingProcess]:
     """Start stopped nodes with empty databases, and wait for their peers to rebuild them.
 
     The old files are kept in a subdirectory. The wait ends early if there is no progress or the
     user presses Ctrl-C. Returns the nodes that are not ready yet.
     """
-    with interruptible(), var.locked():
+    with interruptible(), var.lock_local_cluster():
         settings, nodes = var.settings(), nodes_by_name(var, names)
         if len(nodes) == len(settings.node):
             ids = " ".join(node.id for node in nodes)
@@ -186,7 +195,7 @@ def archive_old_data(var: ClusterDirectory, names: Iterable[str], console: Conso
 def stop(var: ClusterDirectory, names: Sequence[str], console: Console, *, kill: bool) -> None:
     """Stop nodes or the load balancer. Unless ``kill`` is set, nodes are drained first."""
     nodes = _settings_of_named_nodes(var, names)
-    with var.locked():
+    with var.lock_local_cluster():
         check_not_started_elsewhere(var, nodes)
         stop_signal = signal.SIGKILL if kill else signal.SIGTERM
         stopped = _stop_processes(var, names, console, stop_signal, var.settings().edge.drain_s)
@@ -196,28 +205,30 @@ def stop(var: ClusterDirectory, names: Sequence[str], console: Console, *, kill:
 
 def down(var: ClusterDirectory, console: Console) -> None:
     """Stop all processes of a local cluster. Works without a valid cluster file."""
-    var.require_local_for("down")
-    with var.locked():
+    var.require_local_cluster_for_command("down")
+    with var.lock_local_cluster():
         running = processes.running_processes(var)
-        if not running and not var.names_with_pid_file():
+        if not running and not var.process_names_with_pid_file():
             # Reading the settings also fails if the directory has no cluster.
             check_not_started_elsewhere(var, var.settings().node)
-        stopped = _stop_processes(var, {*running, *var.names_with_pid_file()}, console)
+        stopped = _stop_processes(var, {*running, *var.process_names_with_pid_file()}, console)
     outcome = f"stopped {stopped}; the documents are kept" if stopped else "no node is running"
     print_text(console, f"{outcome} in {var.root}")
 
 
-def clean(var: ClusterDirectory, console: Console) -> None:
+def stop_and_delete_cluster(var: ClusterDirectory, console: Console) -> None:
     """Stop a local cluster and delete its data. Does nothing if its directory does not exist."""
     if not var.root.exists():
         print_text(console, f"there is no {var.root}, so there is nothing to remove")
         return
-    var.require_local_for("clean")
-    with var.locked():
+    var.require_local_cluster_for_command("clean")
+    with var.lock_local_cluster():
         var.check_not_mounted()
         with interruptible("nothing was removed"):
             stopped = _stop_processes(
-                var, {*processes.running_processes(var), *var.names_with_pid_file()}, console
+                var,
+                {*processes.running_processes(var), *var.process_names_with_pid_file()},
+                console,
             )
         before = f"stopped {stopped}; " if stopped else ""
         left = ", ".join(map(str, var.remove()))
@@ -237,10 +248,10 @@ def _check_options_match_existing_cluster(
     actual = {
         "nodes": len(settings.region_nodes(first.region)),
         "regions": len(settings.region_names),
-        "port_base": first.http_port - 100 - node_number(first.id),
+        "port_base": first.http_port - 100 - number_in_node_name(first.id),
     }
     mismatches = [
-        f"{format_up_option_name(name)} set to {value}, not {given[name]}"
+        f"{format_option_with_make_variable(name)} set to {value}, not {given[name]}"
         for name, value in actual.items()
         if given[name] not in (None, value)
     ]
@@ -279,7 +290,7 @@ def start_with_rollback(
         print_text(console, f"{', '.join(running)} already running; starting the rest")
     logged = {name: startup.log_size(var.log_file(name)) for name in stopped}
     probes = {node.id: partial(readiness_request, node) for node in settings.node}
-    probes[EDGE] = partial(balancer.edge_readiness, settings)
+    probes[LOAD_BALANCER_NAME] = partial(balancer.fetch_load_balancer_readiness, settings)
     try:
         started = startup.start(var, stopped)
         yield [
@@ -304,22 +315,22 @@ def _check_and_prepare_start(
     processes.check_ports_free(node_ports(nodes), port_advice)
     offset = f"change redis.port_offset in {var.cluster_file}"
     processes.check_ports_free(redis_ports(settings, nodes), offset)
-    if EDGE not in names:
+    if LOAD_BALANCER_NAME not in names:
         return
     if not settings.edge.port:
         raise CommandError(
-            f"{var.cluster_file} has edge.port = 0, so there is no {EDGE} (load balancer) to "
-            "start. Set a port there first."
+            f"{var.cluster_file} has edge.port = 0, so there is no {LOAD_BALANCER_NAME} "
+            "(load balancer) to start. Set a port there first."
         )
     if balancer.find_envoy() is None:
         raise CommandError(f"{_NO_ENVOY_MESSAGE}.")
-    processes.check_ports_free(edge_ports(settings), port_advice)
-    balancer.prepare_edge(var, settings)
+    processes.check_ports_free(load_balancer_ports(settings), port_advice)
+    balancer.write_load_balancer_config(var, settings)
 
 
 def _settings_of_named_nodes(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:
     """Return the settings of the nodes in ``names``, skipping the load balancer."""
-    return nodes_by_name(var, [name for name in names if name != EDGE])
+    return nodes_by_name(var, [name for name in names if name != LOAD_BALANCER_NAME])
 
 
 def _stop_processes(
@@ -331,7 +342,7 @@ def _stop_processes(
 ) -> str:
     """Stop the named processes, and return the names of those that stopped, joined by commas."""
     stopping = f"stopping {', '.join(sorted(names))}"
-    with console.status(stopping) if var.names_with_pid_file() else nullcontext():
+    with console.status(stopping) if var.process_names_with_pid_file() else nullcontext():
         stopped = processes.stop(
             var, sorted(names), STOP_TIMEOUT_S + drain_s, stop_signal=stop_signal
         )

@@ -16,7 +16,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-_BLOCK_BYTES: Final = 65_536
+_TAIL_READ_BLOCK_BYTES: Final = 65_536
 #: To detect truncation (rule 4), this many bytes before the read position are read again and
 #: compared. In a typical log they include a timestamp, so new content never matches them.
 _TRUNCATION_CHECK_BYTES: Final = 4_096
@@ -41,7 +41,7 @@ class _OpenFile:
         start, newlines = self.stat().st_size, 0
         start_min = start_min if start_min <= start else 0
         while start > start_min and newlines <= count:
-            length = min(start - start_min, _BLOCK_BYTES)
+            length = min(start - start_min, _TAIL_READ_BLOCK_BYTES)
             start -= length
             newlines += os.pread(self._file.fileno(), length, start).count(b"\n")
         self._file.seek(start)
@@ -98,7 +98,7 @@ class LogFile:
     def read_new(self) -> list[str]:
         """Return the lines that were written since the last call, oldest first."""
         lines = []
-        replacement = self._open_replacement()
+        replacement = self._open_new_file_if_rotated()
         if self._rotated_file is not None:
             is_finished = replacement is not None or self._rotated_file.stat().st_nlink == 0
             lines += self._rotated_file.read()
@@ -111,7 +111,7 @@ class LogFile:
             self._rotated_file, self._current_file = self._current_file, replacement
         return lines + self._current_file.read()
 
-    def _open_replacement(self) -> _OpenFile | None:
+    def _open_new_file_if_rotated(self) -> _OpenFile | None:
         """Open the new file at the log's path if the log was rotated. Otherwise return None."""
         try:
             is_same = os.path.samestat(self._path.stat(), self._current_file.stat())

@@ -45,7 +45,7 @@ _POLL_INTERVAL_S: Final = 0.02
 #: How long to wait for a process to exit after SIGKILL. It exits at once unless a disk hangs.
 _KILL_TIMEOUT_S: Final = 5.0
 #: How long ``command_line`` retries while a process is in ``exec`` and shows no command line.
-_EXEC_TIMEOUT_S: Final = 5.0
+_CMDLINE_READ_TIMEOUT_S: Final = 5.0
 #: How many lines at the end of a log are searched for one that is not blank.
 _LOG_TAIL_LINES: Final = 100
 #: The time limit for checking whether an old database is recoverable.
@@ -77,12 +77,12 @@ class Process:
 
     pid: int
     #: The node's directory or Envoy's configuration file, as it appears in the command line.
-    path: Path
+    data_or_config_path: Path
 
     def is_alive(self) -> bool:
         """Return whether the process runs, or is exiting and still holds its database lock."""
-        return os.fsencode(self.path) in command_line(self.pid) or (
-            lock_holder(self.path / "LOCK") == self.pid
+        return os.fsencode(self.data_or_config_path) in command_line(self.pid) or (
+            file_lock_holder_pid(self.data_or_config_path / "LOCK") == self.pid
         )
 
     def database_files_were_replaced(self) -> bool:
@@ -91,8 +91,10 @@ class Process:
         This happens when files are restored while the node runs. The node does not notice, because
         the kernel keeps removed files for as long as a process has them open.
         """
-        lock = self.path / "LOCK"
-        return lock_holder(lock) != self.pid or _is_open_via_other_hard_link(self.pid, lock)
+        lock = self.data_or_config_path / "LOCK"
+        return file_lock_holder_pid(lock) != self.pid or _is_open_via_other_hard_link(
+            self.pid, lock
+        )
 
     def poll(self) -> int | None:
         """Like ``Popen.poll``, but return 0 after any exit, because the exit code is unknown."""
@@ -102,7 +104,7 @@ class Process:
         started_ticks = int((_read_proc_stat(self.pid) or [b"0"] * 20)[19])
         return time.clock_gettime(time.CLOCK_BOOTTIME) - started_ticks / os.sysconf("SC_CLK_TCK")
 
-    def cpu_s(self) -> float:
+    def cpu_time_s(self) -> float:
         """Return the CPU time (user and system) that the process has used, in seconds."""
         return sum(map(int, _read_proc_stat(self.pid)[11:13])) / os.sysconf("SC_CLK_TCK")
 
@@ -156,7 +158,7 @@ def command_line(pid: int) -> list[bytes]:
     Processes without an address space, such as kernel threads, never have a command line and are
     not retried.
     """
-    deadline_s = time.monotonic() + _EXEC_TIMEOUT_S
+    deadline_s = time.monotonic() + _CMDLINE_READ_TIMEOUT_S
     while not (command := _read_proc_file(pid, "cmdline")):
         if _read_proc_stat(pid)[20:21] in ([], [b"0"]) or time.monotonic() >= deadline_s:
             return []
@@ -164,7 +166,7 @@ def command_line(pid: int) -> list[bytes]:
     return command.split(b"\0")
 
 
-def lock_holder(file: Path) -> int | None:
+def file_lock_holder_pid(file: Path) -> int | None:
     """Return the pid that holds a file's lock, or None. Raises ProcessInaccessible."""
     try:
         with file.open("rb") as opened:
@@ -192,8 +194,8 @@ def find(var: ClusterDirectory, name: str) -> Process | None:
 
     Raises ProcessInaccessible.
     """
-    path = var.process_identifying_path(name)
-    for pid in (lock_holder(path / "LOCK"), read_pid_file(var, name)):
+    path = var.path_in_process_command_line(name)
+    for pid in (file_lock_holder_pid(path / "LOCK"), read_pid_file(var, name)):
         if pid is not None and os.fsencode(path) in command_line(pid):
             return Process(pid, path)
     return None
@@ -214,7 +216,7 @@ def supervisor_pid(var: ClusterDirectory) -> int | None:
     returned. This ensures that nodes started later run this installation's code. Running nodes are
     not affected.
     """
-    pid = lock_holder(var.supervisor_lock_file)
+    pid = file_lock_holder_pid(var.supervisor_lock_file)
     command = command_line(pid) if pid else []
     if b"cluster.local.supervisor" in command and os.fsencode(sys.executable) not in command:
         process = Process(pid or 0, var.root.resolve())
@@ -226,7 +228,7 @@ def supervisor_pid(var: ClusterDirectory) -> int | None:
 
 def running_processes(var: ClusterDirectory) -> dict[str, Process]:
     """Return the cluster's processes by name, including nodes no longer in the cluster file."""
-    names = sorted({*var.names_with_pid_file(), *var.node_names()})
+    names = sorted({*var.process_names_with_pid_file(), *var.node_names()})
     return {name: process for name in names if (process := find(var, name)) is not None}
 
 
@@ -234,10 +236,10 @@ def node_command(var: ClusterDirectory, node: str) -> list[str]:
     """Return the command line that runs a node of a local cluster."""
     files = ("--cluster-file", str(var.cluster_file.resolve()))
     secret = ("--secret-file", str(var.secret_file.resolve()))
-    return [*python_command("kvnode", "run"), *files, *secret, *_node_arguments(var, node)]
+    return [*python_command("kvnode", "run"), *files, *secret, *_node_command_arguments(var, node)]
 
 
-def recoverable_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
+def recoverable_damaged_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
     """Return the node's old databases whose records can be recovered, or () if that is unknown.
 
     When a node considers its database corrupt, it moves the files into a ``damaged-*`` directory.
@@ -248,7 +250,7 @@ def recoverable_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
         return ()
     try:
         completed = subprocess.run(  # noqa: S603 (this interpreter and paths of VAR)
-            storage_command(var, [node], var.cluster_file, "--find-aside"),
+            storage_tool_command_line(var, [node], var.cluster_file, "--find-aside"),
             check=False,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -259,11 +261,11 @@ def recoverable_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
         return ()
 
 
-def storage_command(
+def storage_tool_command_line(
     var: ClusterDirectory, nodes: Iterable[str], cluster_file: Path, *options: str
 ) -> list[str]:
     """Return the ``kvnode.storage`` command line that creates or inspects nodes' databases."""
-    node_arguments = [word for node in nodes for word in _node_arguments(var, node)]
+    node_arguments = [word for node in nodes for word in _node_command_arguments(var, node)]
     files = ("--cluster-file", str(cluster_file.resolve()))
     return [*python_command("kvnode.storage", *options), *files, *node_arguments]
 
@@ -273,8 +275,8 @@ def python_command(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
-def _node_arguments(var: ClusterDirectory, node: str) -> list[str]:
-    return ["--node", node, "--directory", str(var.process_identifying_path(node))]
+def _node_command_arguments(var: ClusterDirectory, node: str) -> list[str]:
+    return ["--node", node, "--directory", str(var.path_in_process_command_line(node))]
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:

@@ -31,13 +31,13 @@ from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, interruptible
 from cluster.local import processes
-from cluster.local.processes import Process, storage_command
+from cluster.local.processes import Process, storage_tool_command_line
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import format_list
 from kvnode.views.nodes import Readiness
 
 #: The reason shown for a process that has not responded yet.
-NO_RESPONSE_YET: Final = "no response yet"
+NO_RESPONSE_YET_MESSAGE: Final = "no response yet"
 _POLL_INTERVAL_S: Final = 0.05
 #: On a busy machine, Python can take many seconds to start.
 _SPAWN_TIMEOUT_S: Final = 60.0
@@ -47,17 +47,17 @@ _PROBE_TIMEOUT_S: Final = 2.0
 _PROGRESS_REPORT_INTERVAL_S: Final = 10.0
 #: Until a process first responds, it counts as progressing whenever it has used this much more CPU
 #: time.
-_CPU_TIME_PER_PROGRESS_STEP_S: Final = 0.25
+_CPU_TIME_COUNTED_AS_PROGRESS_S: Final = 0.25
 #: Once a starting process has used this much CPU time, further CPU use no longer counts as startup
 #: progress, because the process is probably in an endless loop.
-_STARTUP_CPU_MAX_S: Final = 120.0
+_STARTUP_CPU_TIME_MAX_S: Final = 120.0
 #: The spinner and the space after it.
 _SPINNER_WIDTH: Final = 2
 _NUMBER_OR_TIME_PATTERN: Final = re.compile(r"[\d.:TZ-]+")
 #: How long an operator has to run the printed commands on another host.
 _REMOTE_START_TIMEOUT_S: Final = 3600.0
 #: The interval between checks for nodes that can never become ready.
-_NEVER_READY_CHECK_INTERVAL_S: Final = 3.0
+_STUCK_STARTUP_CHECK_INTERVAL_S: Final = 3.0
 
 
 @dataclass(slots=True)
@@ -67,17 +67,17 @@ class StartingProcess:
     id: str
     #: None if it runs on another host.
     process: Process | None
-    log: Path
+    log_path: Path
     #: Length of the log before this start.
     log_start_offset: int
     #: Queries the process's readiness, with a timeout in seconds. Raises NoResponse.
-    probe: Callable[[float], Readiness]
+    readiness_probe: Callable[[float], Readiness]
     #: Why the process does not serve yet; None once it does.
-    unready_reason: str | None = NO_RESPONSE_YET
+    unready_reason: str | None = NO_RESPONSE_YET_MESSAGE
     #: Whether the node responds but is not a member of its region.
-    is_non_member: bool = False
+    is_not_cluster_member: bool = False
 
-    def progress_markers(self) -> set[str]:
+    def startup_state_fingerprints(self) -> set[str]:
         """Return strings that describe the process's startup state.
 
         The caller compares them between polls. A new string means that the startup is progressing.
@@ -85,24 +85,26 @@ class StartingProcess:
         if self.process is None:
             return {f"{self.id} {self.unready_reason}"}
         line = _NUMBER_OR_TIME_PATTERN.sub(
-            "", processes.last_log_message(self.log, self.log_start_offset)
+            "", processes.last_log_message(self.log_path, self.log_start_offset)
         )
         signs = {f"{self.id} {self.unready_reason}", f"{self.id} logs {line}"}
-        if self.unready_reason == NO_RESPONSE_YET:
-            used_s = min(self.process.cpu_s(), _STARTUP_CPU_MAX_S)
-            signs.add(f"{self.id} has used {used_s // _CPU_TIME_PER_PROGRESS_STEP_S}")
+        if self.unready_reason == NO_RESPONSE_YET_MESSAGE:
+            used_s = min(self.process.cpu_time_s(), _STARTUP_CPU_TIME_MAX_S)
+            signs.add(f"{self.id} has used {used_s // _CPU_TIME_COUNTED_AS_PROGRESS_S}")
         return signs
 
     def poll_readiness(self) -> None:
         """Poll the process's readiness, and store it. Raises CommandError if it has exited."""
         if self.process and not self.process.is_alive():
-            reason = processes.exit_reason(self.log, self.log_start_offset, "it logged nothing")
-            raise CommandError(f"{self.id} exited during startup: {reason} (log {self.log})")
+            reason = processes.exit_reason(
+                self.log_path, self.log_start_offset, "it logged nothing"
+            )
+            raise CommandError(f"{self.id} exited during startup: {reason} (log {self.log_path})")
         try:
-            readiness = self.probe(_PROBE_TIMEOUT_S)
+            readiness = self.readiness_probe(_PROBE_TIMEOUT_S)
         except NoResponse:
             return
-        self.is_non_member = not readiness.is_active_member
+        self.is_not_cluster_member = not readiness.is_active_member
         self.unready_reason = (
             None if readiness.ready else ", ".join(readiness.reasons) or "not ready"
         )
@@ -121,7 +123,7 @@ def initialise_nodes(
     log = var.log_file(names[0])
     logged_bytes = log_size(log)
     # Starting a process takes far longer than creating a database, so one process creates all.
-    process = processes.spawn(storage_command(var, names, cluster_file, *options), log)
+    process = processes.spawn(storage_tool_command_line(var, names, cluster_file, *options), log)
     try:
         process.wait()
     finally:
@@ -147,9 +149,9 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
         # A new supervisor starts every process that has a pid file, so correct these files first. A
         # power cut leaves stale ones, and they are missing if VAR/run was removed.
         running = processes.running_processes(var)
-        for name in {*var.names_with_pid_file()} - {*running}:
+        for name in {*var.process_names_with_pid_file()} - {*running}:
             var.pid_file(name).unlink()
-        for name in {*running} - {*var.names_with_pid_file()}:
+        for name in {*running} - {*var.process_names_with_pid_file()}:
             var.pid_file(name).write_text(f"{running[name].pid}\n", encoding="ascii")
     waiting, started = list(names), dict[str, Process]()
     for name in waiting:
@@ -174,7 +176,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
             # On a full disk the pid file stays empty, and the node is found by its database lock.
             recorded_pid = processes.read_pid_file(var, name)
             process = (
-                Process(recorded_pid, var.process_identifying_path(name))
+                Process(recorded_pid, var.path_in_process_command_line(name))
                 if recorded_pid
                 else processes.find(var, name)
             )
@@ -220,7 +222,7 @@ def wait_until_ready(
     deadline_s, report_at_s, check_at_s = (
         now_s + timeout_s,
         now_s + _PROGRESS_REPORT_INTERVAL_S,
-        now_s + _NEVER_READY_CHECK_INTERVAL_S,
+        now_s + _STUCK_STARTUP_CHECK_INTERVAL_S,
     )
     with console.status("starting") as line:
         while True:
@@ -229,11 +231,15 @@ def wait_until_ready(
             pending = [
                 process
                 for process in pending
-                if process.unready_reason and (wait_for_membership or not process.is_non_member)
+                if process.unready_reason
+                and (wait_for_membership or not process.is_not_cluster_member)
             ]
             now_s = time.monotonic()
             if extend_on_progress and (
-                new := {sign for process in pending for sign in process.progress_markers()} - seen
+                new := {
+                    sign for process in pending for sign in process.startup_state_fingerprints()
+                }
+                - seen
             ):
                 seen |= new
                 deadline_s = now_s + timeout_s
@@ -250,9 +256,9 @@ def wait_until_ready(
                 report_at_s = now_s + _PROGRESS_REPORT_INTERVAL_S
                 console.print(message, markup=False, highlight=False, soft_wrap=True)
             if now_s >= check_at_s and all(
-                process.unready_reason != NO_RESPONSE_YET for process in pending
+                process.unready_reason != NO_RESPONSE_YET_MESSAGE for process in pending
             ):
-                check_at_s = now_s + _NEVER_READY_CHECK_INTERVAL_S
+                check_at_s = now_s + _STUCK_STARTUP_CHECK_INTERVAL_S
                 if why_never_ready := find_never_ready_reason():
                     raise CommandError(
                         f"{why_never_ready}. The processes that this command had started were "

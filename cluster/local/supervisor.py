@@ -42,7 +42,7 @@ from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.system import TERMINATION_SIGNALS, node_signals_blocked
-from kvnode.topology.settings import EDGE
+from kvnode.topology.settings import LOAD_BALANCER_NAME
 
 #: The first restart delay. It doubles up to the maximum, and is reset once the process has run for
 #: longer than that maximum.
@@ -62,9 +62,9 @@ class Supervisor:
     """Starts child processes, and restarts them after a delay if they exit."""
 
     #: Returns the names of the processes that should run now.
-    names_to_run: Callable[[], Collection[str]]
+    process_names_to_run: Callable[[], Collection[str]]
     #: Starts or adopts a process, given its name and how its predecessor exited.
-    start: Callable[[str, str], SupervisedProcess]
+    start_process: Callable[[str, str], SupervisedProcess]
     #: Whether the supervisor keeps running when no process is wanted.
     keeps_running_when_idle: bool = True
     _running: dict[str, SupervisedProcess] = field(default_factory=dict)
@@ -93,18 +93,22 @@ class Supervisor:
         while True:
             self._wakeup.clear()
             self._reap_exited_processes()
-            wanted = () if self._is_stopping else self.names_to_run()
+            wanted = () if self._is_stopping else self.process_names_to_run()
             self._start_due_processes(wanted)
             if not self._running and (
                 self._is_stopping or not (wanted or self.keeps_running_when_idle)
             ):
                 return int(self._any_failed_while_stopping)
-            if not wanted and not self.keeps_running_when_idle and list(self._running) == [EDGE]:
+            if (
+                not wanted
+                and not self.keeps_running_when_idle
+                and list(self._running) == [LOAD_BALANCER_NAME]
+            ):
                 # All nodes have exited and the load balancer's pid file is gone, perhaps with
                 # VAR/run.
-                self._running[EDGE].send_signal(signal.SIGTERM)
+                self._running[LOAD_BALANCER_NAME].send_signal(signal.SIGTERM)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._wakeup.wait(), self._next_timeout_s(wanted))
+                await asyncio.wait_for(self._wakeup.wait(), self._time_until_next_check_s(wanted))
 
     def _forward_signal(self, number: int, stops: bool) -> None:
         self._is_stopping |= stops
@@ -148,13 +152,13 @@ class Supervisor:
             if name in self._running or self._restart_at_s.get(name, 0.0) > time.monotonic():
                 continue
             try:
-                self._running[name] = self.start(name, self._last_exit_status.get(name, ""))
+                self._running[name] = self.start_process(name, self._last_exit_status.get(name, ""))
             except (OSError, CommandError, ConfigError) as error:
                 # Retry: memory or a disk may become available.
                 print(f"cannot start {name}: {error}", file=sys.stderr, flush=True)
                 self._schedule_restart(name, str(error))
 
-    def _next_timeout_s(self, wanted: Collection[str]) -> float | None:
+    def _time_until_next_check_s(self, wanted: Collection[str]) -> float | None:
         """Return how long to wait for a signal, or None to wait indefinitely."""
         due_s = [self._restart_at_s[name] for name in wanted if name not in self._running]
         delays_s = [max(0.0, due_s - time.monotonic()) for due_s in due_s]
@@ -174,7 +178,7 @@ def restart_log_line(name: str, exit_status: str) -> str:
     return f"{json.dumps(event)}\n"
 
 
-def _start_or_adopt(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProcess:
+def _find_or_start_process(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProcess:
     """Start a process of a local cluster, and write its pid file. A running process is reused."""
     if (existing := processes.find(var, name)) is not None:
         return existing
@@ -182,11 +186,11 @@ def _start_or_adopt(var: ClusterDirectory, name: str, last_exit: str) -> Supervi
     if last_exit:
         with suppress(OSError), log.open("a", encoding="utf-8") as file:
             file.write(restart_log_line(name, last_exit))
-    if name == EDGE:
+    if name == LOAD_BALANCER_NAME:
         # Imported on demand, because it is slow to import and few clusters use it.
-        from cluster.local.balancer import edge_command  # noqa: PLC0415
+        from cluster.local.balancer import load_balancer_command  # noqa: PLC0415
 
-        child = processes.spawn(edge_command(var), log)
+        child = processes.spawn(load_balancer_command(var), log)
     else:
         with node_signals_blocked():
             child = processes.spawn(processes.node_command(var, name), log)
@@ -221,14 +225,14 @@ def supervise(var: ClusterDirectory, *, keeps_running_when_idle: bool) -> int:
 
         return asyncio.run(
             Supervisor(
-                var.names_with_pid_file,
-                partial(_start_or_adopt, var),
+                var.process_names_with_pid_file,
+                partial(_find_or_start_process, var),
                 keeps_running_when_idle=keeps_running_when_idle,
             ).run(acquire_lock)
         )
 
 
-def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
+def supervise_host_nodes(file: Path, directory: Path, config: Path | None = None) -> int:
     """Supervise a host's nodes, and return the exit code.
 
     If the host has only one node, that node replaces this process (``exec``).

@@ -25,16 +25,16 @@ from cluster.errors import CommandError
 from cluster.local import processes
 from cluster.local.processes import ProcessInaccessible
 from kvnode.config.commands import quote_path
-from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
+from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
 from kvnode.views.cluster import (
     LoadBalancerView,
     NodeState,
     NodeView,
-    gone_regions,
     node_view_from_status,
+    regions_declared_gone,
 )
 from kvnode.views.doctor import ReplicasByPartition, diagnose
-from kvnode.views.findings import Finding, Severity, describe, make_finding
+from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
 
@@ -63,8 +63,8 @@ def query_nodes(
             views = [
                 replace(view, status=full_statuses.get(view.node.id, view.status)) for view in views
             ]
-    ids, gone = members_by_region(views), gone_regions(views)
-    return [_refine_with_peer_reports(view, views, ids, gone) for view in views]
+    ids, gone = members_by_region(views), regions_declared_gone(views)
+    return [_correct_node_state_from_peers(view, views, ids, gone) for view in views]
 
 
 def _nodes_with_newest_ring(views: Sequence[NodeView]) -> list[NodeSettings]:
@@ -90,7 +90,7 @@ def _query_node(
     except NoResponse as error:
         reasons.append(error)
         name, reason = node.id, str(error)
-        trouble = findings.connection_finding(node, error.__cause__)
+        trouble = findings.diagnose_connection_error(node, error.__cause__)
         if isinstance(error, AccessDenied):
             trouble = make_finding("barred", name, why=error.reason)
         elif isinstance(error, WrongCluster):
@@ -112,7 +112,7 @@ def _query_node(
     return node_view_from_status(node, status, process)
 
 
-def _refine_with_peer_reports(
+def _correct_node_state_from_peers(
     view: NodeView,
     views: Sequence[NodeView],
     members: Mapping[str, Sequence[str]],
@@ -159,9 +159,9 @@ def members_by_region(views: Sequence[NodeView]) -> dict[str, list[str]]:
     return {region: layout.ids for region, layout in newest.items()}
 
 
-def members_missing_from_file(nodes: Sequence[NodeView]) -> list[str]:
+def members_not_in_cluster_file(nodes: Sequence[NodeView]) -> list[str]:
     """Return the ids of cluster members that joined after the cluster file was written."""
-    names, gone = {view.node.id for view in nodes}, gone_regions(nodes)
+    names, gone = {view.node.id for view in nodes}, regions_declared_gone(nodes)
     return [
         name
         for region, ids in members_by_region(nodes).items()
@@ -220,7 +220,7 @@ def _load_balancer_findings(
         yield edge.problem
     elif skipped:
         severity = Severity.WARNING if edge.nodes_in_rotation else Severity.CRITICAL
-        yield make_finding("edge-skips", EDGE, severity=severity, others=skipped)
+        yield make_finding("edge-skips", LOAD_BALANCER_NAME, severity=severity, others=skipped)
 
 
 def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
@@ -241,7 +241,7 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
     is_served = any(view.state is NodeState.READY for view in views)
     for view in views:
         name = view.node.id
-        if recoverable := processes.recoverable_databases(var, name):
+        if recoverable := processes.recoverable_damaged_databases(var, name):
             severity = None if is_served else Severity.CRITICAL
             yield make_finding("recoverable", name, severity=severity, directory=list(recoverable))
         elif old := [
@@ -251,7 +251,7 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
             yield make_finding("aside", name, directory=list(map(str, old)))
 
 
-def never_ready_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
+def explain_stuck_startup(var: ClusterDirectory, settings: ClusterSettings) -> str:
     """Explain why the running nodes can never become ready, and how to fix that.
 
     Returns "" if they may still become ready.
@@ -279,5 +279,10 @@ def _message_of_first_finding_with_code(
     var: ClusterDirectory, findings: Iterable[Finding], code: str
 ) -> str:
     return next(
-        (str(describe(finding, var)) for finding in findings if finding.code.startswith(code)), ""
+        (
+            str(describe_finding(finding, var))
+            for finding in findings
+            if finding.code.startswith(code)
+        ),
+        "",
     )

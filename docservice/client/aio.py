@@ -48,7 +48,8 @@ class AsyncClient(ClientCore):
         )
         #: The event loop on which this client is open.
         self._loop: asyncio.AbstractEventLoop | None = None
-        #: The generator that closes the transport when it is finalized (``_hold_transport_open``).
+        #: The generator that closes the transport when it is finalized
+        #: (``_auto_closing_transport``).
         self._transport_closer: AsyncGenerator[HttpTransport, None] | None = None
         self._transport: HttpTransport
         self._is_closed = False
@@ -85,7 +86,7 @@ class AsyncClient(ClientCore):
                 "this client is open on another event loop; close it there first, or create a "
                 "client for each loop (docservice.client.Client may be used from any thread)"
             )
-        self._transport_closer = _hold_transport_open(self._create_transport)
+        self._transport_closer = _auto_closing_transport(self._create_transport)
         self._transport = await anext(self._transport_closer)
         self._loop = loop
         return self._transport
@@ -114,7 +115,7 @@ class AsyncClient(ClientCore):
             raise errors.exceptions[0] from None
 
 
-async def _hold_transport_open(
+async def _auto_closing_transport(
     connect: "Callable[[], HttpTransport]",
 ) -> "AsyncGenerator[HttpTransport, None]":
     """Yield a new HTTP transport, and close it when this generator is finalized.

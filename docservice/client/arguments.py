@@ -38,14 +38,18 @@ _TOKEN_PATTERN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 #: The region of all servers if the caller names none.
 _DEFAULT_REGION: Final = "default"
 #: Pairs of types and the code that converts them to a string, for the message of a TypeError.
-_TEXT_CONVERSION_HINTS: Final = (
+_STR_CONVERSION_HINTS_BY_TYPE: Final = (
     ((bytes, bytearray), "{}.decode()"),
     ((memoryview,), "bytes({}).decode()"),
     ((date, time), "{}.isoformat()"),
     ((Mapping, list, tuple), "json.dumps({})"),
 )
 #: For each argument that takes many values, the corresponding field of a single document.
-_DOCUMENT_FIELD_BY_ARGUMENT: Final = {"documents": "content", "document_ids": "id", "keys": "key"}
+_DOCUMENT_FIELD_BY_BULK_ARGUMENT: Final = {
+    "documents": "content",
+    "document_ids": "id",
+    "keys": "key",
+}
 
 
 def text(value: object, name: str) -> str:
@@ -53,7 +57,7 @@ def text(value: object, name: str) -> str:
     if type(value) is not str:
         if not isinstance(value, str):
             raise wrong(
-                value, name, expected="str", conversion=_suggest_text_conversion(value, name)
+                value, name, expected="str", conversion=_suggest_conversion_to_str(value, name)
             )
         # A subclass, such as an escaped string, may convert itself to other characters.
         value = str.__str__(value)
@@ -70,7 +74,7 @@ def content(value: object) -> str | bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):
-        conversion = _suggest_text_conversion(value, "content")
+        conversion = _suggest_conversion_to_str(value, "content")
         raise wrong(value, "content", expected="str or bytes", conversion=conversion)
     return text(value, "content")
 
@@ -203,7 +207,7 @@ def many(values: object, name: str, single: str) -> None:
         single: The non-bulk method that the error message suggests.
     """
     is_single = isinstance(values, str | bytes | bytearray | memoryview) or (
-        isinstance(values, Mapping) and _DOCUMENT_FIELD_BY_ARGUMENT[name] in values
+        isinstance(values, Mapping) and _DOCUMENT_FIELD_BY_BULK_ARGUMENT[name] in values
     )
     if is_single or not isinstance(values, Iterable):
         raise wrong(
@@ -262,7 +266,7 @@ def wrong(value: object, name: str, expected: str, conversion: str = "") -> Type
     return TypeError(f"{name} must be {expected}, not {found}{advice}")
 
 
-def _suggest_text_conversion(value: object, name: str) -> str:
+def _suggest_conversion_to_str(value: object, name: str) -> str:
     """Suggest code that converts the argument to a string, such as ``content.decode()``.
 
     The suggestion goes into a TypeError's message. It is empty if there is no sensible conversion.
@@ -276,6 +280,7 @@ def _suggest_text_conversion(value: object, name: str) -> str:
     if isinstance(value, Enum):
         return f"{name}.value" if isinstance(value.value, str) else f"{name}.name"
     form = next(
-        (form for kinds, form in _TEXT_CONVERSION_HINTS if isinstance(value, kinds)), "str({})"
+        (form for kinds, form in _STR_CONVERSION_HINTS_BY_TYPE if isinstance(value, kinds)),
+        "str({})",
     )
     return form.format(name)

@@ -78,7 +78,7 @@ class TokenSource(ABC):
         with STATE_LOCK:
             if self._header is None and not self._is_token_call_running():
                 self._start_token_call()
-        return await self._await_new_header(within_s)
+        return await self._await_new_auth_header(within_s)
 
     async def replace(self, refused: str, within_s: float) -> Bearer | None:
         """Renew the token after a server rejected it.
@@ -97,7 +97,7 @@ class TokenSource(ABC):
                     self._start_token_call()
                 is_pending = self._header == refused
             if is_pending:
-                await self._await_new_header(within_s)
+                await self._await_new_auth_header(within_s)
         return self._header if self._header != refused else None
 
     def _reload_token_file(self, path: Path) -> None:
@@ -105,13 +105,13 @@ class TokenSource(ABC):
         with suppress(OSError, ValueError):
             self._header = _read_token_file(path)
 
-    async def _await_new_header(self, within_s: float) -> Bearer:
+    async def _await_new_auth_header(self, within_s: float) -> Bearer:
         header = await self._wait_for_token_call(within_s)
         if header is None:
             raise NoAnswer(f"the token function took longer than {within_s:.3g} s", "not_applied")
         return header
 
-    def _use_token(self, token: object) -> Bearer:
+    def _validate_and_cache_token(self, token: object) -> Bearer:
         """Validate the result of the user's token function, and cache it as the current header."""
         self._header = _to_bearer_header(token, "the token that the function returned")
         return self._header
@@ -122,7 +122,10 @@ class TokenSource(ABC):
 
     @abstractmethod
     def _start_token_call(self) -> None:
-        """Run the user's token function in the background, and pass its token to ``_use_token``."""
+        """Run the user's token function in the background.
+
+        Pass the token that it returns to ``_validate_and_cache_token``.
+        """
 
     @abstractmethod
     async def _wait_for_token_call(self, within_s: float) -> Bearer | None:

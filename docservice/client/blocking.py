@@ -39,9 +39,9 @@ CONNECTION_IDLE_S_MAX: Final = 15.0
 _RECEIVE_BUFFER_BYTES: Final = 64 * 1024
 #: How far a socket's timeout may exceed the time until the deadline. With this tolerance, most
 #: operations can keep the current timeout, which saves a system call.
-_TIMEOUT_SLACK_S: Final = 0.005
+_SOCKET_TIMEOUT_TOLERANCE_S: Final = 0.005
 #: The longest socket timeout. It must fit into the 32-bit millisecond argument of poll().
-_TIMEOUT_S_MAX: Final = 1_000_000.0
+_SOCKET_TIMEOUT_S_MAX: Final = 1_000_000.0
 
 
 class TransportClosed(Exception):
@@ -83,8 +83,8 @@ class _Connection:
 
     def update_socket_timeout(self) -> None:
         left_s = _remaining_s(self.deadline_s)
-        if not left_s <= self._timeout_s <= left_s + _TIMEOUT_SLACK_S:
-            self._timeout_s = left_s + _TIMEOUT_SLACK_S / 2
+        if not left_s <= self._timeout_s <= left_s + _SOCKET_TIMEOUT_TOLERANCE_S:
+            self._timeout_s = left_s + _SOCKET_TIMEOUT_TOLERANCE_S / 2
             self.socket.settimeout(self._timeout_s)
 
     def interrupt(self) -> None:
@@ -95,7 +95,7 @@ class _Connection:
             duplicate.shutdown(socket.SHUT_RDWR)
 
 
-class _Server:
+class _ServerConnectionPool:
     """The address of one server, and its connection pool."""
 
     def __init__(self, url: str, lock: "threading.RLock") -> None:
@@ -146,7 +146,7 @@ class BlockingTransport:
         self._connections_max = connections_max or float("inf")
         self._tls_context = trust
         self._lock = threading.RLock()
-        self._servers: dict[str, _Server] = {}
+        self._servers: dict[str, _ServerConnectionPool] = {}
         self._busy_connections: set[_Connection] = set()
         self._closed_event = threading.Event()
 
@@ -175,7 +175,7 @@ class BlockingTransport:
 
     def sleep(self, seconds: float) -> None:
         """Sleep, or raise TransportClosed as soon as the transport is closed."""
-        if self._closed_event.wait(min(seconds, _TIMEOUT_S_MAX)):
+        if self._closed_event.wait(min(seconds, _SOCKET_TIMEOUT_S_MAX)):
             raise TransportClosed
 
     async def send(
@@ -187,10 +187,12 @@ class BlockingTransport:
         NoAnswer or TransportClosed.
         """
         started_s = monotonic()
-        server = self._servers.get(url) or self._servers.setdefault(url, _Server(url, self._lock))
+        server = self._servers.get(url) or self._servers.setdefault(
+            url, _ServerConnectionPool(url, self._lock)
+        )
         data = server.encode(request, headers)
         connect_s = request.connect_timeout_s or timeout_s
-        connection, keeps_alive = self._acquire_slot(server, started_s, connect_s), False
+        connection, keeps_alive = self._acquire_connection_slot(server, started_s, connect_s), False
         try:
             if connection is None:
                 connection = self._connect(server, started_s, connect_s)
@@ -210,11 +212,11 @@ class BlockingTransport:
                 raise sockets.response_timeout_error(url, timeout_s) from error
             raise sockets.broken_connection_error(url, error) from error
         finally:
-            self._release_slot(server, connection, keeps_alive)
+            self._release_connection_slot(server, connection, keeps_alive)
         return response
 
-    def _acquire_slot(
-        self, server: _Server, started_s: float, timeout_s: float
+    def _acquire_connection_slot(
+        self, server: _ServerConnectionPool, started_s: float, timeout_s: float
     ) -> _Connection | None:
         """Wait until the server is below its connection limit, and reserve a connection slot.
 
@@ -222,7 +224,7 @@ class BlockingTransport:
         """
         with self._lock:
             if server.active_count >= self._connections_max or server.waiters:
-                self._wait_for_slot(server, started_s, timeout_s)
+                self._wait_for_connection_slot(server, started_s, timeout_s)
             if self._closed_event.is_set():
                 raise TransportClosed
             server.active_count += 1
@@ -234,7 +236,9 @@ class BlockingTransport:
                 connection.socket.close()
         return None
 
-    def _wait_for_slot(self, server: _Server, started_s: float, timeout_s: float) -> None:
+    def _wait_for_connection_slot(
+        self, server: _ServerConnectionPool, started_s: float, timeout_s: float
+    ) -> None:
         """Wait for a connection slot in FIFO order, so that a busy thread cannot starve others."""
         ticket = object()
         server.waiters.append(ticket)
@@ -244,15 +248,15 @@ class BlockingTransport:
             return self._closed_event.is_set() or (is_free and server.waiters[0] is ticket)
 
         try:
-            left_s = min(started_s + timeout_s - monotonic(), _TIMEOUT_S_MAX)
+            left_s = min(started_s + timeout_s - monotonic(), _SOCKET_TIMEOUT_S_MAX)
             if not server.slot_freed.wait_for(can_proceed, left_s):
                 raise sockets.connect_timeout_error(server.url, timeout_s)
         finally:
             server.waiters.remove(ticket)
             server.slot_freed.notify_all()
 
-    def _release_slot(
-        self, server: _Server, connection: _Connection | None, keeps_alive: bool
+    def _release_connection_slot(
+        self, server: _ServerConnectionPool, connection: _Connection | None, keeps_alive: bool
     ) -> None:
         with self._lock:
             server.active_count -= 1
@@ -269,7 +273,9 @@ class BlockingTransport:
             if now_s - server.idle_connections[0].idle_since_s > CONNECTION_IDLE_S_MAX:
                 server.idle_connections.pop(0).socket.close()
 
-    def _connect(self, server: _Server, started_s: float, timeout_s: float) -> _Connection:
+    def _connect(
+        self, server: _ServerConnectionPool, started_s: float, timeout_s: float
+    ) -> _Connection:
         """Open a connection to a server. Raises NoAnswer if that fails; nothing was sent then."""
         deadline_s = started_s + timeout_s
         try:
@@ -289,7 +295,7 @@ class BlockingTransport:
         return connection
 
     def _tls_handshake(
-        self, server: _Server, tcp_socket: socket.socket, deadline_s: float
+        self, server: _ServerConnectionPool, tcp_socket: socket.socket, deadline_s: float
     ) -> socket.socket:
         import ssl  # noqa: PLC0415 (slow to import, and not needed without TLS)
 
@@ -343,4 +349,4 @@ def _remaining_s(deadline_s: float) -> float:
     left_s = deadline_s - monotonic()
     if left_s <= 0:
         raise TimeoutError
-    return min(left_s, _TIMEOUT_S_MAX)
+    return min(left_s, _SOCKET_TIMEOUT_S_MAX)

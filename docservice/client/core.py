@@ -123,7 +123,7 @@ class ClientCore(ABC):
         #: a document's id from its idempotency key.
         self._routing: Routing | None = None
         self._deadline_s = arguments.number(options.get("deadline_s", 10.0), "deadline_s")
-        self._default_how = _how_or_default(options.get("how"), How())
+        self._default_how = _consistency_or_default(options.get("how"), How())
         self._retrying = arguments.instance(
             options.get("retrying", Retrying()), "retrying", Retrying
         )
@@ -223,7 +223,7 @@ class ClientCore(ABC):
         """
         document = NewDocument(content, ttl_seconds, key, media_type, attributes)
         operation = wire.creating(document, InvalidHeader)
-        return cast("CreatedDocument", await self._run_single(operation, how))
+        return cast("CreatedDocument", await self._run_single_operation(operation, how))
 
     async def get(
         self,
@@ -238,7 +238,9 @@ class ClientCore(ABC):
             NotFound, Deleted: The document does not exist, or no longer exists.
             SteleError: Any other error of ``docservice.client.errors``.
         """
-        return cast("Document", await self._run_single(wire.about("get", document_id, key), how))
+        return cast(
+            "Document", await self._run_single_operation(wire.about("get", document_id, key), how)
+        )
 
     async def delete(
         self,
@@ -269,7 +271,7 @@ class ClientCore(ABC):
             SteleError: Any other error of ``docservice.client.errors``.
         """
         operation = wire.with_erase_flag(wire.about("delete", document_id, key), erase)
-        await self._run_single(operation, how, wire.etag_in(if_match))
+        await self._run_single_operation(operation, how, wire.etag_in(if_match))
 
     async def take(
         self, document_id: str | UUID | None = None, *, key: str | None = None
@@ -284,13 +286,17 @@ class ClientCore(ABC):
             TakeOutcomeUnknown: The document may have been erased without being returned.
             SteleError: Any other error; nothing was taken.
         """
-        return cast("Document", await self._run_single(wire.about("take", document_id, key), None))
+        return cast(
+            "Document", await self._run_single_operation(wire.about("take", document_id, key), None)
+        )
 
-    async def _run_single(
+    async def _run_single_operation(
         self, operation: Operation, how: How | None, if_match: str | None = None
     ) -> Result:
         response = await self._send_with_retries(
-            wire.single_request(operation, _how_or_default(how, self._default_how), if_match)
+            wire.single_request(
+                operation, _consistency_or_default(how, self._default_how), if_match
+            )
         )
         found = wire.result_in(response, operation)
         if (session := self._session.get()) is not None and found[1]:
@@ -318,7 +324,7 @@ class ClientCore(ABC):
 
         After each bulk request, ``progress`` is called with the number of documents in it.
         """
-        return await self._run_many(wire.creates(documents), progress, concurrency, how)
+        return await self._run_bulk_operations(wire.creates(documents), progress, concurrency, how)
 
     async def get_many(
         self,
@@ -334,7 +340,7 @@ class ClientCore(ABC):
         Returns a document or an error for each, in order.
         """
         gets = wire.on_documents("get", document_ids, keys)
-        return await self._run_many(gets, progress, concurrency, how)
+        return await self._run_bulk_operations(gets, progress, concurrency, how)
 
     async def delete_many(
         self,
@@ -348,9 +354,9 @@ class ClientCore(ABC):
     ) -> list[SteleError | None]:
         """Delete documents by id or by key. Returns None or an error for each."""
         deletes = wire.on_documents("delete", document_ids, keys, erase)
-        return await self._run_many(deletes, progress, concurrency, how)
+        return await self._run_bulk_operations(deletes, progress, concurrency, how)
 
-    async def _run_many(
+    async def _run_bulk_operations(
         self,
         operations: Iterator[Operation | SteleError],
         progress: Progress | None,
@@ -360,7 +366,7 @@ class ClientCore(ABC):
         """Run operations in bulk requests, and return a result or an error for each."""
         arguments.callback(progress, "progress")
         concurrency = arguments.whole(concurrency, "concurrency", low=1)
-        how = _how_or_default(how, self._default_how)
+        how = _consistency_or_default(how, self._default_how)
         results: dict[int, list[Result]] = {}
         session = self._session.get()
         # An explicit session keeps a token for every document, which needs smaller batches. That
@@ -464,7 +470,7 @@ class ClientCore(ABC):
         maybe_applied = False
         untrusted = 0
         previous: SteleError | None = None
-        id_low_bits = self._document_id_low_bits(request)
+        id_low_bits = self._partition_bits_of_document_id(request)
         for retry in count():
             endpoint, ready_in_s = self._endpoints.choose(self._now(), tried, id_low_bits)
             if ready_in_s and self._now() + ready_in_s < deadline_s:
@@ -499,7 +505,7 @@ class ClientCore(ABC):
                     raise error from failure.__cause__
         raise AssertionError("unreachable: the retry loop returns or raises")
 
-    def _document_id_low_bits(self, request: Request) -> int | None:
+    def _partition_bits_of_document_id(self, request: Request) -> int | None:
         """Return the last 16 bits of the requested document's id, which select its partition.
 
         Returns None for a bulk request, or if no server has sent routing information yet.
@@ -658,5 +664,5 @@ def _encoded_size(batch: Iterable[Operation | SteleError]) -> int:
     return len(msgspec.json.encode([item for item in batch if not isinstance(item, SteleError)]))
 
 
-def _how_or_default(given: How | None, default: How) -> How:
+def _consistency_or_default(given: How | None, default: How) -> How:
     return default if given is None else arguments.instance(given, "how", How)

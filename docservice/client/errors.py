@@ -98,7 +98,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 #: Each entry has the status, the code, flags and the title of a problem. "retryable" means that the
 #: unchanged request may succeed later, and "unknown" that it may have taken effect. The indented
 #: description is served at ``/problems/CODE``.
-_PROBLEM_TABLE: Final = """
+_ERROR_CATALOGUE_TEXT: Final = """
 400 malformed-request: The request is not valid HTTP
     The bytes are not valid HTTP/1.1 (RFC 9112), or are ambiguous, for example because they have two
     different lengths. The connection was closed and nothing was done.
@@ -235,7 +235,9 @@ _PROBLEM_TABLE: Final = """
     Try another node. An operator must remove other files from the disk, or enlarge it; deleting
     documents frees no space at first. Reads still work, and so do deletes until the disk is full.
 """
-_PROBLEM_ROW_PATTERN: Final = re.compile(r"(\d+) ([a-z-]+)(?: \((.+)\))?: (.+)\n((?:    .+\n)+)")
+_ERROR_CATALOGUE_ENTRY_PATTERN: Final = re.compile(
+    r"(\d+) ([a-z-]+)(?: \((.+)\))?: (.+)\n((?:    .+\n)+)"
+)
 #: The status, title and standard description of each error, by error code.
 CATALOGUE: Final[Mapping[str, Problem]] = {
     code: Problem(
@@ -246,7 +248,9 @@ CATALOGUE: Final[Mapping[str, Problem]] = {
         retryable="retryable" in marks,
         outcome="unknown" if "unknown" in marks else "not_applied",
     )
-    for status, code, marks, title, text in _PROBLEM_ROW_PATTERN.findall(_PROBLEM_TABLE)
+    for status, code, marks, title, text in _ERROR_CATALOGUE_ENTRY_PATTERN.findall(
+        _ERROR_CATALOGUE_TEXT
+    )
 }
 
 

@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-_HEADER_PATTERN: Final = re.compile(
+_ROUTING_HEADER_PATTERN: Final = re.compile(
     r"partitions=([0-9a-f]+); salt=((?:[0-9a-f]{2}){1,64}); prefix=((?:[0-9a-f]{2})*)(?:;|$)"
 )
 
@@ -48,7 +48,7 @@ class Routing(msgspec.Struct, frozen=True):
 
 def parse_routing(header: str) -> Routing | None:
     """Parse a Stele-Routing header. Returns None if it is invalid."""
-    found = _HEADER_PATTERN.match(header)
+    found = _ROUTING_HEADER_PATTERN.match(header)
     if found is None:
         return None
     bitmap, salt, prefix = found.groups()

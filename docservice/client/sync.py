@@ -155,7 +155,7 @@ class _BlockingTokenSource(TokenSource):
         token = self._token_function()
         if isinstance(token, Awaitable):
             token = self._event_loop().run_until_complete(token)
-        return self._use_token(token)
+        return self._validate_and_cache_token(token)
 
     def _event_loop(self) -> "AbstractEventLoop":
         import asyncio  # noqa: PLC0415 (slow to import, and only an async function needs it)

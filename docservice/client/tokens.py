@@ -39,4 +39,4 @@ class Tokens(TokenSource):
         assert function is not None
         # A synchronous function may block, and must not stall other requests.
         token = function() if iscoroutinefunction(function) else await asyncio.to_thread(function)
-        return self._use_token(await token if isawaitable(token) else token)
+        return self._validate_and_cache_token(await token if isawaitable(token) else token)

@@ -66,15 +66,15 @@ BULK_OPERATIONS: Final = 200
 BULK_REQUEST_BYTES_MAX: Final = 1_000_000
 #: Text whose JSON encoding is longer than this is sent as base64, because JSON escapes can make
 #: text six times as long. The value is the base64 size of the largest possible content.
-_JSON_TEXT_BYTES_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
-_RANDOM_KEY_BYTES: Final = 16
+_JSON_BYTES_BEFORE_BASE64_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
+_RANDOM_IDEMPOTENCY_KEY_BYTES: Final = 16
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
 _JSON_HEADERS: Final = {"Content-Type": "application/json"}
 _PROXY_REJECTION_MESSAGE: Final = "a proxy in front of the server rejected the request"
 #: The errors for statuses from a proxy, which come without a problem body.
-_PROXY_ERRORS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
+_PROXY_ERRORS_BY_HTTP_STATUS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
     401: (Unauthorized, _PROXY_REJECTION_MESSAGE),
     403: (ScopeMissing, _PROXY_REJECTION_MESSAGE),
     413: (
@@ -184,8 +184,8 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
             report an invalid key differently in single and bulk requests.
     """
     ttl_seconds = document.ttl_seconds
-    content = _content_fields(document.content)
-    key = document.key or token_hex(_RANDOM_KEY_BYTES)
+    content = _content_as_json_fields(document.content)
+    key = document.key or token_hex(_RANDOM_IDEMPOTENCY_KEY_BYTES)
     _check_key(key, refused)
     operation: Operation = {"op": "create", **content, "idempotency_key": key}
     if document.attributes:
@@ -201,7 +201,7 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     return operation
 
 
-def _content_fields(content: str | bytes) -> dict[str, str]:
+def _content_as_json_fields(content: str | bytes) -> dict[str, str]:
     """Encode content as JSON fields: text if possible, else base64. Raises ContentTooLarge."""
     if isinstance(content, str) and len(content) <= CONTENT_BYTES_MAX:
         return {"content": content}
@@ -213,7 +213,7 @@ def _content_fields(content: str | bytes) -> dict[str, str]:
             f"no cluster accepts more than {arguments.CONTENT_BYTES_MAX:,}",
         )
     if isinstance(content, str):
-        if len(msgspec.json.encode(content)) <= _JSON_TEXT_BYTES_MAX:
+        if len(msgspec.json.encode(content)) <= _JSON_BYTES_BEFORE_BASE64_MAX:
             return {"content": content}
     elif len(data) <= CONTENT_BYTES_MAX:
         # Older nodes accept only text.
@@ -299,11 +299,11 @@ def _build_operations(
     before anything is sent. The validation calls ``check``, which defaults to ``build``.
     """
     if isinstance(given, Sequence):
-        deque(_map_returning_errors(check or build, given), maxlen=0)
-    return _map_returning_errors(build, given)
+        deque(_map_with_errors_as_values(check or build, given), maxlen=0)
+    return _map_with_errors_as_values(build, given)
 
 
-def _map_returning_errors(
+def _map_with_errors_as_values(
     function: Callable[[T], R], given: Iterable[T]
 ) -> Iterator[R | SteleError]:
     for number, item in enumerate(given, 1):
@@ -405,7 +405,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     return Request(
         method="POST" if name == "take" else name.upper(),
         target=path + _query_string(how, *parameters),
-        document_ids=(_id_or_key_placeholder(operation),),
+        document_ids=(_document_name_in_session(operation),),
         headers=headers,
         document_id=document_id,
         key=key,
@@ -432,7 +432,7 @@ def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
     return tuple(
         name
         for item in operations
-        if not isinstance(item, SteleError) and (name := _id_or_key_placeholder(item))
+        if not isinstance(item, SteleError) and (name := _document_name_in_session(item))
     )
 
 
@@ -441,7 +441,7 @@ def key_of(operation: Operation) -> str | None:
     return operation.get("key") or operation.get("idempotency_key")
 
 
-def _id_or_key_placeholder(operation: Operation) -> str:
+def _document_name_in_session(operation: Operation) -> str:
     return operation.get("id") or (name_of(operation["key"]) if "key" in operation else "")
 
 
@@ -449,10 +449,12 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
     """Decode the response to a single request. Returns the result and the document's id."""
     if operation["op"] == "delete":
         if answer.status != 204 and "stele-acks" not in answer.headers:
-            raise _not_stele_error(answer, f"a delete returned status {answer.status} and not 204")
+            raise _non_stele_response_error(
+                answer, f"a delete returned status {answer.status} and not 204"
+            )
         # This is the id of a document that was named by its key.
         located = answer.headers.get("content-location", "").rpartition("/")[2]
-        return None, located or _id_or_key_placeholder(operation)
+        return None, located or _document_name_in_session(operation)
     if operation["op"] != "create":
         try:
             found = _decode_body(answer, _DocumentBody).to_document()
@@ -476,12 +478,12 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
     """
     results = _decode_body(answer, _BulkResponse).results
     if len(results) != len(operations):
-        raise _not_stele_error(
+        raise _non_stele_response_error(
             answer,
             f"expected {len(operations)} results in the bulk response, but got {len(results)}",
         )
     return [
-        (_decode_result(result), (result.document or result).id or _id_or_key_placeholder(item))
+        (_decode_result(result), (result.document or result).id or _document_name_in_session(item))
         for result, item in zip(results, operations, strict=True)
     ]
 
@@ -507,8 +509,8 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
     elif answer.status >= 500 or answer.status in {408, 429}:
         # This comes from a load balancer in front of the server.
         error = NoAnswer(f"status {answer.status} from a proxy in front of the server", "unknown")
-    elif answer.status in _PROXY_ERRORS:
-        error = refusal(*_PROXY_ERRORS[answer.status])
+    elif answer.status in _PROXY_ERRORS_BY_HTTP_STATUS:
+        error = refusal(*_PROXY_ERRORS_BY_HTTP_STATUS[answer.status])
     elif "location" in answer.headers:
         error = NotStele(
             f"status {answer.status} redirects to {answer.headers['location']}; the client does "
@@ -574,7 +576,7 @@ def _decode_body(answer: Answer, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(answer.body, type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise _not_stele_error(answer, str(error)) from error
+        raise _non_stele_response_error(answer, str(error)) from error
 
 
 def _decode_problem(answer: Answer) -> Problem | None:
@@ -587,7 +589,7 @@ def _decode_problem(answer: Answer) -> Problem | None:
         return None
 
 
-def _not_stele_error(answer: Answer, detail: str) -> NotStele:
+def _non_stele_response_error(answer: Answer, detail: str) -> NotStele:
     error = NotStele(f"the response is not from a document API: {detail}")
     if answer.maybe_applied:
         error.outcome = "unknown"

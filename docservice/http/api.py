@@ -55,12 +55,18 @@ from docservice.http.replies import (
     DOCUMENTS_ROUTE,
     OBJECT_ROUTE,
     TAKE_BY_KEY_ROUTE,
-    TAKE_SUFFIX,
+    TAKE_PATH_SUFFIX,
     Reply,
     ReplyWriter,
 )
 from docservice.http.routing import RoutingHints
-from docservice.http.server.messages import ClientGone, Exchange, Headers, Request, RequestRefused
+from docservice.http.server.messages import (
+    ClientGone,
+    Headers,
+    HttpExchange,
+    Request,
+    RequestRefused,
+)
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.ports import Clock
@@ -73,14 +79,14 @@ from kvnode.work import await_callback
 _ID_OFFSET_IN_PATH: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
 #: How many parsed query strings are cached. Clients use only a few different ones.
-_QUERY_CACHE_SIZE: Final = 256
+_PARSED_QUERY_CACHE_SIZE: Final = 256
 
 #: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
 #: need no token.
 CallerOrError = Caller | Exception | None
 
 
-class FastPathMiss(msgspec.Struct):
+class LocalReadMiss(msgspec.Struct):
     """The parsed options and the deadline of a GET that must fall back to a normal read.
 
     ``LocalReads`` creates this object if it cannot serve the GET from this node's database. The
@@ -111,7 +117,7 @@ class DocumentApi:
             replies, secure=service.anonymous_caller is None, content_bytes_max=content_bytes_max
         )
         #: Converts a query string to read and write quorums, and caches the result.
-        self.parse_quorums = lru_cache(_QUERY_CACHE_SIZE)(self._parse_quorums_uncached)
+        self.parse_quorums = lru_cache(_PARSED_QUERY_CACHE_SIZE)(self._parse_quorums_uncached)
         self._object_api = ObjectApi(service, replies, self.parse_quorums, clock)
         self.create_api = CreateApi(
             service,
@@ -125,12 +131,12 @@ class DocumentApi:
 
     async def respond(
         self,
-        exchange: Exchange,
+        exchange: HttpExchange,
         route: str,
         path: str,
         query: str,
         caller: CallerOrError,
-        fast_path_miss: FastPathMiss | None = None,
+        fast_path_miss: LocalReadMiss | None = None,
     ) -> Reply | None:
         """Serve a request for any route. Returns None if the client has disconnected.
 
@@ -154,7 +160,7 @@ class DocumentApi:
                 )
                 if route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE:
                     reply = await self._serve_read_or_delete(
-                        request, caller.documents, session, path, query, fast_path_miss
+                        request, caller.document_service, session, path, query, fast_path_miss
                     )
                 elif route is BULK_ROUTE:
                     reply = await self._serve_bulk(exchange, caller, session, query)
@@ -172,7 +178,7 @@ class DocumentApi:
             return None
         except Exception as error:  # noqa: BLE001 (see rule 2)
             reply = replies.error_response(error, headers, session)
-        account = caller.account if isinstance(caller, Caller) else None
+        account = caller.quota_account if isinstance(caller, Caller) else None
         return replies.finalize(reply, route, request, account)
 
     async def _serve_read_or_delete(
@@ -182,7 +188,7 @@ class DocumentApi:
         session: Session,
         path: str,
         query: str,
-        fast_path_miss: FastPathMiss | None,
+        fast_path_miss: LocalReadMiss | None,
     ) -> Reply:
         """Read or delete a document, by the id in the path or by the key in the query."""
         method, headers, replies = request.method, request.headers, self.replies
@@ -209,7 +215,9 @@ class DocumentApi:
         is_local = found is not None
         if found is None:
             found = await documents.read(document_id, options, deadline_s, session)
-        if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(headers, found.create):
+        if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
+            headers, found.stored_document
+        ):
             reply = replies.not_modified_response(found, session, by_key=by_key)
         else:
             reply = replies.document_response(document_id, found, session, by_key=by_key)
@@ -247,7 +255,7 @@ class DocumentApi:
 
         Erasing can't be undone, so the whole request is validated first.
         """
-        headers, documents, replies = request.headers, caller.documents, self.replies
+        headers, documents, replies = request.headers, caller.document_service, self.replies
         if request.method != "POST":
             raise method_not_allowed(request.method, "POST")
         self._service.require_scope(caller, Scope.READ)
@@ -256,7 +264,7 @@ class DocumentApi:
             key, query = split_key_from_query(query)
             document_id = documents.id_of_key(key)
         else:
-            document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_SUFFIX)])
+            document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_PATH_SUFFIX)])
         if query:
             raise rejection_with_advice(
                 "invalid-query",
@@ -281,7 +289,7 @@ class DocumentApi:
         )
 
     async def _serve_bulk(
-        self, exchange: Exchange, caller: Caller, session: Session, query: str
+        self, exchange: HttpExchange, caller: Caller, session: Session, query: str
     ) -> Reply:
         method, headers = exchange.request.method, exchange.request.headers
         if method != "POST":
@@ -300,8 +308,8 @@ class DocumentApi:
             partial(exchange.read_body, BULK_BYTES_MAX, cost=estimate_bulk_memory_bytes)
         )
         operations = self._body_reader.decode_bulk(body)
-        if caller.account is not None:
-            caller.account.charge(len(body), requests=max(0, len(operations) - 1))
+        if caller.quota_account is not None:
+            caller.quota_account.charge(len(body), requests=max(0, len(operations) - 1))
         deadline_s, get_log_fields = (
             self._now_s() + effective_timeout_ms / 1000,
             partial(request_log_fields, headers, None),
@@ -311,7 +319,7 @@ class DocumentApi:
         )
         reply = self.replies.bulk_response(await self._bulk_runner.run(operations, bulk), session)
         reply.used_native_core = (
-            self.replies.body_writer.uses_native_core and not bulk.used_python_path
+            self.replies.body_writer.uses_native_core and not bulk.missed_fast_path
         )
         return reply
 

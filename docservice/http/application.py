@@ -28,9 +28,9 @@ from docservice.http.replies import (
     route_of,
 )
 from docservice.http.server.messages import (
-    Exchange,
     HandlerResult,
     Headers,
+    HttpExchange,
     Request,
     RequestRefused,
 )
@@ -65,7 +65,7 @@ _MULTI_SCOPE_ROUTES: Final = (BULK_ROUTE, TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE)
 class DocumentApplication:
     """Connects the HTTP server to the document API: routes, authenticates and counts requests."""
 
-    header_names: tuple[str, ...] = HEADER_NAMES
+    used_header_names: tuple[str, ...] = HEADER_NAMES
 
     def __init__(
         self,
@@ -84,7 +84,8 @@ class DocumentApplication:
         self._should_sample, self._traces = tracer.should_sample, RequestTraces(tracer)
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
-        #: Returns the result of ``_split_target`` for the most common targets, and else None.
+        #: Returns the result of ``_split_route_path_and_query`` for the most common targets, and
+        #: else None.
         self._split_natively: Callable[[str], tuple[str, str, str] | None] = lambda _: None
         if native.core is not None:
             self._split_natively = partial(
@@ -96,10 +97,12 @@ class DocumentApplication:
                 service, service.local_replica, self._api, self._traces, metrics
             )
 
-    def respond(self, exchange: Exchange, header_suffix: bytes) -> HandlerResult[Reply]:
+    def respond(self, exchange: HttpExchange, header_suffix: bytes) -> HandlerResult[Reply]:
         """Route, authenticate and serve a request, using a fast path where possible."""
         request = exchange.request
-        route, path, query = self._split_natively(request.target) or _split_target(request.target)
+        route, path, query = self._split_natively(request.target) or _split_route_path_and_query(
+            request.target
+        )
         method, caller = request.method, self._anonymous_caller
         if route not in _DOCUMENT_ROUTES or (method == "OPTIONS" and self._is_preflight(request)):
             caller = None
@@ -127,12 +130,14 @@ class DocumentApplication:
             cors.preflight_header_lines(request.method, request.headers)
         )
 
-    def _authenticate_and_check_quota(self, exchange: Exchange, route: str) -> CallerOrError:
+    def _authenticate_and_check_quota(self, exchange: HttpExchange, route: str) -> CallerOrError:
         request = exchange.request
         scope = None if route in _MULTI_SCOPE_ROUTES else _SCOPE_BY_METHOD.get(request.method)
         address = partial(self._proxies.client_address, exchange)
         try:
-            return self._service.admit(bearer_token(request.headers), scope, address)
+            return self._service.authorize_and_charge_quota(
+                bearer_token(request.headers), scope, address
+            )
         except Exception as error:  # noqa: BLE001 (the API responds with it, and logs it if unexpected)
             return error
 
@@ -142,7 +147,9 @@ class DocumentApplication:
         reply.route = route_of(target.partition("?")[0]) if target else UNMATCHED_ROUTE
         return reply
 
-    def observe(self, request: Request | None, response: Reply, started_s: float) -> None:
+    def record_response_metrics(
+        self, request: Request | None, response: Reply, started_s: float
+    ) -> None:
         """Add a response to the metrics, and record a trace span if it was slow or a 5xx error."""
         seconds, status = self._now_s() - started_s, response.status
         method = request.method if request and request.method in METHODS else OTHER_METHOD_LABEL
@@ -156,7 +163,7 @@ class DocumentApplication:
             self._local_reads.flush_metrics()
 
 
-def _split_target(target: str) -> tuple[str, str, str]:
+def _split_route_path_and_query(target: str) -> tuple[str, str, str]:
     """Return the route, the path and the query string of a request target."""
     path, _, query = target.partition("?")
     if not path.startswith("/"):

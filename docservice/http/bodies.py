@@ -37,7 +37,7 @@ from docservice.http.problems import Problem, quote_safely, rejection_with_advic
 from docservice.http.server.messages import RequestRefused
 from kvnode import native
 from kvnode.attributes import NO_ATTRIBUTES, Attributes, decode_attributes
-from kvnode.record import CONTENT_BYTES_MAX, NEVER_MS, V1_CONTENT_BYTES_MAX, Create
+from kvnode.record import CONTENT_BYTES_MAX, NEVER_EXPIRES_MS, V1_CONTENT_BYTES_MAX, Create
 from kvnode.topology.ids import format_document_id
 
 T = TypeVar("T")
@@ -50,22 +50,22 @@ _JSON_ESCAPE_SEQUENCE_BYTES: Final = 6
 #: The size limit of a bulk request's body.
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
 #: The maximum number of operations in one bulk request.
-OPERATIONS_MAX: Final = 1000
+BULK_OPERATIONS_MAX: Final = 1000
 #: The maximum nesting depth of objects and arrays.
 JSON_DEPTH_MAX: Final = 100
 _DUPLICATE_FIELD_MESSAGE: Final = "An object has the same field twice"
-_DECODER_MESSAGE_LENGTH_MAX: Final = 160
+_DECODE_ERROR_LENGTH_MAX: Final = 160
 #: The number of JSON strings in an operation's tag, such as ``"op": "get"``.
-_JSON_STRINGS_IN_OP_FIELD: Final = 2
+_JSON_STRING_COUNT_OF_OPERATION_TAG: Final = 2
 
-_CONTENT_LIMIT_TEXT: Final = (
+_CONTENT_SIZE_LIMIT_DESCRIPTION: Final = (
     f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
 )
 _Content = Annotated[
     str,
     Meta(
         description="Stored byte for byte. In UTF-8, or after base64 decoding, "
-        f"at most {_CONTENT_LIMIT_TEXT}.",
+        f"at most {_CONTENT_SIZE_LIMIT_DESCRIPTION}.",
         # The limit is in bytes, which JSON Schema can't express. The service enforces it.
         extra_json_schema={"maxLength": 4 * -(-CONTENT_BYTES_MAX // 3)},
     ),
@@ -81,7 +81,7 @@ _TtlSeconds = Annotated[
 #: A key's length limits for the OpenAPI schema, which counts characters. The real limit is in
 #: bytes, and ``is_key`` enforces it.
 _KEY_SCHEMA: Final = {"minLength": 1, "maxLength": KEY_LENGTH_MAX}
-_Key = Annotated[
+_IdempotencyKey = Annotated[
     str,
     Meta(
         description=f"{KEY_RULE}. A create repeated with its key gets the first response again.",
@@ -91,7 +91,7 @@ _Key = Annotated[
 _EraseFlag = Annotated[
     bool, Meta(description="Drop the content at once, so it cannot be recovered.")
 ]
-_Id = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
+_DocumentIdString = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
 _LookupKey = Annotated[
     str,
     Meta(
@@ -106,7 +106,7 @@ class CreateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     content: _Content
     ttl_seconds: _TtlSeconds | UnsetType | None = UNSET
-    idempotency_key: _Key | UnsetType | None = UNSET
+    idempotency_key: _IdempotencyKey | UnsetType | None = UNSET
     encoding: _Encoding | UnsetType | None = UNSET
     attributes: Attributes | UnsetType | None = UNSET
 
@@ -125,7 +125,7 @@ class _RawAttributes(msgspec.Struct):
 
 
 class _IdOrKeyOperation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op"):
-    id: _Id | UnsetType | None = UNSET
+    id: _DocumentIdString | UnsetType | None = UNSET
     key: _LookupKey | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
@@ -150,7 +150,9 @@ Operation = CreateOperation | GetOperation | DeleteOperation
 class BulkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of POST /documents/_bulk."""
 
-    operations: Annotated[list[Operation], Meta(extra_json_schema={"maxItems": OPERATIONS_MAX})]
+    operations: Annotated[
+        list[Operation], Meta(extra_json_schema={"maxItems": BULK_OPERATIONS_MAX})
+    ]
 
 
 class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -165,7 +167,7 @@ class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 #: How many formatted timestamps (whole seconds) are cached. Formatting one takes a microsecond.
 _TIMESTAMP_CACHE_SIZE: Final = 4096
 
-_Time = Annotated[
+_UtcTimestampString = Annotated[
     str, Meta(description="UTC, with milliseconds.", extra_json_schema={"format": "date-time"})
 ]
 _ExpiryTime = Annotated[
@@ -181,12 +183,12 @@ _Checksum = Annotated[str, Meta(description="SHA-256 of the content's bytes.")]
 class Document(msgspec.Struct, frozen=True, kw_only=True):
     """A live document with its content: the response to a read."""
 
-    id: _Id
+    id: _DocumentIdString
     content: str
     encoding: _Encoding | UnsetType = UNSET
     attributes: Attributes | UnsetType = UNSET
     status: Literal["ACTIVE"]
-    created_at: _Time
+    created_at: _UtcTimestampString
     delete_at: _ExpiryTime
     checksum: _Checksum
 
@@ -194,12 +196,12 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The response to a create. ``Prefer: return=representation`` adds the content."""
 
-    id: _Id
+    id: _DocumentIdString
     content: str | UnsetType = UNSET
     encoding: _Encoding | UnsetType = UNSET
     attributes: Attributes | UnsetType = UNSET
     status: Literal["ACTIVE"]
-    created_at: _Time
+    created_at: _UtcTimestampString
     delete_at: _ExpiryTime
     checksum: _Checksum
 
@@ -210,9 +212,9 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     #: The status that the same operation would have had as a separate request.
     status: int
     #: Set for a create (status 201) and for a delete by key (status 204).
-    id: _Id | UnsetType = UNSET
+    id: _DocumentIdString | UnsetType = UNSET
     #: This field and the next two are set for a create.
-    created_at: _Time | UnsetType = UNSET
+    created_at: _UtcTimestampString | UnsetType = UNSET
     delete_at: _ExpiryTime | UnsetType = UNSET
     checksum: _Checksum | UnsetType = UNSET
     #: True if an earlier request with the same key had created the document.
@@ -315,7 +317,7 @@ def metadata_fields(document_id: bytes, create: Create) -> dict[str, Any]:
     return {
         "id": format_document_id(document_id),
         "created_at": _format_time(create.created_at_ms),
-        "delete_at": None if expires_at_ms == NEVER_MS else _format_time(expires_at_ms),
+        "delete_at": None if expires_at_ms == NEVER_EXPIRES_MS else _format_time(expires_at_ms),
         "checksum": create.checksum.hex(),
     }
 
@@ -360,10 +362,10 @@ class BodyReader:
         given = _decode_or_reject(
             self._bulk_decoder, body, len(body), diagnostics.explain_invalid_bulk
         ).operations
-        if len(given) > OPERATIONS_MAX:
+        if len(given) > BULK_OPERATIONS_MAX:
             raise RequestRefused(
                 "body-too-large",
-                f"The request has {len(given):,} operations; send at most {OPERATIONS_MAX:,}",
+                f"The request has {len(given):,} operations; send at most {BULK_OPERATIONS_MAX:,}",
             )
         operations: list[Operation | RequestRefused] = []
         # The first string is the key "operations".
@@ -380,7 +382,7 @@ class BodyReader:
                 strings += self._count_json_strings(bytes(raw))
             else:
                 operations.append(operation)
-                strings += _expected_string_count(operation, raw)
+                strings += _expected_json_string_count(operation, raw)
         if strings != self._count_json_strings(body):
             named = (diagnostics.explain_duplicate_field(bytes(raw)) for raw in given)
             raise rejection_with_advice(
@@ -394,7 +396,7 @@ def _validate_create_request(request: CreateRequest, body: bytes, strings: int) 
 
     ``strings`` is the number of JSON strings in the body.
     """
-    if strings != _expected_string_count(request, body) - _JSON_STRINGS_IN_OP_FIELD:
+    if strings != _expected_json_string_count(request, body) - _JSON_STRING_COUNT_OF_OPERATION_TAG:
         raise rejection_with_advice(
             "malformed-json", diagnostics.explain_duplicate_field(body) or _DUPLICATE_FIELD_MESSAGE
         )
@@ -422,7 +424,7 @@ def _decode_or_reject(
         if cause := _describe_syntax_error(bytes(part), length):
             raise rejection_with_advice("malformed-json", cause) from None
         # The decoder's message may contain a field name that the client has chosen.
-        message = quote_safely(str(error), _DECODER_MESSAGE_LENGTH_MAX)[1:-1]
+        message = quote_safely(str(error), _DECODE_ERROR_LENGTH_MAX)[1:-1]
         detail = explain(bytes(part)) or f"{message}; see /docs for the fields"
         raise RequestRefused("invalid-document", detail) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -444,7 +446,7 @@ def _describe_syntax_error(part: bytes, length: int) -> str:
             if _nesting_depth(value) > JSON_DEPTH_MAX
             else ""
         )
-    except _RepeatedField:
+    except _DuplicateFieldError:
         return diagnostics.explain_duplicate_field(part) or _DUPLICATE_FIELD_MESSAGE
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         return diagnostics.explain_encoding_error(part) or str(error)
@@ -456,14 +458,14 @@ def _nesting_depth(value: object) -> int:
     return 1 + max(map(_nesting_depth, inner), default=0) if isinstance(inner, list) else 0
 
 
-class _RepeatedField(Exception):
+class _DuplicateFieldError(Exception):
     """An object has the same field twice."""
 
 
 def _dict_without_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    """Build a dict from a JSON object's members. Raises _RepeatedField."""
+    """Build a dict from a JSON object's members. Raises _DuplicateFieldError."""
     if len(fields := dict(pairs)) < len(pairs):
-        raise _RepeatedField
+        raise _DuplicateFieldError
     return fields
 
 
@@ -473,13 +475,19 @@ def _require_valid_key(key: object) -> None:
         raise ValueError(f"Expected a key of {KEY_RULE}")
 
 
-def _expected_string_count(operation: Operation | CreateRequest, raw: bytes | msgspec.Raw) -> int:
+def _expected_json_string_count(
+    operation: Operation | CreateRequest, raw: bytes | msgspec.Raw
+) -> int:
     """Return how many strings an operation's JSON should contain, including field names.
 
     If the actual JSON contains more strings, it has a duplicate field.
     """
     given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
-    count = _JSON_STRINGS_IN_OP_FIELD + len(given) + sum(isinstance(value, str) for value in given)
+    count = (
+        _JSON_STRING_COUNT_OF_OPERATION_TAG
+        + len(given)
+        + sum(isinstance(value, str) for value in given)
+    )
     if isinstance(operation, CreateRequest) and operation.attributes:
         # The struct does not distinguish a null attribute from an omitted one.
         attributes = msgspec.json.decode(raw, type=_RawAttributes).attributes

@@ -23,10 +23,10 @@ import msgspec
 from msgspec import UNSET
 
 from docservice.consistency import Quorums
-from docservice.documents import DocumentService, Found
+from docservice.documents import DocumentService, FoundDocument
 from docservice.events import GetLogFields
 from docservice.http.bodies import (
-    OPERATIONS_MAX,
+    BULK_OPERATIONS_MAX,
     BulkResult,
     CreateOperation,
     DeleteOperation,
@@ -52,12 +52,12 @@ from kvnode.work import run_concurrently
 CONCURRENT_OPERATIONS_MAX: Final = 256
 #: The limit on content in flight, assuming that every document has the maximum size.
 IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
-#: The limit on the total size of the documents in one response. It fits OPERATIONS_MAX documents of
-#: the default maximum size, even if every byte is escaped in JSON.
+#: The limit on the total size of the documents in one response. It fits BULK_OPERATIONS_MAX
+#: documents of the default maximum size, even if every byte is escaped in JSON.
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Results up to this size are covered by the memory reserved for the request. Only the content of
 #: documents makes them larger.
-SMALL_RESULT_BYTES_MAX: Final = 512
+RESULT_WITHOUT_DOCUMENT_BYTES_MAX: Final = 512
 #: The JSON size of a short operation, used to estimate how many operations a body contains.
 _OPERATION_JSON_BYTES_MIN: Final = 50
 #: The estimated memory needed to execute one operation.
@@ -88,10 +88,10 @@ class BulkRequest(msgspec.Struct):
     reserve_memory: Callable[[int], bool]
     has_errors: bool = False
     #: The size of the documents in the results so far.
-    document_bytes: int = 0
+    returned_document_bytes: int = 0
     #: Whether any operation missed the fast paths, which are successful creates and reads from this
     #: node's own database.
-    used_python_path: bool = False
+    missed_fast_path: bool = False
 
 
 class BulkRunner:
@@ -124,7 +124,7 @@ class BulkRunner:
                 )
                 # If the client has disconnected, the remaining operations are not started.
                 if free_slots > 0 and at < len(operations) and request.reserve_memory(0):
-                    group = _next_operation_group(
+                    group = _next_batchable_operations(
                         operations[at : at + min(free_slots, BATCH_RECORDS_MAX)]
                     )
                     running = self._execute_and_encode_group(group, request)
@@ -166,8 +166,8 @@ class BulkRunner:
             return await self._execute_creates(operations, request)
         if isinstance(first, GetOperation):
             return await self._execute_gets(operations, request)
-        request.used_python_path = True
-        documents = request.caller.documents
+        request.missed_fast_path = True
+        documents = request.caller.document_service
         document_id = _target_document_id(first, documents)
         await documents.delete(
             document_id,
@@ -183,15 +183,15 @@ class BulkRunner:
         self, operations: Sequence[Any], request: BulkRequest
     ) -> Sequence[_OperationResult]:
         documents, session, options = (
-            request.caller.documents,
+            request.caller.document_service,
             request.session,
             request.quorums.read,
         )
         encode = self._replies.body_writer.encode_document
 
-        def encode_found(document_id: DocumentId, found: Found) -> bytes:
-            result = b'{"status":200,"document":%b}' % encode(document_id, found.create)
-            request.document_bytes += len(result)
+        def encode_found(document_id: DocumentId, found: FoundDocument) -> bytes:
+            result = b'{"status":200,"document":%b}' % encode(document_id, found.stored_document)
+            request.returned_document_bytes += len(result)
             _raise_if_response_full(request)
             return result
 
@@ -223,7 +223,7 @@ class BulkRunner:
                     results.append(error)
                     continue
                 if found is None:
-                    request.used_python_path = True
+                    request.missed_fast_path = True
                     yield read(document_id)
 
         remote_results = iter(await run_concurrently(read_locally_or_yield()))
@@ -240,7 +240,7 @@ class BulkRunner:
                 invalid.append((at, error))
         encode = self._replies.body_writer.encode_bulk_create_result
         results: list[_OperationResult] = []
-        for created in await request.caller.documents.create_all(
+        for created in await request.caller.document_service.create_all(
             wanted,
             request.quorums.write,
             request.deadline_s,
@@ -250,10 +250,10 @@ class BulkRunner:
             if isinstance(created, StoreError):
                 results.append(created)
             elif created.replayed:
-                fields = metadata_fields(created.document_id, created.create)
+                fields = metadata_fields(created.document_id, created.stored_document)
                 results.append(BulkResult(status=201, replayed=True, **fields))
             else:
-                results.append(encode(created.document_id, created.create))
+                results.append(encode(created.document_id, created.stored_document))
         for at, rejected in invalid:
             results.insert(at, rejected)
         return results
@@ -262,22 +262,22 @@ class BulkRunner:
         """Encode one operation's result or error as JSON."""
         if isinstance(result, BulkResult | bytes):
             result_json = encode_json(result) if isinstance(result, BulkResult) else result
-            if len(result_json) <= SMALL_RESULT_BYTES_MAX or request.reserve_memory(
+            if len(result_json) <= RESULT_WITHOUT_DOCUMENT_BYTES_MAX or request.reserve_memory(
                 len(result_json)
             ):
                 return result_json
             result = RequestRefused("short-of-memory")
-        request.has_errors = request.used_python_path = True
+        request.has_errors = request.missed_fast_path = True
         problem = self._replies.build_problem(result, request.headers)
         return encode_json(BulkResult(status=problem.status, problem=problem))
 
 
 def _raise_if_response_full(request: BulkRequest) -> None:
-    if request.document_bytes > RESPONSE_BYTES_MAX:
+    if request.returned_document_bytes > RESPONSE_BYTES_MAX:
         raise RequestRefused("response-full")
 
 
-def _next_operation_group(
+def _next_batchable_operations(
     operations: Sequence[Operation | RequestRefused],
 ) -> Sequence[Operation | RequestRefused]:
     """Return the operations at the start of the list that can run together as one task.
@@ -319,7 +319,7 @@ def estimate_bulk_memory_bytes(length: int) -> int:
     """
     return (
         3 * length
-        + min(OPERATIONS_MAX, length // _OPERATION_JSON_BYTES_MIN) * _OPERATION_MEMORY_BYTES
+        + min(BULK_OPERATIONS_MAX, length // _OPERATION_JSON_BYTES_MIN) * _OPERATION_MEMORY_BYTES
     )
 
 

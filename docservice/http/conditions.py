@@ -32,7 +32,7 @@ from docservice.http.server.messages import Headers, RequestRefused
 from kvnode.record import Create
 
 #: Returns whether a request may proceed, given the document or None if there is none.
-Condition = Callable[[Create | None], bool]
+PreconditionCheck = Callable[[Create | None], bool]
 
 #: The names of the headers that make a request conditional.
 CONDITIONAL_HEADERS: Final = frozenset(
@@ -43,7 +43,7 @@ _ENTITY_TAG_REGEX = r'(?:W/)?"[\x21\x23-\x7e\x80-\uffff]*"'
 _ENTITY_TAG_LIST_PATTERN = re.compile(
     rf"[ \t,]*{_ENTITY_TAG_REGEX}(?:[ \t]*,[ \t,]*{_ENTITY_TAG_REGEX})*[ \t,]*"
 )
-_ENTITY_TAG_FINDER = re.compile(r'(?:W/)?"[^"]*"')
+_ETAG_SEARCH_PATTERN = re.compile(r'(?:W/)?"[^"]*"')
 _WILDCARD: Final = "*"
 _TIME_OF_DAY_PATTERN = r"[0-9]{2}:[0-9]{2}:[0-9]{2}"
 #: The current form of an HTTP date, and the two obsolete ones that servers must still accept.
@@ -59,7 +59,7 @@ def etag_of(create: Create) -> str:
     return f'"{create.checksum.hex()}"'
 
 
-def parse_delete_condition(headers: Headers) -> Condition | None:
+def parse_delete_condition(headers: Headers) -> PreconditionCheck | None:
     """Parse the preconditions of a delete, or return None if it has none. Raises RequestRefused."""
     precondition = _parse_match_condition(headers, strict=True)
     if IF_NONE_MATCH not in headers:
@@ -89,7 +89,7 @@ def is_not_modified(headers: Headers, create: Create) -> bool:
     )
 
 
-def _parse_match_condition(headers: Headers, *, strict: bool) -> Condition | None:
+def _parse_match_condition(headers: Headers, *, strict: bool) -> PreconditionCheck | None:
     """Build a predicate from If-Match, or else If-Unmodified-Since. None if both are absent."""
     if IF_MATCH in headers:
         tags = _parse_etags(headers, IF_MATCH, strict=strict)
@@ -113,7 +113,7 @@ def _parse_etags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
     if value.strip() == _WILDCARD:
         return (_WILDCARD,)
     if _ENTITY_TAG_LIST_PATTERN.fullmatch(value):
-        return _ENTITY_TAG_FINDER.findall(value)
+        return _ETAG_SEARCH_PATTERN.findall(value)
     if strict:
         raise RequestRefused(
             "invalid-header",

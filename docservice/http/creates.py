@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from docservice.consistency import Quorums
-from docservice.documents import Created
+from docservice.documents import CreateSuccess
 from docservice.http.bodies import (
     SMALL_CREATE_BODY_BYTES_MAX,
     BodyReader,
@@ -34,7 +34,7 @@ from docservice.http.headers import (
 from docservice.http.objects import CONTENT_COPIES_IN_MEMORY
 from docservice.http.replies import DOCUMENTS_ROUTE, Reply, ReplyWriter
 from docservice.http.routing import RoutingHints
-from docservice.http.server.messages import ClientGone, Exchange, Request, RequestRefused
+from docservice.http.server.messages import ClientGone, HttpExchange, Request, RequestRefused
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.ports import Clock
@@ -71,7 +71,7 @@ class CreateApi:
         self._timeout_ms_max = timeout_ms_max
         self._body_bytes_max = create_body_bytes_max(service.documents.content_bytes_max)
 
-    def respond(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
+    def respond(self, exchange: HttpExchange, caller: Caller, query: str, done: _OnReply) -> None:
         """Serve a POST /documents request, and pass the response to the callback ``done``."""
         request, replies, session = exchange.request, self.replies, None
         headers, body = request.headers, request.body
@@ -84,7 +84,7 @@ class CreateApi:
             require_json_body(headers)
             if ACCEPT in headers:
                 require_json_accepted(headers)
-            call = _CreateCall(
+            call = _CreateRequestState(
                 self,
                 request,
                 caller,
@@ -99,7 +99,7 @@ class CreateApi:
             )
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
             reply = replies.error_response(error, headers, session)
-            done(replies.finalize(reply, DOCUMENTS_ROUTE, request, caller.account))
+            done(replies.finalize(reply, DOCUMENTS_ROUTE, request, caller.quota_account))
             return
         if type(body) is bytes and len(body) <= SMALL_CREATE_BODY_BYTES_MAX:
             call.on_body(body)
@@ -107,7 +107,7 @@ class CreateApi:
             exchange.read_body(self._body_bytes_max, call.on_body, _estimate_create_memory_bytes)
 
 
-class _CreateCall(msgspec.Struct):
+class _CreateRequestState(msgspec.Struct):
     """The state of one POST /documents request, after its headers have been validated.
 
     The request's callbacks are methods of this object, because a bound method is cheaper than a
@@ -130,8 +130,8 @@ class _CreateCall(msgspec.Struct):
             self.on_result(body)
             return
         api, caller, key = self.api, self.caller, self.idempotency_key_in_header
-        if caller.account is not None:
-            caller.account.charge(len(body))
+        if caller.quota_account is not None:
+            caller.quota_account.charge(len(body))
         try:
             fields = api.body_reader.decode_create(body)
             if fields.idempotency_key:
@@ -141,22 +141,22 @@ class _CreateCall(msgspec.Struct):
             self.on_result(error)
             return
         deadline_s = api.now_s() + self.timeout_ms / 1000
-        caller.documents.create(
+        caller.document_service.create(
             new, self.options, deadline_s, self.session, self.log_fields, self.on_result
         )
 
-    def on_result(self, result: Created | Exception) -> None:
+    def on_result(self, result: CreateSuccess | Exception) -> None:
         """Respond with the created document's metadata, or with an error."""
         request, replies = self.request, self.api.replies
         headers = request.headers
-        if isinstance(result, Created):
+        if isinstance(result, CreateSuccess):
             try:
                 representation = PREFER in headers and wants_content_in_response(headers)
                 reply = replies.created_response(
                     result, self.session, self.request_id, representation
                 )
                 if self.idempotency_key_in_header is not None:
-                    tenant = self.caller.documents.tenant
+                    tenant = self.caller.document_service.tenant
                     reply.head += self.api.routing_hints.header_line(result.document_id, tenant)
             except Exception as error:  # noqa: BLE001 (every exception becomes a response)
                 reply = replies.error_response(error, headers, self.session)
@@ -165,7 +165,7 @@ class _CreateCall(msgspec.Struct):
             return
         else:
             reply = replies.error_response(result, headers, self.session)
-        self.on_reply(replies.finalize(reply, DOCUMENTS_ROUTE, request, self.caller.account))
+        self.on_reply(replies.finalize(reply, DOCUMENTS_ROUTE, request, self.caller.quota_account))
 
     def log_fields(self) -> dict[str, str | None]:
         """Return the fields that identify this request in the log."""

@@ -18,7 +18,7 @@ from docservice.http.headers import (
     first_header_value,
     joined_header_values,
 )
-from docservice.http.server.messages import Exchange, Headers
+from docservice.http.server.messages import Headers, HttpExchange
 
 _WWW_AUTHENTICATE_BEARER: Final = 'WWW-Authenticate: Bearer realm="stele"'
 
@@ -47,9 +47,9 @@ class TrustedProxies:
     def __init__(self, networks: Iterable[str]) -> None:
         self._networks = tuple(ip_network(network, strict=False) for network in networks)
 
-    def client_address(self, exchange: Exchange) -> str:
+    def client_address(self, exchange: HttpExchange) -> str:
         """Return the client's IP address, using X-Forwarded-For if the peer is a trusted proxy."""
-        address = exchange.address()
+        address = exchange.client_address()
         for earlier in reversed(
             joined_header_values(exchange.request.headers, FORWARDED_FOR).split(",")
         ):

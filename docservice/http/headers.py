@@ -28,7 +28,7 @@ from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MA
 from docservice.client.model import Consistency
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, RequestRefused
-from docservice.session import TOKENS_MAX, InvalidToken, Session, SessionTokenCodec
+from docservice.session import TOKENS_PER_REQUEST_MAX, InvalidToken, Session, SessionTokenCodec
 from kvnode.tracing import CURRENT_SPAN, TRACE_ID_BYTES
 
 ACCEPT: Final = "accept"
@@ -57,10 +57,10 @@ HEADER_NAMES: Final = (
     *(CORS_REQUEST_METHOD, SESSION_HEADER, TIMEOUT_HEADER, TRACEPARENT, CONTENT_RANGE, TTL_HEADER),
 )
 
-_JSON: Final = "application/json"
-_COMMON_ACCEPT_VALUES: Final = ("*/*", _JSON)
+_JSON_MEDIA_TYPE: Final = "application/json"
+_COMMON_ACCEPT_VALUES: Final = ("*/*", _JSON_MEDIA_TYPE)
 #: Media ranges that include JSON. A larger number means a more specific range.
-_JSON_RANGE_SPECIFICITY: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
+_SPECIFICITY_BY_JSON_MEDIA_RANGE: Final = {"*/*": 0, "application/*": 1, _JSON_MEDIA_TYPE: 2}
 
 #: How many parsed Accept headers are cached. Parsing a browser's Accept header takes longer than
 #: reading a document.
@@ -84,7 +84,7 @@ _TRACEPARENT_PATTERN = re.compile(
 _TRACE_FLAG_SAMPLED: Final = 0x01
 #: Matches the common case of a query string: ``key`` is the first parameter, appears only once, and
 #: needs no percent-decoding.
-_SIMPLE_KEY_QUERY_PATTERN = re.compile(
+_UNESCAPED_KEY_QUERY_PATTERN = re.compile(
     rf"key=([\w.~:/-]{{1,{KEY_LENGTH_MAX}}})(?:&(?!.*key)(.*))?", re.ASCII
 )
 _INVALID_PERCENT_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2})")
@@ -178,8 +178,8 @@ def parse_session(headers: Headers, tokens: SessionTokenCodec) -> Session:
         return tokens.read(value)
     except InvalidToken:
         cause = "The session token is from another cluster, or was modified or truncated"
-        if value.count(",") >= TOKENS_MAX:
-            cause = f"Stele-Session has more than {TOKENS_MAX} tokens"
+        if value.count(",") >= TOKENS_PER_REQUEST_MAX:
+            cause = f"Stele-Session has more than {TOKENS_PER_REQUEST_MAX} tokens"
         raise rejection_with_advice("invalid-session", cause) from None
 
 
@@ -191,7 +191,7 @@ def require_json_body(headers: Headers) -> None:
             "unsupported-media-type", f"Content-Encoding {quote_safely(coding)} is not supported"
         )
     value = headers.get(CONTENT_TYPE, "")
-    if value != _JSON and not _JSON_CONTENT_TYPE_PATTERN.fullmatch(value):
+    if value != _JSON_MEDIA_TYPE and not _JSON_CONTENT_TYPE_PATTERN.fullmatch(value):
         raise rejection_with_advice(
             "unsupported-media-type", f"Content-Type {quote_safely(value)} is not supported"
         )
@@ -227,12 +227,12 @@ def require_json_accepted(headers: Headers) -> None:
 @lru_cache(_ACCEPT_CACHE_SIZE)
 def _accepts_json(value: str) -> bool:
     """Whether an Accept value includes JSON. The most specific media range decides."""
-    if first_header_value(value).strip() in {"", "*/*", _JSON}:
+    if first_header_value(value).strip() in {"", "*/*", _JSON_MEDIA_TYPE}:
         return True
     best, accepted = -1, False
     for item in value.replace(REPEATED_HEADER_SEPARATOR, ",").split(","):
         media_range, *parameters = (part.strip() for part in item.split(";"))
-        specific = _JSON_RANGE_SPECIFICITY.get(media_range.lower(), -1)
+        specific = _SPECIFICITY_BY_JSON_MEDIA_RANGE.get(media_range.lower(), -1)
         if specific > best:
             quality = next(filter(None, map(_Q_VALUE_PATTERN.fullmatch, parameters)), None)
             best, accepted = specific, quality is None or float(quality[1]) > 0
@@ -299,7 +299,7 @@ def split_key_from_query(query: str) -> tuple[str, str]:
 
     As in HTML forms, a plus sign stands for a space. Raises RequestRefused.
     """
-    if simple := _SIMPLE_KEY_QUERY_PATTERN.fullmatch(query):
+    if simple := _UNESCAPED_KEY_QUERY_PATTERN.fullmatch(query):
         return simple[1], simple[2] or ""
     items = query.split("&")
     values = [item.partition("=")[2] for item in items if item.partition("=")[0] == "key"]
@@ -307,7 +307,7 @@ def split_key_from_query(query: str) -> tuple[str, str]:
         raise rejection_with_advice(
             "invalid-query", "The 'key' query parameter is missing or repeated"
         )
-    key = decode_key(values[0].replace("+", " "))
+    key = percent_decode_key(values[0].replace("+", " "))
     if key is None:
         raise rejection_with_advice(
             "invalid-query", f"The 'key' query parameter must be {KEY_RULE}, and percent-encoded"
@@ -315,7 +315,7 @@ def split_key_from_query(query: str) -> tuple[str, str]:
     return key, "&".join(item for item in items if item.partition("=")[0] != "key")
 
 
-def decode_key(text: str) -> str | None:
+def percent_decode_key(text: str) -> str | None:
     """Percent-decode a key. Returns None if it is not valid."""
     # Invalid bytes become surrogates, which no key has. U+FFFD would name another key.
     key = unquote_to_bytes(text.encode(errors="surrogateescape")).decode(errors="surrogateescape")

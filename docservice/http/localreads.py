@@ -22,7 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from docservice.http.api import DocumentApi, FastPathMiss
+from docservice.http.api import DocumentApi, LocalReadMiss
 from docservice.http.conditions import CONDITIONAL_HEADERS
 from docservice.http.headers import (
     ACCEPT,
@@ -33,7 +33,7 @@ from docservice.http.headers import (
     split_key_from_query,
 )
 from docservice.http.replies import DOCUMENT_BY_ID_ROUTE, DOCUMENTS_ROUTE, Reply, acks_header
-from docservice.http.server.messages import Exchange, HandlerResult, RequestRefused
+from docservice.http.server.messages import HandlerResult, HttpExchange, RequestRefused
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
@@ -74,7 +74,7 @@ class LocalReads:
             documents.region_tag,
             documents.purge_delay_min_ms,
             documents.partitions,
-            *api.replies.native_read_response_parts(),
+            *api.replies.response_template_for_native_reads(),
             acks_header(1, 1, documents.copies),
             acks_header(_QUORUM_OF_TWO, _QUORUM_OF_TWO, documents.copies),
         )
@@ -86,7 +86,7 @@ class LocalReads:
 
     def respond(  # noqa: C901, PLR0912 (every call would add to the cost of a read)
         self,
-        exchange: Exchange,
+        exchange: HttpExchange,
         caller: Caller,
         route: str,
         path: str,
@@ -116,7 +116,7 @@ class LocalReads:
                 parameters = query
                 if route is DOCUMENTS_ROUTE:
                     key, parameters = split_key_from_query(query)
-                    name = caller.documents.id_of_key(key)
+                    name = caller.document_service.id_of_key(key)
                 options = self._api.parse_quorums(parameters).read
             if headers:
                 session = headers.get(SESSION_HEADER)
@@ -130,9 +130,9 @@ class LocalReads:
             return None
         local_replica = self._local_replica
         database = local_replica.database()
-        if database is None or options.each_region:
+        if database is None or options.quorum_in_each_region:
             return None
-        mask, now_ms = caller.documents.id_mask, self._clock.wall_ms()
+        mask, now_ms = caller.document_service.id_mask, self._clock.wall_ms()
         if options.quorum == 1:
             if self._cors is not None:
                 header_suffix = self._cors.header_lines(headers).encode() + header_suffix
@@ -141,8 +141,8 @@ class LocalReads:
             )
             if found is not None and local_replica.can_read_locally(found[0]):
                 _, response, body_bytes = found
-                if caller.account is not None:
-                    caller.account.charge(body_bytes)
+                if caller.quota_account is not None:
+                    caller.quota_account.charge(body_bytes)
                 seconds = now_s() - started_s
                 self._unflushed_durations_s[route].append(seconds)
                 if seconds >= self._traces.slow_threshold_s:
@@ -157,12 +157,12 @@ class LocalReads:
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + effective_timeout_ms / 1000
                 return partial(self._confirm_with_peer, read, found, options, started_s, deadline_s)
-        fast_path_miss = FastPathMiss(options, started_s + effective_timeout_ms / 1000)
+        fast_path_miss = LocalReadMiss(options, started_s + effective_timeout_ms / 1000)
         return self._api.respond(exchange, route, path, query, caller, fast_path_miss)
 
     def _confirm_with_peer(
         self,
-        read: tuple[Exchange, str, str, str, Caller],
+        read: tuple[HttpExchange, str, str, str, Caller],
         prepared: tuple[Any, ...],
         options: ReadOptions,
         started_s: float,
@@ -179,12 +179,12 @@ class LocalReads:
 
         def on_peer_response(retry: ReadOptions | None) -> None:
             if retry is not None:
-                start(self._api.respond(*read, FastPathMiss(retry, deadline_s)), done)
+                start(self._api.respond(*read, LocalReadMiss(retry, deadline_s)), done)
                 return
             if self._read_histograms is not None:
                 self._read_histograms[_QUORUM_OF_TWO].add(self._now_s() - started_s)
             reply = Reply(200, head, body, True)
-            done(self._api.replies.finalize(reply, route, exchange.request, caller.account))
+            done(self._api.replies.finalize(reply, route, exchange.request, caller.quota_account))
 
         self._local_replica.confirm_with_peer(
             partition, stored_id, header, options, deadline_s, on_peer_response

@@ -23,29 +23,29 @@ import msgspec
 from docservice.client.arguments import KEY_RULE
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
-from docservice.documents import ContentTooLarge, Created, DocumentDeleted, DocumentService
+from docservice.documents import ContentTooLarge, CreateSuccess, DocumentDeleted, DocumentService
 from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified, parse_delete_condition
 from docservice.http.headers import (
     CONTENT_ENCODING,
     CONTENT_RANGE,
     CONTENT_TYPE,
     IF_NONE_MATCH,
-    decode_key,
     drop_unknown_parameters,
     first_header_value,
     parse_timeout_ms,
     parse_ttl_s,
+    percent_decode_key,
     request_log_fields,
     split_erase_from_query,
 )
 from docservice.http.problems import method_not_allowed, quote_safely
 from docservice.http.replies import OBJECTS_PREFIX, Reply, ReplyWriter
-from docservice.http.server.messages import Exchange, Headers, Request, RequestRefused
-from docservice.objects import Unchanged, put, with_majority_writes
+from docservice.http.server.messages import Headers, HttpExchange, Request, RequestRefused
+from docservice.objects import UnchangedPutResult, put, with_majority_writes
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.attributes import NO_ATTRIBUTES, Attributes
-from kvnode.errors import KeyDeleted, KeyReused
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted
 from kvnode.ports import Clock
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import DocumentId
@@ -79,13 +79,13 @@ class ObjectApi:
         self._default_quorums = with_majority_writes(parse_quorums(""), service.documents.copies)
 
     async def respond(
-        self, exchange: Exchange, caller: Caller, session: Session, path: str, query: str
+        self, exchange: HttpExchange, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
         """Serve a request. Raises RequestRefused, ClientGone or an error of the service."""
-        request, documents = exchange.request, caller.documents
+        request, documents = exchange.request, caller.document_service
         if request.method not in _ALLOWED_METHODS:
             raise method_not_allowed(request.method, ", ".join(_ALLOWED_METHODS))
-        key = decode_key(path[len(OBJECTS_PREFIX) :])
+        key = percent_decode_key(path[len(OBJECTS_PREFIX) :])
         if key is None:
             detail = f"The path after {OBJECTS_PREFIX} must be a key of {KEY_RULE}, percent-encoded"
             raise RequestRefused("invalid-id", detail)
@@ -116,7 +116,9 @@ class ObjectApi:
         deadline_s = self._now_s() + self._timeout_s(headers)
         local = documents.read_local(document_id, options, session)
         found = local or await documents.read(document_id, options, deadline_s, session)
-        if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(headers, found.create):
+        if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
+            headers, found.stored_document
+        ):
             reply = self._replies.not_modified_response(found, session, by_key=True)
         else:
             reply = self._replies.raw_content_response(found, session)
@@ -124,14 +126,21 @@ class ObjectApi:
         return reply
 
     async def _put(
-        self, exchange: Exchange, caller: Caller, session: Session, key: str, quorums: Quorums
+        self, exchange: HttpExchange, caller: Caller, session: Session, key: str, quorums: Quorums
     ) -> Reply:
-        headers, documents, replies = exchange.request.headers, caller.documents, self._replies
-        attributes, exclusive = _attributes_from_headers(headers), _is_create_only(headers)
+        headers, documents, replies = (
+            exchange.request.headers,
+            caller.document_service,
+            self._replies,
+        )
+        attributes, exclusive = (
+            _attributes_from_headers(headers),
+            _has_if_none_match_wildcard(headers),
+        )
         ttl_seconds, timeout_s = parse_ttl_s(headers, self._default_ttl_s), self._timeout_s(headers)
         content = await _read_content(exchange, documents.content_bytes_max)
-        if caller.account is not None:
-            caller.account.charge(len(content))
+        if caller.quota_account is not None:
+            caller.quota_account.charge(len(content))
         new, request_id = (
             NewDocument(content, ttl_seconds, key, attributes, exclusive),
             replies.new_create_request_id(),
@@ -141,10 +150,10 @@ class ObjectApi:
             partial(request_log_fields, headers, request_id),
         )
         try:
-            result: Created | Unchanged = await await_callback(
+            result: CreateSuccess | UnchangedPutResult = await await_callback(
                 partial(put, documents, new, quorums, deadline_s, session, get_log_fields)
             )
-        except KeyReused:
+        except IdempotencyKeyReused:
             if exclusive:
                 raise RequestRefused(
                     "precondition-failed",
@@ -154,8 +163,10 @@ class ObjectApi:
             raise RequestRefused("object-conflict", detail) from None
         except KeyDeleted as deleted:
             raise RequestRefused("object-conflict", str(deleted)) from None
-        if isinstance(result, Unchanged):
-            return replies.unchanged_put_response(result.document_id, result.create, session)
+        if isinstance(result, UnchangedPutResult):
+            return replies.unchanged_put_response(
+                result.document_id, result.stored_document, session
+            )
         return replies.created_response(result, session, request_id, False)
 
     async def _delete(
@@ -187,7 +198,7 @@ class ObjectApi:
         return parse_timeout_ms(headers, self._timeout_ms_max) / 1000
 
 
-async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
+async def _read_content(exchange: HttpExchange, bytes_max: int) -> bytes:
     try:
         content: bytes = await await_callback(
             partial(
@@ -231,7 +242,7 @@ def _attributes_from_headers(headers: Headers) -> Attributes:
         ) from None
 
 
-def _is_create_only(headers: Headers) -> bool:
+def _has_if_none_match_wildcard(headers: Headers) -> bool:
     """Whether a PUT has ``If-None-Match: *``. Raises RequestRefused for any other precondition."""
     given = CONDITIONAL_HEADERS & headers.keys()
     if given and (given != {IF_NONE_MATCH} or headers[IF_NONE_MATCH] != "*"):

@@ -22,9 +22,9 @@ from docservice.http.bodies import (
     CreateRequest,
     Document,
 )
-from docservice.http.problems import MEDIA_TYPE, SECURE_ONLY_CODES, Problem
+from docservice.http.problems import MEDIA_TYPE, SECURE_CLUSTER_ERROR_CODES, Problem
 
-_JSON: Final = "application/json"
+_JSON_MEDIA_TYPE: Final = "application/json"
 _BINARY_MEDIA_TYPE: Final = "application/octet-stream"
 _NULL_SCHEMA: Final = {"type": "null"}
 _JsonObject = dict[str, Any]
@@ -66,7 +66,9 @@ def openapi_json(*, secure: bool) -> bytes:
             "description": "Documents are created, read and deleted; they are never updated. "
             "Errors are application/problem+json (RFC 9457); `outcome` decides retries.",
         },
-        "paths": _build_paths([*_COMMON_ERROR_CODES, *(SECURE_ONLY_CODES if secure else ())]),
+        "paths": _build_paths(
+            [*_COMMON_ERROR_CODES, *(SECURE_CLUSTER_ERROR_CODES if secure else ())]
+        ),
         "components": {
             "schemas": {name: _simplify_schema(schema) for name, schema in schemas.items()},
             "headers": _RESPONSE_HEADERS,
@@ -180,7 +182,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
         "with `response-full`, and can be sent again.",
     )
     known = {"get": read, "head": head, "delete": delete}
-    by_key = {method: _derive_by_key_operation(operation) for method, operation in known.items()}
+    by_key = {method: _operation_addressed_by_key(operation) for method, operation in known.items()}
     return {
         "/documents": {"post": create, **by_key},
         "/documents/{id}": {"parameters": [_ID_PARAMETER], **known},
@@ -216,7 +218,7 @@ def _build_take_endpoint_paths(common_codes: Sequence[str]) -> _JsonObject:
     ]
     return {
         "/documents/{id}/take": {"parameters": [_ID_PARAMETER], "post": take},
-        "/documents/take": {"post": _derive_by_key_operation(take)},
+        "/documents/take": {"post": _operation_addressed_by_key(take)},
     }
 
 
@@ -333,12 +335,12 @@ def _build_operation(
         "responses": responses | problems,
     }
     if body is not None:
-        content = {_JSON: {"schema": _schema_reference(body)}}
+        content = {_JSON_MEDIA_TYPE: {"schema": _schema_reference(body)}}
         described["requestBody"] = {"required": True, "content": content}
     return described | ({"description": description} if description else {})
 
 
-def _derive_by_key_operation(operation: _JsonObject) -> _JsonObject:
+def _operation_addressed_by_key(operation: _JsonObject) -> _JsonObject:
     """Derive the variant of an operation that addresses the document by key instead of by id."""
     responses = dict(operation["responses"])
     status = min(responses)
@@ -361,7 +363,9 @@ def _build_response(
         "description": description,
         "headers": {name: _component_reference("headers", name) for name in headers},
     }
-    return response | ({"content": {_JSON: {"schema": _schema_reference(body)}}} if body else {})
+    return response | (
+        {"content": {_JSON_MEDIA_TYPE: {"schema": _schema_reference(body)}}} if body else {}
+    )
 
 
 def _schema_reference(struct: type) -> _JsonObject:

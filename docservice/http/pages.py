@@ -20,7 +20,7 @@ from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX, Problem
 from docservice.http.headers import prefers_html
 from docservice.http.openapi import openapi_json
 from docservice.http.problems import (
-    SECURE_ONLY_CODES,
+    SECURE_CLUSTER_ERROR_CODES,
     method_not_allowed,
     quote_safely,
 )
@@ -29,8 +29,8 @@ from docservice.http.server.messages import Headers, RequestRefused
 
 _HTML_MEDIA_TYPE: Final = "text/html; charset=utf-8"
 #: Matches a section of a page that only a secure cluster shows, including its two markers.
-_SECURE_ONLY_SECTION = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
-_SECURE_ONLY_MARKER = re.compile(r"<!-- /?secure -->\n")
+_SECURE_CLUSTER_SECTION_PATTERN = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
+_SECURE_CLUSTER_MARKER_PATTERN = re.compile(r"<!-- /?secure -->\n")
 _INLINE_SCRIPT_OR_STYLE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
@@ -43,7 +43,9 @@ class DocsPages:
         docs = _load_template("docs.html").replace(
             "<!-- problems -->", _error_code_table_rows(secure=secure)
         )
-        docs = (_SECURE_ONLY_MARKER if secure else _SECURE_ONLY_SECTION).sub("", docs)
+        docs = (_SECURE_CLUSTER_MARKER_PATTERN if secure else _SECURE_CLUSTER_SECTION_PATTERN).sub(
+            "", docs
+        )
         docs = docs.replace("<!-- limit -->", f"{content_bytes_max:,}")
         self._docs_html = docs.encode()
         self._docs_headers = _html_security_headers(docs)
@@ -103,7 +105,7 @@ def _error_code_table_rows(*, secure: bool) -> str:
         f"<td>{html.escape(kind.title)}</td>"
         f'<td data-name="Retry unchanged">{"yes" if kind.retryable else ""}</td></tr>'
         for kind in sorted(CATALOGUE.values(), key=lambda kind: kind.status)
-        if secure or kind.code not in SECURE_ONLY_CODES
+        if secure or kind.code not in SECURE_CLUSTER_ERROR_CODES
     )
 
 

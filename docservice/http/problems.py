@@ -18,13 +18,18 @@ import msgspec
 from docservice.authentication import TokenMissing
 from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
 from docservice.http.server.messages import RequestRefused
-from kvnode.errors import Outcome, StoreError
+from kvnode.errors import FailedWriteOutcome, StoreError
 
 #: The Content-Type of error responses.
 MEDIA_TYPE: Final = "application/problem+json"
-_QUOTED_LENGTH_MAX: Final = 60
+_QUOTED_INPUT_LENGTH_MAX: Final = 60
 #: The codes of problems that occur only in a secure cluster.
-SECURE_ONLY_CODES: Final = ("unauthorized", "scope-missing", "quota-exceeded", "too-many-tokens")
+SECURE_CLUSTER_ERROR_CODES: Final = (
+    "unauthorized",
+    "scope-missing",
+    "quota-exceeded",
+    "too-many-tokens",
+)
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,14 +47,14 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     #: Whether the unchanged request may succeed later.
     retryable: bool
     #: Whether the request took effect: ``not_applied``, ``unknown`` or ``applied``.
-    outcome: Outcome
+    outcome: FailedWriteOutcome
     #: How many replicas responded in time, and how many were required. Null if none was queried.
     acks: int | None
     required: int | None
     trace_id: str
 
 
-def quote_safely(text: str, length_max: int = _QUOTED_LENGTH_MAX) -> str:
+def quote_safely(text: str, length_max: int = _QUOTED_INPUT_LENGTH_MAX) -> str:
     """Quote a client's text, shortened and escaped so that it is safe to log and display."""
     shown = text if len(text) <= length_max else f"{text[:length_max]}..."
     # This escapes everything that can't be printed, including bytes that are not text.

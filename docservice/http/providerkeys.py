@@ -47,7 +47,7 @@ FetchKeys = Callable[[], Awaitable[bytes]]
 
 
 @asynccontextmanager
-async def identity_provider(
+async def open_identity_provider(
     settings: AuthSettings,
     directory: Path,
     log: Log,

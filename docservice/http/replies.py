@@ -15,7 +15,7 @@ from http import HTTPStatus
 from typing import Final
 
 from docservice.client.errors import PROBLEM_TYPE_PREFIX
-from docservice.documents import Created, Found
+from docservice.documents import CreateSuccess, FoundDocument
 from docservice.http.bodies import BodyWriter, created_document_json, encode_json
 from docservice.http.cors import Cors
 from docservice.http.credentials import www_authenticate_header
@@ -29,7 +29,7 @@ from kvnode.attributes import decode_attributes
 from kvnode.log import Log
 from kvnode.ports import Entropy
 from kvnode.record import Create
-from kvnode.store import Fetched, Stored
+from kvnode.store import ReadResult, WriteResult
 from kvnode.topology.ids import format_document_id
 
 # The routes, as they appear in metric labels.
@@ -61,7 +61,7 @@ METHODS: Final = (
     OTHER_METHOD_LABEL,
 )
 OBJECTS_PREFIX: Final = "/objects/"
-TAKE_SUFFIX: Final = "/take"
+TAKE_PATH_SUFFIX: Final = "/take"
 _REQUEST_URN_PREFIX: Final = "urn:stele:request:"
 _JSON_TYPE_HEADER: Final = "Content-Type: application/json\r\n"
 _NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
@@ -69,8 +69,8 @@ _NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
 #: document, and that document has the same ETag if its content is the same.
 _NO_STORE_HEADER: Final = "Cache-Control: no-store\r\n"
 _REQUEST_ID_HEADER_PREFIX: Final = "X-Request-Id: "
-_PAGE_ROUTES: Final = (ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE)
-_REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
+_DOCUMENTATION_ROUTES: Final = (ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE)
+_IDEMPOTENCY_REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
 _PREFERENCE_APPLIED_HEADER: Final = "Preference-Applied: return=representation\r\n"
 #: The headers of an error response. Its body may quote the request, so browsers must not interpret
 #: it as HTML.
@@ -78,11 +78,11 @@ _PROBLEM_HEADERS: Final = (
     f"Content-Type: {MEDIA_TYPE}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
 )
 #: Stored HTML or SVG must never run in a browser: it would share an origin with the API.
-_SANDBOX_HEADERS: Final = (
+_CSP_SANDBOX_HEADERS: Final = (
     "X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox; default-src 'none'\r\n"
 )
-_DEFAULT_BINARY_TYPE: Final = "application/octet-stream"
-_DEFAULT_TEXT_TYPE: Final = "text/plain; charset=utf-8"
+_DEFAULT_BINARY_MEDIA_TYPE: Final = "application/octet-stream"
+_DEFAULT_TEXT_MEDIA_TYPE: Final = "text/plain; charset=utf-8"
 _RETRY_AFTER_HEADER_BY_STATUS: Final = {429: "Retry-After: 1\r\n", 503: "Retry-After: 1\r\n"}
 #: Errors that many clients get at the same time. Successive responses have different Retry-After
 #: values, so that the clients don't all retry at once.
@@ -153,10 +153,10 @@ class ReplyWriter:
             )
 
     def document_response(
-        self, document_id: bytes, found: Found, session: Session, *, by_key: bool
+        self, document_id: bytes, found: FoundDocument, session: Session, *, by_key: bool
     ) -> Reply:
         """Build the 200 response to a read, with the document as JSON."""
-        create, fetched = found.create, found.read_result
+        create, fetched = found.stored_document, found.read_result
         body = self.body_writer.encode_document(document_id, create)
         head = (
             f"{self._head_prefix_by_status[200]}{self.new_request_id()}\r\n"
@@ -168,15 +168,15 @@ class ReplyWriter:
         )
         return Reply(200, head.encode(), body)
 
-    def raw_content_response(self, found: Found, session: Session) -> Reply:
+    def raw_content_response(self, found: FoundDocument, session: Session) -> Reply:
         """Build the 200 response to a read, with the document's raw content instead of JSON."""
-        create, fetched = found.create, found.read_result
+        create, fetched = found.stored_document, found.read_result
         stored = decode_attributes(create.attributes)
         media_type = stored.media_type or (
-            _DEFAULT_BINARY_TYPE if stored.binary else _DEFAULT_TEXT_TYPE
+            _DEFAULT_BINARY_MEDIA_TYPE if stored.binary else _DEFAULT_TEXT_MEDIA_TYPE
         )
         lines = (
-            f'{_NO_STORE_HEADER}{_SANDBOX_HEADERS}ETag: "{create.checksum.hex()}"\r\n'
+            f'{_NO_STORE_HEADER}{_CSP_SANDBOX_HEADERS}ETag: "{create.checksum.hex()}"\r\n'
             f"{_acks_header_for_read(fetched)}{self._session_header(session)}"
         )
         return self.ok(create.content, media_type, lines)
@@ -184,11 +184,12 @@ class ReplyWriter:
     def unchanged_put_response(self, document_id: bytes, create: Create, session: Session) -> Reply:
         """Build the 200 response to a PUT whose key already holds the same content."""
         lines = (
-            f'ETag: "{create.checksum.hex()}"\r\n{_REPLAYED_HEADER}{self._session_header(session)}'
+            f'ETag: "{create.checksum.hex()}"\r\n'
+            f"{_IDEMPOTENCY_REPLAYED_HEADER}{self._session_header(session)}"
         )
         return self.ok(created_document_json(document_id, create), "application/json", lines)
 
-    def native_read_response_parts(self) -> tuple[str, ...]:
+    def response_template_for_native_reads(self) -> tuple[str, ...]:
         """Return the strings from which the native core builds its responses to reads.
 
         The tuple contains:
@@ -201,26 +202,28 @@ class ReplyWriter:
         by_id, by_key = _JSON_TYPE_HEADER + _NO_CACHE_HEADER, _JSON_TYPE_HEADER + _NO_STORE_HEADER
         return self._new_request_id_prefix(), self._head_prefix_by_status[200], by_id, by_key
 
-    def not_modified_response(self, found: Found, session: Session, *, by_key: bool) -> Reply:
+    def not_modified_response(
+        self, found: FoundDocument, session: Session, *, by_key: bool
+    ) -> Reply:
         """Build the 304 response to a conditional read."""
         fetched = found.read_result
         head = (
             f"{self._status_and_common_headers(304)}"
             f"{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
-            f'ETag: "{found.create.checksum.hex()}"\r\n'
+            f'ETag: "{found.stored_document.checksum.hex()}"\r\n'
             f"{_acks_header_for_read(fetched)}{self._session_header(session)}"
         )
         return Reply(304, head.encode())
 
     def created_response(
-        self, created: Created, session: Session, request_id: str, representation: bool
+        self, created: CreateSuccess, session: Session, request_id: str, representation: bool
     ) -> Reply:
         """Build the 201 response to a create.
 
         If an earlier request with the same key created the document, the response has the header
         Idempotency-Replayed. If ``representation`` is true, the body includes the content.
         """
-        create, acks = created.create, created.acks
+        create, acks = created.stored_document, created.acks
         replicas = acks_header(acks.acked, acks.required, acks.copies, acks.hints)
         if self._native_create_response is not None and not (created.replayed or representation):
             parts = self._native_create_response(
@@ -228,8 +231,8 @@ class ReplyWriter:
                 created.document_id,
                 create,
                 replicas,
-                session.added_rows,
-                session.received_rows,
+                session.packed_added_entries,
+                session.packed_received_entries,
             )
             if parts is not None:
                 return Reply(201, parts[0], parts[1], True)
@@ -239,13 +242,13 @@ class ReplyWriter:
             f"{self._head_prefix_by_status[201]}{request_id}\r\n"
             f"{_JSON_TYPE_HEADER}Location: /documents/{format_document_id(created.document_id)}\r\n"
             f'ETag: "{create.checksum.hex()}"\r\n'
-            f"{_REPLAYED_HEADER if created.replayed else ''}"
+            f"{_IDEMPOTENCY_REPLAYED_HEADER if created.replayed else ''}"
             f"{_PREFERENCE_APPLIED_HEADER if representation else ''}"
             f"{replicas}{self._session_header(session)}Content-Length: {len(body)}\r\n"
         )
         return Reply(201, head.encode(), body, self.body_writer.uses_native_core)
 
-    def deleted_response(self, stored: Stored, session: Session, request_id: str) -> Reply:
+    def deleted_response(self, stored: WriteResult, session: Session, request_id: str) -> Reply:
         """Build the 204 response to a delete."""
         head = (
             f"{self._head_prefix_by_status[204]}{request_id}\r\n"
@@ -363,19 +366,19 @@ def route_of(path: str) -> str:
     """
     # In Python 3.11, comparing slices is faster than startswith and endswith.
     if path[:11] == "/documents/":
-        if path[-5:] == TAKE_SUFFIX:
+        if path[-5:] == TAKE_PATH_SUFFIX:
             return TAKE_BY_KEY_ROUTE if path == TAKE_BY_KEY_ROUTE else TAKE_BY_ID_ROUTE
         return BULK_ROUTE if path == BULK_ROUTE else DOCUMENT_BY_ID_ROUTE
     if path == DOCUMENTS_ROUTE:
         return DOCUMENTS_ROUTE
     if path.startswith(OBJECTS_PREFIX):
         return OBJECT_ROUTE
-    if path in _PAGE_ROUTES:
+    if path in _DOCUMENTATION_ROUTES:
         return path
     return PROBLEM_PAGE_ROUTE if path.startswith(PROBLEM_TYPE_PREFIX) else UNMATCHED_ROUTE
 
 
-def _acks_header_for_read(fetched: Fetched) -> str:
+def _acks_header_for_read(fetched: ReadResult) -> str:
     return acks_header(fetched.response_count, fetched.required, fetched.copies)
 
 

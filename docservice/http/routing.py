@@ -18,7 +18,7 @@ from kvnode.topology.settings import ClusterSettings
 
 #: With more partitions, the header would exceed what proxies accept by default.
 ROUTING_HEADER_PARTITIONS_MAX: Final = 4096
-_BITMAP_CACHE_TTL_S: Final = 1.0
+_OWNED_PARTITIONS_CACHE_TTL_S: Final = 1.0
 _BITS_PER_HEX_DIGIT: Final = 4
 
 
@@ -51,7 +51,7 @@ class RoutingHints:
         ):
             return b""
         if self._now_s() >= self._cached_until_s:
-            self._cached_until_s = self._now_s() + _BITMAP_CACHE_TTL_S
+            self._cached_until_s = self._now_s() + _OWNED_PARTITIONS_CACHE_TTL_S
             # Bits are repeated to fill one digit, which leaves each id with the same bit.
             repeat = max(1, _BITS_PER_HEX_DIGIT // partitions)
             bits = "".join(

@@ -50,7 +50,7 @@ class RequestTraces:
         if reply.is_traced or not self.tracer.allows_unsampled_span():
             return
         parent = parse_traceparent(request.headers)
-        span = self.tracer.begin(
+        span = self.tracer.begin_span(
             "",
             "server",
             parent=parent.trace_and_span_id if parent is not None else b"",
@@ -72,7 +72,9 @@ class RequestTraces:
         )
         if not is_sampled or not self.tracer.allows_new_trace():
             return None
-        return self.tracer.begin("", "server", parent=parent.trace_and_span_id if parent else b"")
+        return self.tracer.begin_span(
+            "", "server", parent=parent.trace_and_span_id if parent else b""
+        )
 
     async def serve_in_span(
         self, span: OpenSpan, request: Request, respond: Callable[[], Awaitable[Reply | None]]

@@ -14,7 +14,7 @@ from docservice.redis.replies import (
 #: The prefix of the Stele key for a Redis key that has to be hashed.
 HASHED_KEY_PREFIX: Final = "redis-sha256:"
 _INTEGER_PATTERN: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-_MS_PER_UNIT: Final = {b"EX": 1000, b"PX": 1}
+_MS_PER_TTL_UNIT: Final = {b"EX": 1000, b"PX": 1}
 _REASON_BY_UNSUPPORTED_SET_OPTION: Final = {
     b"XX": "it only overwrites, and Stele keys are write-once",
     b"GET": "send GET as a separate command",
@@ -61,7 +61,7 @@ def ttl_seconds(argument: bytes, unit: bytes, command: str) -> int:
 
     The TTL is rounded up, so that a key never expires early.
     """
-    ttl_s = -(-require_integer(argument) * _MS_PER_UNIT[unit] // 1000)
+    ttl_s = -(-require_integer(argument) * _MS_PER_TTL_UNIT[unit] // 1000)
     if ttl_s <= 0:
         raise invalid_command_error(f"invalid expire time in '{command}' command")
     if ttl_s > TTL_SECONDS_MAX:
@@ -85,7 +85,7 @@ def parse_set_options(options: list[bytes]) -> tuple[int | None, bool]:
             )
         else:
             following = next(remaining, None)
-            if option not in _MS_PER_UNIT or unit not in (b"", option) or following is None:
+            if option not in _MS_PER_TTL_UNIT or unit not in (b"", option) or following is None:
                 raise invalid_command_error("syntax error")
             unit, amount = option, following
     return ttl_seconds(amount, unit, "set") if unit else None, is_exclusive

@@ -15,7 +15,7 @@ from docservice.redis.replies import (
     NULL_REPLY_BY_PROTOCOL,
     OK,
     CommandError,
-    bulk,
+    bulk_string,
     invalid_command_error,
     quote_argument,
     unsupported_feature_error,
@@ -47,7 +47,7 @@ class Client(msgspec.Struct, eq=False):
     token: str = ""
     name: bytes = b""
     #: The RESP version, 2 or 3, which HELLO selects.
-    protocol: int = 2
+    resp_version: int = 2
     #: Whether the client has sent MULTI, which is always rejected. Clients send a transaction's
     #: commands without waiting for that reply. Those commands must then be rejected too, or they
     #: would take effect one by one.
@@ -84,7 +84,7 @@ class ClientCommands:
         return OK
 
     def hello(self, client: Client, arguments: list[bytes]) -> bytes:
-        protocol = parse_integer(arguments[1]) if len(arguments) > 1 else client.protocol
+        protocol = parse_integer(arguments[1]) if len(arguments) > 1 else client.resp_version
         if protocol is None:
             raise invalid_command_error("Protocol version is not an integer or out of range")
         if protocol not in NULL_REPLY_BY_PROTOCOL:
@@ -103,17 +103,17 @@ class ClientCommands:
             self._authenticate(client, password)
         if not client.is_authenticated:
             raise TokenMissing
-        client.protocol, client.name = protocol, name
+        client.resp_version, client.name = protocol, name
         properties = {
-            b"server": bulk(b"stele"),
-            b"version": bulk(REDIS_VERSION),
+            b"server": bulk_string(b"stele"),
+            b"version": bulk_string(REDIS_VERSION),
             b"proto": replies.integer(protocol),
             b"id": replies.integer(client.id),
-            b"mode": bulk(b"standalone"),
-            b"role": bulk(b"master"),
+            b"mode": bulk_string(b"standalone"),
+            b"role": bulk_string(b"master"),
             b"modules": replies.array([]),
         }
-        return replies.mapping(properties, protocol)
+        return replies.map_reply(properties, protocol)
 
     def _authenticate(self, client: Client, password: bytes) -> None:
         """Authenticate a connection, using the Redis password as a Stele bearer token."""
@@ -123,18 +123,22 @@ class ClientCommands:
         try:
             # Exceeding the quota implies a valid token. The quota will reject the next command.
             with suppress(QuotaExceeded):
-                self._service.admit(token, None, client.address)
+                self._service.authorize_and_charge_quota(token, None, client.address)
         except Unauthorized as error:
             message = f"WRONGPASS {error} Use a Stele token as the password."
             raise CommandError(error.code, message) from None
         client.token, client.is_authenticated = token, True
 
-    def client(self, client: Client, arguments: list[bytes]) -> bytes:
+    def run_client_subcommand(self, client: Client, arguments: list[bytes]) -> bytes:
         match [arguments[1].lower(), *arguments[2:]]:
             case [b"id"]:
                 return replies.integer(client.id)
             case [b"getname"]:
-                return bulk(client.name) if client.name else NULL_REPLY_BY_PROTOCOL[client.protocol]
+                return (
+                    bulk_string(client.name)
+                    if client.name
+                    else NULL_REPLY_BY_PROTOCOL[client.resp_version]
+                )
             case [b"setname", name]:
                 client.name = _validate_client_name(name)
                 return OK
@@ -156,13 +160,13 @@ class ClientCommands:
             for name, fields in self._info_sections.items()
             if not wanted or wanted & _ALL_INFO_SECTIONS or name.lower() in wanted
         ]
-        return replies.text(b"\r\n".join(sections), client.protocol)
+        return replies.verbatim_string(b"\r\n".join(sections), client.resp_version)
 
     def ping(self, _: Client, arguments: list[bytes]) -> bytes:
-        return bulk(arguments[1]) if len(arguments) > 1 else b"+PONG\r\n"
+        return bulk_string(arguments[1]) if len(arguments) > 1 else b"+PONG\r\n"
 
     def echo(self, _: Client, arguments: list[bytes]) -> bytes:
-        return bulk(arguments[1])
+        return bulk_string(arguments[1])
 
     def select(self, _: Client, arguments: list[bytes]) -> bytes:
         if require_integer(arguments[1]) != 0:

@@ -39,7 +39,7 @@ from docservice.redis.parser import (
 )
 from docservice.redis.replies import CommandError, low_memory_error
 from kvnode.capacity.capacity import MemoryReservation
-from kvnode.capacity.listener import Admission, ClientListener
+from kvnode.capacity.listener import ClientListener, ConnectionAdmission
 from kvnode.capacity.sockets import ClientSocket
 from kvnode.work import SuspendedCoroutine, start
 
@@ -47,7 +47,7 @@ BUFFERED_INPUT_BYTES_MAX: Final = 64 * 1024
 #: The limit on unparsed input while a client is not reading its replies.
 STALLED_CLIENT_INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
 #: How many bytes a command may have beyond the largest value. This is enough for 1,000 keys.
-KEY_BYTES_PER_COMMAND_MAX: Final = 256 * 1024
+NON_VALUE_BYTES_PER_COMMAND_MAX: Final = 256 * 1024
 #: How long a connection stays after its node has started to drain. Load balancers need that time
 #: to notice, or the client would reconnect to the same node.
 DRAIN_CLOSE_DELAY_S: Final = 1.0
@@ -68,7 +68,10 @@ class _ReplySlot(msgspec.Struct, eq=False):
 
 
 class Connection(ClientSocket):
-    """The server side of a Redis connection. Implements ``kvnode.capacity.listener.Client``."""
+    """The server side of a Redis connection.
+
+    Implements ``kvnode.capacity.listener.ClientConnection``.
+    """
 
     def __init__(
         self,
@@ -82,7 +85,7 @@ class Connection(ClientSocket):
         self._client = Client(
             client_id, self._client_address, self._reserve_memory, not dispatcher.needs_token
         )
-        self._command_bytes_max = dispatcher.content_bytes_max + KEY_BYTES_PER_COMMAND_MAX
+        self._command_bytes_max = dispatcher.content_bytes_max + NON_VALUE_BYTES_PER_COMMAND_MAX
         self._parser = Parser(
             UNAUTHENTICATED_COMMAND_BYTES_MAX if dispatcher.needs_token else self._command_bytes_max
         )
@@ -116,16 +119,16 @@ class Connection(ClientSocket):
         listener = self._listener
         self._dispatcher.metrics.connection_count += 1
         admission = (
-            Admission.CLOSED_WITHOUT_RESPONSE
+            ConnectionAdmission.CLOSED_WITHOUT_RESPONSE
             if listener.draining
             else listener.connection_limit.admit(self, listener.now_s)
         )
-        if admission is Admission.CLOSED_WITHOUT_RESPONSE:
+        if admission is ConnectionAdmission.CLOSED_WITHOUT_RESPONSE:
             self._is_closing = True
             self._abort()
             return
         listener.connections[self] = None
-        if admission is Admission.REFUSED:
+        if admission is ConnectionAdmission.REFUSED:
             # Clients recognise this text.
             self._close_with_error(
                 CommandError("too-many-connections", "ERR max number of clients reached")
@@ -137,7 +140,7 @@ class Connection(ClientSocket):
             return
         listener = self._listener
         if listener.closes_after_response:
-            listener.record_lingering_client(self._client_address())
+            listener.record_client_during_drain(self._client_address())
         is_busy = (
             self._reply_slots
             or self._input_memory.size
@@ -302,7 +305,7 @@ class Connection(ClientSocket):
     def _start_command(self, arguments: list[bytes]) -> bool:
         """Start a command. Returns False if it must wait for earlier commands to finish."""
         listener, dispatcher, client = self._listener, self._dispatcher, self._client
-        command, reserved = dispatcher.find(arguments[0]), 0
+        command, reserved = dispatcher.find_command(arguments[0]), 0
         if self._reply_slots:
             reserved = self._reserve_pipeline_memory(command, arguments)
             if not reserved:
@@ -404,7 +407,8 @@ class Connection(ClientSocket):
         else:
             problem = (
                 f"{large.size:,} bytes; the limit is {self._dispatcher.content_bytes_max:,} for a "
-                f"value (documents.content_bytes_max) and {KEY_BYTES_PER_COMMAND_MAX:,} for keys"
+                f"value (documents.content_bytes_max) and {NON_VALUE_BYTES_PER_COMMAND_MAX:,} "
+                "for keys"
             )
         return CommandError("content-too-large", f"ERR the command has {problem}")
 

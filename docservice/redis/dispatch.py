@@ -35,7 +35,7 @@ _UNLIMITED_ARGUMENTS: Final = ARGUMENTS_MAX
 _ALLOWED_BEFORE_AUTH: Final = frozenset({"auth", "hello", "quit"})
 _ALLOWED_IN_TRANSACTION: Final = frozenset({"exec", "discard", "quit"})
 #: For each token scope, the request counter that a command with that scope counts towards.
-_TRAFFIC_KIND_BY_SCOPE: Final = {
+_REQUEST_COUNTER_NAME_BY_SCOPE: Final = {
     Scope.CREATE: "creates",
     Scope.READ: "reads",
     Scope.DELETE: "deletes",
@@ -48,7 +48,7 @@ class ClientCommand(msgspec.Struct, frozen=True):
     name: str
     #: The valid numbers of arguments, including the name.
     arity: range
-    histogram: DurationHistogram
+    latency_histogram: DurationHistogram
     run: Callable[[Client, list[bytes]], bytes]
 
 
@@ -61,7 +61,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
 
     name: str
     arity: range
-    histogram: DurationHistogram
+    latency_histogram: DurationHistogram
     run: Callable[[Client, DocumentService, list[bytes]], ReplyOrCoroutine]
     scopes: tuple[Scope, ...]
     takes_many_keys: bool
@@ -100,7 +100,7 @@ class Dispatcher:
             _reject_unknown_command,
         )
 
-    def find(self, name: bytes) -> Command:
+    def find_command(self, name: bytes) -> Command:
         return self._commands.get(name) or self._commands.get(name.upper(), self._unknown_command)
 
     def run(self, client: Client, command: Command, arguments: list[bytes]) -> ReplyOrCoroutine:
@@ -115,8 +115,8 @@ class Dispatcher:
                 caller = self._service.anonymous_caller or self._authorize_and_charge_quota(
                     client, command, arguments
                 )
-                account = caller.account
-                outcome = command.run(client, caller.documents, arguments)
+                account = caller.quota_account
+                outcome = command.run(client, caller.document_service, arguments)
             else:
                 outcome = command.run(client, arguments)
         except Exception as error:  # noqa: BLE001 (see rule 3)
@@ -125,7 +125,7 @@ class Dispatcher:
             return self._await_reply(command, outcome, account, started_s)
         if account is not None:
             account.charge(len(outcome))
-        command.histogram.add(self._now_s() - started_s)
+        command.latency_histogram.add(self._now_s() - started_s)
         return outcome
 
     def reject(
@@ -135,18 +135,20 @@ class Dispatcher:
         command, code = command or self._unknown_command, replies.error_code(error)
         if code == replies.INTERNAL_ERROR_CODE:
             self._log.error("redis.failed", command=command.name, exc_info=error)
-        command.histogram.add_failure(duration_s, code)
+        command.latency_histogram.add_failure(duration_s, code)
         return replies.error_reply(error)
 
     def _authorize_and_charge_quota(
         self, client: Client, command: KeyCommand, arguments: list[bytes]
     ) -> Caller:
-        caller = self._service.admit(client.token, command.scopes[0], client.address)
+        caller = self._service.authorize_and_charge_quota(
+            client.token, command.scopes[0], client.address
+        )
         for scope in command.scopes[1:]:
             self._service.require_scope(caller, scope)
-        if caller.account is not None:
+        if caller.quota_account is not None:
             more_keys = len(arguments) - 2 if command.takes_many_keys else 0
-            caller.account.charge(sum(map(len, arguments)), requests=more_keys)
+            caller.quota_account.charge(sum(map(len, arguments)), requests=more_keys)
         return caller
 
     async def _await_reply(
@@ -162,7 +164,7 @@ class Dispatcher:
             return self.reject(error, command, self._now_s() - started_s)
         if account is not None:
             account.charge(len(reply))
-        command.histogram.add(self._now_s() - started_s)
+        command.latency_histogram.add(self._now_s() - started_s)
         return reply
 
 
@@ -178,7 +180,7 @@ def _validate_command(client: Client, command: Command, arguments: list[bytes]) 
 def _client_commands(commands: ClientCommands, metrics: RedisMetrics) -> list[Command]:
     table = [
         ("auth", 2, _UNLIMITED_ARGUMENTS, commands.auth),
-        ("client", 2, _UNLIMITED_ARGUMENTS, commands.client),
+        ("client", 2, _UNLIMITED_ARGUMENTS, commands.run_client_subcommand),
         ("discard", 1, 1, commands.discard),
         ("echo", 2, 2, commands.echo),
         ("exec", 1, 1, commands.exec),
@@ -204,7 +206,7 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         *scopes: Scope,
         takes_many_keys: bool = False,
     ) -> KeyCommand:
-        count = metrics.create_histogram(name, _TRAFFIC_KIND_BY_SCOPE[scopes[0]])
+        count = metrics.create_histogram(name, _REQUEST_COUNTER_NAME_BY_SCOPE[scopes[0]])
         return KeyCommand(
             name, range(arity_min, arity_max + 1), count, run, scopes, takes_many_keys
         )

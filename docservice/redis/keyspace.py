@@ -29,14 +29,14 @@ from docservice.redis.replies import (
     OK,
     CommandError,
     array,
-    bulk,
+    bulk_string,
     integer,
     low_memory_error,
 )
 from docservice.session import Session
-from kvnode.errors import KeyDeleted, KeyReused, StoreError
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
 from kvnode.ports import Clock
-from kvnode.record import NEVER_MS, Create
+from kvnode.record import NEVER_EXPIRES_MS, Create
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
@@ -53,7 +53,7 @@ _CONCURRENCY_MAX: Final = 64
 #: Concurrency is reduced so that the values in flight fit into this size, even at their largest.
 _VALUE_BYTES_IN_FLIGHT_MAX: Final = 8 * 1024 * 1024
 #: The first pause of a SET that waits for a concurrent one. Each further pause is twice as long.
-_CONFLICT_POLL_INITIAL_S: Final = 0.002
+_SET_CONFLICT_BACKOFF_INITIAL_S: Final = 0.002
 
 
 class KeyCommands:
@@ -71,7 +71,7 @@ class KeyCommands:
         if redis.read_consistency == "one":
             self._read_options = ReadOptions(1, sloppy=settings.replication.sloppy)
         has_regions = len(settings.region_names) > 1
-        everywhere = WriteOptions(majority, sloppy=False, each_region=has_regions)
+        everywhere = WriteOptions(majority, sloppy=False, quorum_in_each_region=has_regions)
         self._set_nx_quorums = self._write_quorums = Quorums(
             self._majority_read_options, everywhere
         )
@@ -88,16 +88,16 @@ class KeyCommands:
         document_id = documents.id_of_key(to_idempotency_key(arguments[1]))
         found = documents.read_local(document_id, self._read_options, Session())
         if found is not None:
-            return bulk(found.create.content)
+            return bulk_string(found.stored_document.content)
         return self._fetch_and_encode_value(
-            self._read, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.protocol]
+            self._read, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
     def mget(
         self, client: Client, documents: DocumentService, arguments: list[bytes]
     ) -> ReplyOrCoroutine:
         return self._fetch_and_encode_values(
-            client, documents, arguments[1:], NULL_REPLY_BY_PROTOCOL[client.protocol]
+            client, documents, arguments[1:], NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
     async def exists(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
@@ -129,7 +129,7 @@ class KeyCommands:
         )
         if create is None:
             return -2
-        if create.expires_at_ms == NEVER_MS:
+        if create.expires_at_ms == NEVER_EXPIRES_MS:
             return -1
         return max(0, create.expires_at_ms - self._wall_ms())
 
@@ -141,7 +141,7 @@ class KeyCommands:
         null: bytes,
     ) -> bytes:
         create = await fetch(documents, document_id, self._new_deadline_s())
-        return null if create is None else bulk(create.content)
+        return null if create is None else bulk_string(create.content)
 
     async def _fetch_and_encode_values(
         self, client: Client, documents: DocumentService, keys: list[bytes], null: bytes
@@ -162,7 +162,9 @@ class KeyCommands:
                 # The values are copied once more, into the reply.
                 if not client.reserve_memory(2 * added):
                     raise low_memory_error()
-                values += (null if create is None else bulk(create.content) for create in creates)
+                values += (
+                    null if create is None else bulk_string(create.content) for create in creates
+                )
         return array(values)
 
     async def _read(
@@ -171,7 +173,7 @@ class KeyCommands:
         try:
             return (
                 await documents.read(document_id, self._read_options, deadline_s, Session())
-            ).create
+            ).stored_document
         except (DocumentNotFound, DocumentDeleted):
             return None
 
@@ -182,16 +184,18 @@ class KeyCommands:
     ) -> ReplyOrCoroutine:
         ttl_s, is_exclusive = parse_set_options(arguments[3:])
         new = NewDocument(
-            arguments[2], ttl_s, to_idempotency_key(arguments[1]), exclusive=is_exclusive
+            arguments[2], ttl_s, to_idempotency_key(arguments[1]), fail_if_key_exists=is_exclusive
         )
         return self._store_value(
-            documents, new, key_exists_reply=NULL_REPLY_BY_PROTOCOL[client.protocol]
+            documents, new, key_exists_reply=NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
     def setnx(
         self, _: Client, documents: DocumentService, arguments: list[bytes]
     ) -> ReplyOrCoroutine:
-        new = NewDocument(arguments[2], None, to_idempotency_key(arguments[1]), exclusive=True)
+        new = NewDocument(
+            arguments[2], None, to_idempotency_key(arguments[1]), fail_if_key_exists=True
+        )
         return self._store_value(
             documents, new, success_reply=integer(1), key_exists_reply=integer(0)
         )
@@ -225,23 +229,29 @@ class KeyCommands:
             success_reply: The reply on success.
             key_exists_reply: The reply if SET NX finds that the key already exists.
         """
-        quorums = self._set_nx_quorums if new.exclusive else self._write_quorums
+        quorums = self._set_nx_quorums if new.fail_if_key_exists else self._write_quorums
         deadline_s = self._new_deadline_s()
         try:
             await await_callback(
                 partial(
-                    objects.put, documents, new, quorums, deadline_s, Session(), _origin_log_fields
+                    objects.put,
+                    documents,
+                    new,
+                    quorums,
+                    deadline_s,
+                    Session(),
+                    _redis_protocol_log_fields,
                 )
             )
-        except KeyReused:
-            winner = await self._wait_for_winning_set(documents, new, deadline_s)
-            if new.exclusive:
+        except IdempotencyKeyReused:
+            winner = await self._read_document_of_concurrent_set(documents, new, deadline_s)
+            if new.fail_if_key_exists:
                 return key_exists_reply
             if winner.content != new.content:
                 raise
         return success_reply
 
-    async def _wait_for_winning_set(
+    async def _read_document_of_concurrent_set(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float
     ) -> Create:
         """Wait until the document of a concurrent SET of the same key is readable, and return it.
@@ -251,7 +261,7 @@ class KeyCommands:
         exists, and its next GET could still find nothing.
         """
         assert loser.key is not None
-        document_id, pause_s = documents.id_of_key(loser.key), _CONFLICT_POLL_INITIAL_S
+        document_id, pause_s = documents.id_of_key(loser.key), _SET_CONFLICT_BACKOFF_INITIAL_S
         while True:
             try:
                 found = await documents.read(
@@ -262,14 +272,14 @@ class KeyCommands:
             except DocumentNotFound:
                 if self._now_s() + 2 * pause_s >= deadline_s:
                     raise CommandError(
-                        KeyReused.code,
+                        IdempotencyKeyReused.code,
                         "TRYAGAIN another SET has claimed the key and has not finished; if this "
                         "error persists, that SET was interrupted and you need a new key",
                     ) from None
                 await asyncio.sleep(pause_s)
                 pause_s *= 2
             else:
-                return found.create
+                return found.stored_document
 
     # Deleting.
 
@@ -278,13 +288,13 @@ class KeyCommands:
     ) -> ReplyOrCoroutine:
         document_id = _document_id_of_key(documents, arguments[1])
         return self._fetch_and_encode_value(
-            _take, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.protocol]
+            _read_and_erase, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
     async def delete(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
         """Run DEL or UNLINK."""
         count, keys = 0, list(dict.fromkeys(arguments[1:]))
-        async with aclosing(self._fetch_in_batches(_take, documents, keys)) as batches:
+        async with aclosing(self._fetch_in_batches(_read_and_erase, documents, keys)) as batches:
             async for batch in batches:
                 count += sum(isinstance(result, Create) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
@@ -318,7 +328,7 @@ def _document_id_of_key(documents: DocumentService, key: bytes) -> DocumentId:
     return documents.id_of_key(to_idempotency_key(key))
 
 
-def _origin_log_fields() -> dict[str, str]:
+def _redis_protocol_log_fields() -> dict[str, str]:
     """Return the log fields that mark a request as coming from the Redis port."""
     return {"protocol": "redis"}
 
@@ -329,11 +339,13 @@ def _raise_if_error(result: Create | Exception | None) -> Create | None:
     return result
 
 
-async def _take(
+async def _read_and_erase(
     documents: DocumentService, document_id: DocumentId, deadline_s: float
 ) -> Create | None:
     try:
-        return (await documents.take(document_id, deadline_s, Session(), _origin_log_fields)).create
+        return (
+            await documents.take(document_id, deadline_s, Session(), _redis_protocol_log_fields)
+        ).stored_document
     except (DocumentNotFound, DocumentDeleted):
         return None
 

@@ -61,7 +61,7 @@ class RedisMetrics(Collector):
         """Add the counts of Redis reads, creates and deletes to ``other``, and return the sum."""
         counts = [count for group in self._histograms_by_kind.values() for count in group]
         totals = {
-            kind: sum(sum(count.counts) for count in group)
+            kind: sum(sum(count.bucket_counts) for count in group)
             for kind, group in self._histograms_by_kind.items()
         }
         if not any(totals.values()):
@@ -84,7 +84,7 @@ class RedisMetrics(Collector):
         used = {
             command: count
             for command, count in self._histogram_by_command.items()
-            if any(count.counts)
+            if any(count.bucket_counts)
         }
         yield gauge(
             "stele_redis_connections",

@@ -19,7 +19,7 @@ from typing import Final
 
 #: The name of the command, and up to 1,000 keys.
 ARGUMENTS_MAX: Final = 1001
-INLINE_BYTES_MAX: Final = 16 * 1024
+INLINE_COMMAND_BYTES_MAX: Final = 16 * 1024
 _MATCH_ARRAY_HEADER: Final = re.compile(rb"\*(0|[1-9][0-9]{0,8})\r\n").match
 _MATCH_BULK_HEADER: Final = re.compile(rb"\$(0|[1-9][0-9]{0,8})\r\n").match
 #: Matches a header that is still arriving.
@@ -142,12 +142,12 @@ class Parser:
         self._missing_argument_count = missing
         if missing:
             self._arguments, self._argument_bytes = arguments, size
-            self._handle_unparsed_argument(data, position, size_max)
+            self._handle_partial_or_bad_argument(data, position, size_max)
             return None
         self._advance_to_next_command(data, position)
         return arguments
 
-    def _handle_unparsed_argument(self, data: bytes, position: int, size_max: int) -> None:
+    def _handle_partial_or_bad_argument(self, data: bytes, position: int, size_max: int) -> None:
         """Handle an argument that is incomplete, oversized or malformed.
 
         An incomplete argument is buffered, an oversized one is discarded, and a malformed one
@@ -184,9 +184,9 @@ class Parser:
         return position + skipped
 
     def _parse_inline(self, data: bytes, position: int) -> list[bytes] | None:
-        end = data.find(b"\n", position, position + INLINE_BYTES_MAX)
+        end = data.find(b"\n", position, position + INLINE_COMMAND_BYTES_MAX)
         if end < 0:
-            if len(data) - position >= INLINE_BYTES_MAX:
+            if len(data) - position >= INLINE_COMMAND_BYTES_MAX:
                 raise ProtocolError("too big inline request")
             self._buffer_remainder(data, position, 1)
             return None

@@ -10,14 +10,14 @@ Rules
 from typing import Final
 
 from docservice.authentication import ScopeMissing, TokenMissing, TooManyTokens, Unauthorized
-from kvnode.errors import KeyDeleted, KeyReused, StoreError
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
 
 OK: Final = b"+OK\r\n"
 #: The reply for a missing value, by protocol version.
 NULL_REPLY_BY_PROTOCOL: Final = {2: b"$-1\r\n", 3: b"_\r\n"}
 TLS_REQUIRED_REPLY: Final = b"-ERR this port requires TLS; use a URL that starts with rediss://\r\n"
 INTERNAL_ERROR_CODE: Final = "internal"
-_QUOTED_BYTES_MAX: Final = 40
+_QUOTED_ARGUMENT_BYTES_MAX: Final = 40
 
 
 class CommandError(Exception):
@@ -57,15 +57,15 @@ def low_memory_error() -> CommandError:
 
 def quote_argument(argument: bytes) -> str:
     """Quote a command or option name for an error message, escaped and truncated."""
-    ellipsis = "..." if len(argument) > _QUOTED_BYTES_MAX else ""
-    return repr(argument[:_QUOTED_BYTES_MAX])[1:] + ellipsis
+    ellipsis = "..." if len(argument) > _QUOTED_ARGUMENT_BYTES_MAX else ""
+    return repr(argument[:_QUOTED_ARGUMENT_BYTES_MAX])[1:] + ellipsis
 
 
 def integer(number: int) -> bytes:
     return b":%d\r\n" % number
 
 
-def bulk(value: bytes) -> bytes:
+def bulk_string(value: bytes) -> bytes:
     """Encode a bulk string."""
     return b"$%d\r\n%b\r\n" % (len(value), value)
 
@@ -74,15 +74,15 @@ def array(replies: list[bytes]) -> bytes:
     return b"".join([b"*%d\r\n" % len(replies), *replies])
 
 
-def mapping(replies: dict[bytes, bytes], protocol: int) -> bytes:
+def map_reply(replies: dict[bytes, bytes], protocol: int) -> bytes:
     """Encode a map in RESP3, or a flat array in RESP2."""
-    pairs = [part for name, reply in replies.items() for part in (bulk(name), reply)]
+    pairs = [part for name, reply in replies.items() for part in (bulk_string(name), reply)]
     return b"%%%d\r\n%b" % (len(replies), b"".join(pairs)) if protocol == 3 else array(pairs)
 
 
-def text(lines: bytes, protocol: int) -> bytes:
+def verbatim_string(lines: bytes, protocol: int) -> bytes:
     """Encode a verbatim string in RESP3, or a bulk string in RESP2."""
-    return b"=%d\r\ntxt:%b\r\n" % (len(lines) + 4, lines) if protocol == 3 else bulk(lines)
+    return b"=%d\r\ntxt:%b\r\n" % (len(lines) + 4, lines) if protocol == 3 else bulk_string(lines)
 
 
 def error_code(error: Exception) -> str:
@@ -107,7 +107,7 @@ def _error_message(error: Exception) -> str:
             message = f"NOPERM {error}"
         case TooManyTokens():
             message = "TRYAGAIN too many invalid tokens were sent recently; try again in a second"
-        case KeyReused():
+        case IdempotencyKeyReused():
             message = (
                 "ERR the key already has a different value, and Stele keys are write-once; use a "
                 "new key, or another store for data that changes"

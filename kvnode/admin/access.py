@@ -13,18 +13,18 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from kvnode.admin.listener import Route
-from kvnode.errors import Malformed, Refused
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.node import Node
-from kvnode.replica.access import Entry
-from kvnode.security.identity import NAME_RULE, is_valid_name
+from kvnode.replica.access import RegistryEntry
+from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.security.tokens import CLOCK_SKEW_S, TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.views.nodes import (
-    AccessView,
-    Address,
-    IssuedTokens,
+    IssuedTokensSummary,
+    NodeAddress,
     Quota,
     Revocation,
     Token,
+    TokensAndQuotasView,
 )
 
 #: Denotes the default tenant, whose name is empty, in URLs. It is not a valid tenant name.
@@ -64,17 +64,17 @@ def access_routes(node: Node) -> Sequence[Route]:
     return [
         *(tls_routes if node.certificates else []),
         Route("POST", "tokens", partial(issue_token, node), _TokenRequest),
-        Route("GET", "tokens", partial(access_view, node)),
+        Route("GET", "tokens", partial(report_access_registry, node)),
         Route("DELETE", "tokens/{name}", partial(revoke_tokens, node)),
         Route("POST", "tenants/{name}", partial(set_quota, node), _QuotaRequest),
-        Route("POST", "nodes/{node}/address", partial(set_node_address, node), Address),
-        Route("POST", "access", partial(restore_access_entries, node), list[Entry]),
+        Route("POST", "nodes/{node}/address", partial(set_node_address, node), NodeAddress),
+        Route("POST", "access", partial(restore_tokens_and_quotas, node), list[RegistryEntry]),
     ]
 
 
 def _require_secure_cluster(node: Node) -> None:
     if not node.settings.secure:
-        raise Refused(
+        raise AdminRequestRefused(
             "this cluster has no authentication, so it has no tokens or tenants; "
             "create a secure cluster with `stele cluster new`"
         )
@@ -89,9 +89,9 @@ def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any
     try:
         node.certificates.renew(renewed.certificate, renewed.key)
     except ValueError as error:
-        raise Malformed(f"the certificate was not installed: {error}") from error
+        raise MalformedAdminRequest(f"the certificate was not installed: {error}") from error
     except OSError as error:
-        raise Refused(
+        raise AdminRequestRefused(
             f"the certificate was not installed, because it cannot be saved: {error}"
         ) from error
     return {"ends_s": node.certificates.expiry_times_s}
@@ -102,23 +102,23 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
     _require_secure_cluster(node)
     now_s = node.access_sync.now_s
     if not 0 < request.lifetime_days <= _TOKEN_LIFETIME_DAYS_MAX:
-        raise Malformed(
+        raise MalformedAdminRequest(
             f"invalid token lifetime of {request.lifetime_days:g} days; use a positive number up "
             f"to {_TOKEN_LIFETIME_DAYS_MAX}"
         )
-    issued_s = node.access.next_issue_time_s(request.name, now_s)
+    issued_s = node.access.next_token_issue_time_s(request.name, now_s)
     expires_s = now_s + request.lifetime_days * _DAY_S
     if issued_s > now_s + CLOCK_SKEW_S:
-        raise Refused(
+        raise AdminRequestRefused(
             f"a new token named {request.name} would not be valid until {_iso_time(issued_s)}, "
             "because that name was revoked by a node whose clock is ahead; use another name, or "
             "correct the clocks"
         )
     grant = Grant(request.name, request.tenant, request.scopes, issued_s, int(expires_s))
     try:
-        token = node.signer.sign(grant)
+        token = node.token_signer.sign(grant)
     except ValueError as error:
-        raise Malformed(str(error)) from error
+        raise MalformedAdminRequest(str(error)) from error
     node.access_sync.record_issued_token(grant)
     node.log.info(
         "token.issued",
@@ -130,7 +130,7 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
     return Token(token, grant.name, _iso_time(grant.expires_s))
 
 
-async def revoke_tokens(node: Node, name: str) -> AccessView:
+async def revoke_tokens(node: Node, name: str) -> TokensAndQuotasView:
     """Revoke all tokens named ``name``, and wait until the revocation is on disk.
 
     Raises Malformed if the name is invalid, and Refused if the cluster is not secure.
@@ -139,11 +139,11 @@ async def revoke_tokens(node: Node, name: str) -> AccessView:
     try:
         node.access_sync.revoke(name)
     except ValueError as error:
-        raise Malformed(str(error)) from error
-    return await _commit_and_log_change(node, "token.revoked", name=name)
+        raise MalformedAdminRequest(str(error)) from error
+    return await _commit_and_log_access_change(node, "token.revoked", name=name)
 
 
-async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessView:
+async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> TokensAndQuotasView:
     """Set a tenant's rate limits. Each node enforces them separately.
 
     Raises Malformed if the tenant name is invalid, and Refused if the cluster is not secure.
@@ -152,14 +152,16 @@ async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessVie
     quota = Quota(**msgspec.structs.asdict(limits))
     name = "" if tenant == DEFAULT_TENANT_ALIAS else tenant
     if name and not is_valid_name(name):
-        raise Malformed(f"{tenant!r} is not a valid tenant name; {NAME_RULE}")
+        raise MalformedAdminRequest(
+            f"{tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}"
+        )
     node.access_sync.set_quota(name, quota)
-    return await _commit_and_log_change(
+    return await _commit_and_log_access_change(
         node, "tenant.quota", tenant=name, **msgspec.structs.asdict(quota)
     )
 
 
-async def set_node_address(node: Node, moved: str, address: Address) -> AccessView:
+async def set_node_address(node: Node, moved: str, address: NodeAddress) -> TokensAndQuotasView:
     """Record the address of the node with the id ``moved``, which was added or has moved.
 
     Raises Refused if that node is unknown, or if the cluster is not secure.
@@ -167,26 +169,28 @@ async def set_node_address(node: Node, moved: str, address: Address) -> AccessVi
     _require_secure_cluster(node)
     expected = [added.id for added in node.layout_changes.staged_changes.add]
     if moved not in node.rings.region_of and moved not in expected:
-        raise Refused(
+        raise AdminRequestRefused(
             f"there is no node {moved!r}; the nodes are {', '.join(node.rings.region_of)}"
         )
-    node.access_sync.set_address(moved, address)
-    return await _commit_and_log_change(
+    node.access_sync.set_node_address(moved, address)
+    return await _commit_and_log_access_change(
         node, "node.moved", moved=moved, **msgspec.structs.asdict(address)
     )
 
 
-async def _commit_and_log_change(node: Node, event: str, **fields: object) -> AccessView:
+async def _commit_and_log_access_change(
+    node: Node, event: str, **fields: object
+) -> TokensAndQuotasView:
     """Wait until a token, quota or address change is on disk, then log it as ``event``.
 
     Returns the node's current tokens, quotas and addresses.
     """
-    await node.replica.durable()
+    await node.replica.wait_until_durable()
     node.log.info(event, **fields)
-    return access_view(node)
+    return report_access_registry(node)
 
 
-async def restore_access_entries(node: Node, entries: list[Entry]) -> dict[str, int]:
+async def restore_tokens_and_quotas(node: Node, entries: list[RegistryEntry]) -> dict[str, int]:
     """Import token and quota entries from a backup, and return how many were new.
 
     A cluster without authentication stores the entries too, because it may enable authentication
@@ -195,22 +199,22 @@ async def restore_access_entries(node: Node, entries: list[Entry]) -> dict[str, 
     try:
         new_count = node.access_sync.import_entries(entries)
     except (ValueError, TypeError) as error:
-        raise Malformed(str(error)) from error
-    await node.replica.durable()
+        raise MalformedAdminRequest(str(error)) from error
+    await node.replica.wait_until_durable()
     node.log.info("access.restored", news=new_count)
     return {"news": new_count}
 
 
-def access_view(node: Node) -> AccessView:
+def report_access_registry(node: Node) -> TokensAndQuotasView:
     """Report the issued tokens, revocations, quotas and node addresses that this node knows.
 
     Raises Refused if the cluster is not secure.
     """
     _require_secure_cluster(node)
     registry = node.access
-    return AccessView(
+    return TokensAndQuotasView(
         [
-            IssuedTokens(
+            IssuedTokensSummary(
                 name,
                 grant.tenant,
                 [scope for scope in Scope if scope in grant.scopes],

@@ -7,14 +7,14 @@ from kvnode.admin import reports
 from kvnode.admin.access import access_routes
 from kvnode.admin.erasure import erase
 from kvnode.admin.listener import Route, RouteResult
-from kvnode.admin.recovery import recover
-from kvnode.errors import Refused
+from kvnode.admin.recovery import recover_deleted_document
+from kvnode.errors import AdminRequestRefused
 from kvnode.node import Node
 from kvnode.services.jobs import Job
 from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.backup import RestoreBatch
 from kvnode.views.erasure import EraseRequest
-from kvnode.views.layout import CommitRequest, StagedChanges
+from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
     RegionsView,
 )
@@ -39,38 +39,48 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
         report_route("ring", reports.report_ring),
         report_route("regions", reports.report_regions),
         report_route("hints", reports.report_hints),
-        report_route("lifecycle", reports.report_lifecycle),
+        report_route("lifecycle", reports.report_expiry_purge_and_repair),
         report_route("quarantine", reports.report_quarantine),
         report_route("conflicts", reports.report_key_conflicts),
         report_route("backup", reports.report_backup_info),
-        Route("GET", "settings", lambda: {"tables": from_cluster_file.tables}),
+        Route("GET", "settings", lambda: {"tables": from_cluster_file.values_by_section}),
         Route("GET", "owners/{document_id}", partial(reports.report_document_replicas, node, "")),
         Route(
             "GET",
             "tenants/{tenant}/owners/{document_id}",
             partial(reports.report_document_replicas, node),
         ),
-        Route("POST", "recover/{document_id}", partial(recover, node, ""), bytes, True),
         Route(
-            "POST", "tenants/{tenant}/recover/{document_id}", partial(recover, node), bytes, True
+            "POST",
+            "recover/{document_id}",
+            partial(recover_deleted_document, node, ""),
+            bytes,
+            True,
+        ),
+        Route(
+            "POST",
+            "tenants/{tenant}/recover/{document_id}",
+            partial(recover_deleted_document, node),
+            bytes,
+            True,
         ),
         Route("POST", "erase", partial(erase, node), EraseRequest, True),
-        Route("POST", "backup", background.backup_reader.handle, bytes),
-        Route("POST", "restore", background.restorer.handle, RestoreBatch),
+        Route("POST", "backup", background.backup_reader.handle_encoded_request, bytes),
+        Route("POST", "restore", background.restorer.restore_batch, RestoreBatch),
         Route("POST", "repair", background.antientropy.repair_now),
         Route("POST", "trust", background.ledger.unfence_all),
-        Route("GET", "upgrade", node.upgrade.view),
+        Route("GET", "upgrade", node.upgrade.collect_upgrade_status),
         Route("POST", "upgrade/finalize", node.upgrade.finalize),
-        Route("GET", "clock", node.clocks.view),
-        Route("POST", "clock/confirm", node.clocks.confirm),
+        Route("GET", "clock", node.clocks.clock_status),
+        Route("POST", "clock/confirm", node.clocks.accept_current_time),
         Route("POST", "nodes/{node}/drain", partial(drain_or_resume_node, node)),
         Route("DELETE", "nodes/{node}/drain", partial(drain_or_resume_node, node, back=True)),
-        Route("POST", "nodes/{node}/leave", changes.leave),
+        Route("POST", "nodes/{node}/leave", changes.start_node_removal),
         Route("POST", "nodes/{node}/replace", changes.rebuild_node),
         Route("POST", "layout/stage", changes.stage, StagedChanges),
-        Route("POST", "layout/plan", changes.plan),
-        Route("POST", "layout/commit", changes.commit, CommitRequest),
-        Route("POST", "layout/revert", changes.revert),
+        Route("POST", "layout/plan", changes.preview_staged_change),
+        Route("POST", "layout/commit", changes.commit, LayoutCommitRequest),
+        Route("POST", "layout/revert", changes.discard_staged_change),
         Route("POST", "gone/{region}", partial(declare_region_gone_or_back, node, gone=True)),
         Route("POST", "back/{region}", partial(declare_region_gone_or_back, node, gone=False)),
         *access_routes(node),
@@ -87,15 +97,15 @@ def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | 
         draining = node.background.drain
         if not back:
             return draining.begin()
-        draining.end()
+        draining.return_to_service()
         return None
     members = (member for layout in node.rings.layouts.values() for member in layout.members)
     known = {member.id: member for member in (*members, *node.settings.node)}
     if name not in known:
-        raise Refused(f"there is no node {name!r}; the nodes are {', '.join(known)}")
-    other = node.access.with_current_address(known[name])
+        raise AdminRequestRefused(f"there is no node {name!r}; the nodes are {', '.join(known)}")
+    other = node.access.node_with_current_address(known[name])
     url = f"http{'s' if node.certificates else ''}://{host_and_port(other.host, other.ops_port)}"
-    raise Refused(
+    raise AdminRequestRefused(
         f"the request for node {name} was sent to node {node.own_settings.id}; "
         f"send the request to {url}/admin/nodes/{name}/drain"
     )
@@ -107,6 +117,6 @@ async def declare_region_gone_or_back(node: Node, region: str, *, gone: bool) ->
     Returns the state of all regions once the change is on disk. Raises Refused if this node is not
     allowed to make the declaration.
     """
-    node.region_links.declare(region, gone=gone)
-    await node.replica.durable()
+    node.region_links.declare_region_gone_or_active(region, gone=gone)
+    await node.replica.wait_until_durable()
     return reports.report_regions(node)

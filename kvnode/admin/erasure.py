@@ -17,13 +17,13 @@ from typing import Final
 import msgspec
 
 from kvnode.codec import encode
-from kvnode.errors import Malformed, Refused, StoreError
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.node import Node
 from kvnode.record import Record, Tombstone
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
-from kvnode.security.identity import NAME_RULE, is_valid_name
+from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.services.removal.receipts import EraseProgress
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import (
@@ -33,73 +33,81 @@ from kvnode.topology.ids import (
     parse_document_id,
     uuid8_of_key,
 )
-from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
+from kvnode.views.erasure import EraseRequest, ErasureReceipt, NodeErasureReceipt
 
 _REQUEST_TIMEOUT_S: Final = 4.0
 _KEY_BYTES_MAX: Final = 255
 #: How long after its start an erasure can be polled.
-_POLLABLE_ERASURE_AGE_MAX_MS: Final = 86_400_000
+_PROGRESS_QUERY_WINDOW_MS: Final = 86_400_000
 
 
-async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
+async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureReceipt:
     """Start erasing a document, or report the progress of an erasure that has already started.
 
     Raises Malformed or Refused.
     """
     document_id = _requested_document_id(node, request)
-    stored_id = node.stored_id(document_id, request.tenant)
+    stored_id = node.tenant_scoped_document_id(document_id, request.tenant)
     guard, by = node.replica.clock_guard, operator or request.requested_by
-    now_ms = guard.latest_possible_ms()
+    now_ms = guard.latest_possible_now_ms()
     if guard.is_wrong:
-        raise Refused(
+        raise AdminRequestRefused(
             f"{node.own_settings.id} cannot timestamp the erasure, because "
             f"{guard.wrong_clock_message}; correct the clock"
         )
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
-    if not now_ms - _POLLABLE_ERASURE_AGE_MAX_MS <= erased_ms <= now_ms + guard.tolerance_ms:
-        raise Malformed(
+    if not now_ms - _PROGRESS_QUERY_WINDOW_MS <= erased_ms <= now_ms + guard.tolerance_ms:
+        raise MalformedAdminRequest(
             f"cannot report the progress of this erasure, because erased_at_ms ({erased_ms}) is "
             "not within the last day; omit erased_at_ms to start a new erasure"
         )
     tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
     id_text, record = format_document_id(document_id), Record(tombstone=tombstone)
     try:
-        node.replica.format.require_v2("erasure")
+        node.replica.format.require_record_v2_allowed("erasure")
         if request.erased_at_ms is None:
             deadline_s = node.clock.monotonic_s() + _REQUEST_TIMEOUT_S
             await node.coordinator.delete(stored_id, record, WriteOptions(1, True), deadline_s)
             tenant_field = {"tenant": request.tenant} if request.tenant else {}
             node.log.info("erasure.requested", document=id_text, by=by, **tenant_field)
     except StoreError as error:
-        raise Refused(f"{id_text} could not be erased: {error}") from error
+        raise AdminRequestRefused(f"{id_text} could not be erased: {error}") from error
     outcomes = await _send_erase_to_all(node, stored_id, tombstone)
     backed_up_s = node.access.backup_complete_until_s
-    return Receipt(
+    return ErasureReceipt(
         cluster_id=node.settings.cluster_id,
         id=id_text,
         tenant=request.tenant,
         requested_by=by,
         erased_at=_iso_time(erased_ms),
         erased_at_ms=erased_ms,
-        nodes=[_build_node_receipt(node, name, outcome) for name, outcome in outcomes.items()],
+        nodes=[
+            _build_node_erasure_receipt(node, name, outcome) for name, outcome in outcomes.items()
+        ],
         last_backup_at=_iso_time(backed_up_s * 1000) if backed_up_s else None,
     )
 
 
 def _requested_document_id(node: Node, request: EraseRequest) -> DocumentId:
     if request.tenant and not node.settings.secure:
-        raise Malformed("this cluster has no authentication, so it has no tenants; omit the tenant")
+        raise MalformedAdminRequest(
+            "this cluster has no authentication, so it has no tenants; omit the tenant"
+        )
     if request.tenant and not is_valid_name(request.tenant):
-        raise Malformed(f"{request.tenant!r} is not a valid tenant name; {NAME_RULE}")
+        raise MalformedAdminRequest(
+            f"{request.tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}"
+        )
     if (request.id is None) == (request.key is None):
-        raise Malformed("the request must specify either a document id or a key, but not both")
+        raise MalformedAdminRequest(
+            "the request must specify either a document id or a key, but not both"
+        )
     if request.key is not None:
         if not 0 < len(request.key.encode()) <= _KEY_BYTES_MAX:
-            raise Malformed(f"the key must be 1 to {_KEY_BYTES_MAX} bytes long")
+            raise MalformedAdminRequest(f"the key must be 1 to {_KEY_BYTES_MAX} bytes long")
         return uuid8_of_key(bytes.fromhex(node.settings.cluster_id), request.tenant, request.key)
     document_id = parse_document_id(request.id or "")
     if document_id is None:
-        raise Malformed(f"{request.id!r} is not a document id; use a UUID with hyphens")
+        raise MalformedAdminRequest(f"{request.id!r} is not a document id; use a UUID with hyphens")
     return document_id
 
 
@@ -110,36 +118,46 @@ async def _send_erase_to_all(
     requester = Requester(node.transport, node.clock, _REQUEST_TIMEOUT_S)
     outcomes = dict(await requester.send_all(node.all_peers(), Op.ERASE, fields))
     try:
-        own = node.background.erase_requests.request(stored_id, tombstone)
+        own = node.background.erase_requests.start_or_poll_erasure(stored_id, tombstone)
         outcomes[node.own_settings.node_id] = list(msgspec.structs.astuple(own))
     except StoreError as error:
-        outcomes[node.own_settings.node_id] = RpcFailure(error.code, str(error), sent=False)
+        outcomes[node.own_settings.node_id] = RpcFailure(
+            error.code, str(error), may_have_executed=False
+        )
     return {name: outcomes[name] for name in (*node.rings.nodes, *outcomes) if name in outcomes}
 
 
-def _build_node_receipt(node: Node, name: NodeId, outcome: ResponseOrFailure) -> NodeReceipt:
+def _build_node_erasure_receipt(
+    node: Node, name: NodeId, outcome: ResponseOrFailure
+) -> NodeErasureReceipt:
     region = node.rings.region_of.get(name, node.region)
     if isinstance(outcome, RpcFailure):
         if node.replica.region_states.is_gone(region):
-            return NodeReceipt(name, region, "unreachable", reason="its region is declared gone")
+            return NodeErasureReceipt(
+                name, region, "unreachable", reason="its region is declared gone"
+            )
         is_down = outcome.code in ("unreachable", "timeout")
         reason = outcome.detail or outcome.code
-        return NodeReceipt(name, region, "unreachable" if is_down else "failed", reason=reason)
+        return NodeErasureReceipt(
+            name, region, "unreachable" if is_down else "failed", reason=reason
+        )
     try:
         progress = msgspec.convert(outcome, EraseProgress)
         completed_at = None if progress.ended_ms is None else _iso_time(progress.ended_ms)
     except (ValueError, OverflowError, OSError) as error:
-        return NodeReceipt(name, region, "failed", reason=f"its response is malformed: {error}")
+        return NodeErasureReceipt(
+            name, region, "failed", reason=f"its response is malformed: {error}"
+        )
     if completed_at is None:
-        return NodeReceipt(name, region, "running")
-    if progress.failure:
-        return NodeReceipt(name, region, "failed", reason=progress.failure)
-    return NodeReceipt(
+        return NodeErasureReceipt(name, region, "running")
+    if progress.error_message:
+        return NodeErasureReceipt(name, region, "failed", reason=progress.error_message)
+    return NodeErasureReceipt(
         name,
         region,
         "partial" if progress.old_database_directories else "confirmed",
         completed_at,
-        progress.removed_from,
+        progress.locations_with_content,
         progress.rewritten_bytes,
         progress.old_database_directories,
     )

@@ -37,12 +37,12 @@ _EVENTS_PER_WRITE: Final = 100
 EventWriter = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
 
 
-class Event(NamedTuple):
+class NumberedLogLine(NamedTuple):
     """A log line with its sequence number."""
 
-    number: int
+    sequence_number: int
     #: A JSON object, as in the log.
-    line: str
+    json_line: str
 
 
 class EventRing:
@@ -54,7 +54,7 @@ class EventRing:
     def __init__(self, incarnation: str, kept_max: int = EVENTS_KEPT) -> None:
         assert incarnation.isalnum()
         self._incarnation = incarnation
-        self._events: deque[Event] = deque(maxlen=kept_max)
+        self._events: deque[NumberedLogLine] = deque(maxlen=kept_max)
         #: The number of the latest event.
         self.newest_number = 0
         #: How many readers were disconnected because they did not keep up.
@@ -67,11 +67,11 @@ class EventRing:
     def append(self, line: str) -> None:
         """Add a log line, evicting the oldest event if the buffer is full."""
         self.newest_number += 1
-        self._events.append(Event(self.newest_number, line))
+        self._events.append(NumberedLogLine(self.newest_number, line))
 
-    def id_of(self, event: Event) -> str:
+    def id_of(self, event: NumberedLogLine) -> str:
         """Return an event's id, which a client sends as Last-Event-ID to resume the stream."""
-        return f"{self._incarnation}-{event.number}"
+        return f"{self._incarnation}-{event.sequence_number}"
 
     def resume_position(self, last_id: str | None) -> tuple[int, int]:
         """Find where to resume the stream for a client that last received the event ``last_id``.
@@ -87,7 +87,7 @@ class EventRing:
         position = max(received, self._evicted_count)
         return position, position - received
 
-    def events_after(self, position: int, limit: int) -> list[Event]:
+    def events_after(self, position: int, limit: int) -> list[NumberedLogLine]:
         """Return up to ``limit`` events with a sequence number above ``position``, oldest first.
 
         Raises TimeoutError if the first of them was already evicted, because that means that the
@@ -152,7 +152,7 @@ class LogEventsEndpoint(SseEndpoint):
             while not self._is_stopping:
                 events = ring.events_after(position, _EVENTS_PER_WRITE)
                 pending += "".join(
-                    f"id: {ring.id_of(event)}\ndata: {event.line}\n\n" for event in events
+                    f"id: {ring.id_of(event)}\ndata: {event.json_line}\n\n" for event in events
                 )
                 if not events and heartbeat_in_s <= 0:
                     pending, heartbeat_in_s, heartbeat = (
@@ -166,7 +166,7 @@ class LogEventsEndpoint(SseEndpoint):
                     pending = ""
                 if events:
                     position, heartbeat_in_s = (
-                        events[-1].number,
+                        events[-1].sequence_number,
                         heartbeat_in_s and HEARTBEAT_INTERVAL_S,
                     )
                 else:

@@ -16,10 +16,10 @@ from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import Refusal
 from kvnode.topology.ids import NodeId
-from kvnode.views.catalog import Code
+from kvnode.views.catalog import FindingCode
 from kvnode.views.doctor import DISCONNECTED_WARNING_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
-from kvnode.views.findings import Finding, Severity, describe, make_finding
+from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
 from kvnode.views.formatting import format_count
 from kvnode.views.nodes import DrainState
 from kvnode.views.templates import FindingValues
@@ -41,12 +41,12 @@ _REPAIR_OVERDUE_AFTER_ROUNDS: Final = 3
 _REPAIR_OVERDUE_MIN_S: Final = 60.0
 #: If gossip shows that a peer was active at least this long after this node lost its connection to
 #: the peer, then other nodes can still reach that peer.
-_GOSSIP_AFTER_DISCONNECT_MIN_S: Final = 1.0
+_PEER_ALIVE_AFTER_DISCONNECT_MIN_S: Final = 1.0
 #: Downtime of the whole cluster delays the removal of expired and deleted documents. The delay is
 #: reported only if the downtime was longer than this.
-_DOWNTIME_REPORT_MIN_S: Final = 3_600.0
+_REPORTED_CLUSTER_DOWNTIME_MIN_S: Final = 3_600.0
 #: The text of the warning about a cluster that runs with ``insecure = true``.
-INSECURE_WARNING: Final = describe(make_finding("openness", "")).symptom
+INSECURE_WARNING: Final = describe_finding(make_finding("openness", "")).symptom
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
 _CHECKS_ALLOWING_DEGRADED_SERVICE: Final = frozenset(
@@ -89,7 +89,7 @@ def run_checks(node: Node) -> list[Check]:
     """Run all health checks of a node."""
     joining = sum(
         node.placement.serves_reads_by_partition[partition]
-        for partition in node.checkin.joining_partitions
+        for partition in node.checkin.partitions_without_lease
     )
     fenced = sum(
         node.placement.serves_reads_by_partition[partition]
@@ -126,9 +126,13 @@ def run_checks(node: Node) -> list[Check]:
 
 def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
     """Build the result of the health check ``name`` from the problems that it found."""
-    messages = [(finding.nodes == [node.own_settings.id], describe(finding)) for finding in results]
+    messages = [
+        (finding.nodes == [node.own_settings.id], describe_finding(finding)) for finding in results
+    ]
     texts = [
-        message.symptom if is_own else f"reports that {message.subject} {message.symptom}"
+        message.symptom
+        if is_own
+        else f"reports that {message.affected_nodes_text} {message.symptom}"
         for is_own, message in messages
     ]
     severity = CheckSeverity.NOTE if name in _INFORMATIONAL_CHECKS else CheckSeverity.WARNING
@@ -146,14 +150,16 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     )
     lag_s, contradicted = background.budget.lag_s, background.removal_verifier.surviving_copy_count
     corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
-    damage: Code = "damage" if healed >= corrupt else "damage-left"
+    damage: FindingCode = "damage" if healed >= corrupt else "damage-left"
     why = certificates.identity_provider_warning() if certificates else ""
     guard = replica.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
-    jump = FindingValues(jump_s=abs(jump_s), left_s=guard.seconds_until_confirmed)
+    jump = FindingValues(jump_s=abs(jump_s), left_s=guard.seconds_until_jump_accepted)
 
-    def finding_if(code: Code, applies: object, **values: Unpack[FindingValues]) -> list[Finding]:
+    def finding_if(
+        code: FindingCode, applies: object, **values: Unpack[FindingValues]
+    ) -> list[Finding]:
         """Return a list with one finding about this node if ``applies`` is true, or else []."""
         return [make_finding(code, own, **values)] if applies else []
 
@@ -179,7 +185,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         ],
         "downtime": finding_if(
             "downtime",
-            jump_s > _DOWNTIME_REPORT_MIN_S and not guard.has_jumped_while_running,
+            jump_s > _REPORTED_CLUSTER_DOWNTIME_MIN_S and not guard.has_jumped_while_running,
             **jump,
         ),
         "capacity": [
@@ -199,7 +205,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     }
 
 
-def failure_texts(checks: list[Check], severity: CheckSeverity) -> list[str]:
+def failed_check_messages(checks: list[Check], severity: CheckSeverity) -> list[str]:
     """Return the problem descriptions of the failing checks with the given severity."""
     return [result.problem for result in checks if result.problem and result.severity is severity]
 
@@ -219,12 +225,12 @@ def can_serve_degraded(checks: list[Check]) -> bool:
 
 def membership_problem(node: Node) -> str:
     """Return why a node is not an active member of its region, or "" if it is."""
-    if node.layouts.may_coordinate:
+    if node.layouts.may_coordinate_writes:
         return ""
-    if node.own_settings.node_id in node.layouts.own_layout.leaving:
+    if node.own_settings.node_id in node.layouts.own_region_layout.leaving:
         return "leaving: it has handed over its documents"
     if node.layouts.is_member:
-        outdated = ", ".join(node.layouts.outdated_nodes())
+        outdated = ", ".join(node.layouts.remote_nodes_with_outdated_layout())
         return f"joining: waiting for {outdated} to learn the new layout"
     return "not a member of its region: `stele layout` shows whether it is staged to join"
 
@@ -286,11 +292,11 @@ def _unreachable_peers_problem(node: Node) -> str:
     refused = failed_handshakes(node)
     apart = [
         peer
-        for peer in node.peers
+        for peer in node.peers_in_region
         if seconds_since_disconnect(node, peer)
         >= max(
             DISCONNECTED_WARNING_S,
-            membership.seconds_since_activity(peer, now_s) + _GOSSIP_AFTER_DISCONNECT_MIN_S,
+            membership.seconds_since_activity(peer, now_s) + _PEER_ALIVE_AFTER_DISCONNECT_MIN_S,
         )
         and peer in membership.up
         and peer not in refused
@@ -305,14 +311,14 @@ def _waiting_for_peers_problem(node: Node) -> str:
         or node.uptime_s >= PEER_CONNECT_GRACE_S
     ):
         return ""
-    absent = [peer for peer in node.peers if not node.transport.connected(peer)]
+    absent = [peer for peer in node.peers_in_region if not node.transport.connected(peer)]
     return f"waiting for {', '.join(absent)} to connect" if absent else ""
 
 
 def _unreachable_regions_problem(node: Node) -> str:
     region_states = node.replica.region_states
     others = [] if region_states.is_own_region_gone else region_states.other_active_regions
-    since_ms = {name: node.reachability.cut_off_since_ms(name) for name in others}
+    since_ms = {name: node.reachability.region_unreachable_since_ms(name) for name in others}
     # A node that has just started is not connected to other regions yet.
     cut_off = [name for name, ms in since_ms.items() if ms is not None]
     is_past_startup = node.uptime_s >= PEER_CONNECT_GRACE_S
@@ -320,14 +326,17 @@ def _unreachable_regions_problem(node: Node) -> str:
 
 
 def _stuck_layout_change_problem(node: Node) -> str:
-    still_s = node.layout_changes.stalled_s
+    still_s = node.layout_changes.time_without_progress_s
     if still_s < LAYOUT_STUCK_AFTER_S:
         return ""
-    waits_for = node.layouts.blocking_members()
+    waits_for = node.layouts.members_blocking_phase()
     if node.own_settings.node_id in waits_for:
-        done, total = node.background.transfer.progress()
+        done, total = node.background.transfer.moved_and_total_partition_counts()
         left = ", ".join(
-            [format_count(total - done, "partition"), *node.background.transfer.pending_handover()]
+            [
+                format_count(total - done, "partition"),
+                *node.background.transfer.describe_pending_handover(),
+            ]
         )
         return f"has blocked a layout change for {still_s:.0f} s: it has {left} left"
     return f"has waited {still_s:.0f} s for {', '.join(waits_for)} to continue a layout change"

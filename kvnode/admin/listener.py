@@ -44,7 +44,7 @@ from kvnode.admin.health import (
     Check,
     CheckSeverity,
     can_serve_degraded,
-    failure_texts,
+    failed_check_messages,
 )
 from kvnode.admin.operators import (
     SESSION_COOKIE_NAME,
@@ -53,26 +53,27 @@ from kvnode.admin.operators import (
     OperatorAuthenticator,
 )
 from kvnode.admin.traces import TraceEndpoints, parse_document_id_or_raise
-from kvnode.errors import Malformed, Refused
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.native import NO_CORE_WARNING
 from kvnode.security.listener import TLS_REQUIRED_RESPONSE, SecureServer
 from kvnode.security.tokens import TOKEN_LENGTH_MAX, Grant
 from kvnode.services.jobs import Job, Jobs
-from kvnode.topology.ids import CLUSTER_HEADER
+from kvnode.topology.ids import CLUSTER_ID_HEADER
 from kvnode.topology.settings import is_ip_address
 from kvnode.views.backup import REQUEST_BYTES_MAX
-from kvnode.views.nodes import DEGRADED_HEADER
+from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
 
 #: Paths under these prefixes require a trusted Host header (rule 1).
 _PATH_PREFIXES_WITH_HOST_CHECK: Final = ("/admin/", "/ui")
 #: Host headers that name this machine.
 _LOOPBACK_HOST_PATTERN: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d{1,5})?")
 _PORT_SUFFIX_PATTERN: Final = re.compile(r":\d{1,5}\Z")
-#: In a secure cluster, ``request[OPERATOR_REQUEST_KEY]`` holds the operator's name and permissions.
-OPERATOR_REQUEST_KEY: Final = web.RequestKey("operator", Grant)
+#: In a secure cluster, ``request[AUTHENTICATED_OPERATOR_KEY]`` holds the operator's name and
+#: permissions.
+AUTHENTICATED_OPERATOR_KEY: Final = web.RequestKey("operator", Grant)
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
 #: The extra response headers for each error status.
-_ERROR_HEADERS: Final = {
+_HEADERS_BY_ERROR_STATUS: Final = {
     401: {hdrs.WWW_AUTHENTICATE: 'Bearer realm="stele operators"'},
     429: {hdrs.RETRY_AFTER: "1"},
     503: {hdrs.RETRY_AFTER: "1"},
@@ -123,18 +124,18 @@ class AdminListenerConfig(msgspec.Struct):
     """The routes, checks, metrics and credentials that a process serves on its operations port."""
 
     cluster_id: str
-    registry: CollectorRegistry
+    metrics_registry: CollectorRegistry
     #: Runs all checks of the process; ``/readyz`` reports the result.
-    checks: Callable[[], list[Check]]
+    run_health_checks: Callable[[], list[Check]]
     #: All routes below ``/admin/`` except jobs, events and traces.
     routes: Sequence[Route]
     jobs: Jobs
-    events: EventRing
-    traces: TraceEndpoints
+    log_event_buffer: EventRing
+    trace_endpoints: TraceEndpoints
     #: Adds the pages of ``kvnode.admin.console``.
-    add_pages: Callable[[web.Application], None] | None = None
+    add_console_routes: Callable[[web.Application], None] | None = None
     #: The authenticator and the TLS context of a secure cluster. Set both or neither.
-    operators: OperatorAuthenticator | None = None
+    operator_authenticator: OperatorAuthenticator | None = None
     tls: ssl.SSLContext | None = None
     #: The nodes' host names, which a Host header may contain if ``insecure = true`` is set (rule
     #: 1).
@@ -149,13 +150,13 @@ class AdminListener:
         #: The connections with a request in flight.
         self._busy_connections: set[object] = set()
         self._server: asyncio.Server | SecureServer | None = None
-        streams = LogEventsEndpoint(config.events)
+        streams = LogEventsEndpoint(config.log_event_buffer)
         app = web.Application(
             middlewares=[self._validate_request, self._authenticate],
             client_max_size=REQUEST_BYTES_MAX,
         )
         app.on_shutdown.append(streams.stop)
-        app.on_response_prepare.append(self._add_cluster_header)
+        app.on_response_prepare.append(self._add_cluster_id_header)
         app.add_routes(
             [
                 web.get("/livez", self._serve_livez),
@@ -174,8 +175,8 @@ class AdminListener:
             # Unlike ``add_route``, this serves HEAD wherever it serves GET.
             serve = partial(self._serve_route, route)
             app.add_routes([web.route(route.method, f"/admin/{route.path}", serve)])
-        if config.add_pages is not None:
-            config.add_pages(app)
+        if config.add_console_routes is not None:
+            config.add_console_routes(app)
         self._runner = web.AppRunner(
             app,
             access_log=None,
@@ -201,7 +202,7 @@ class AdminListener:
                 self._new_connection,
                 self._config.tls,
                 plaintext_response=TLS_REQUIRED_RESPONSE,
-                on_refused=on_refused,
+                on_handshake_failure=on_refused,
                 handshakes_max=CONNECTIONS_MAX,
             )
             await self._server.start(host, port)
@@ -246,13 +247,15 @@ class AdminListener:
         try:
             if request.method not in _SAFE_METHODS and _is_cross_site(request):
                 return _error_response(403, "Cross-site requests are not allowed.")
-            if request.headers.get(CLUSTER_HEADER, own_id) != own_id:
+            if request.headers.get(CLUSTER_ID_HEADER, own_id) != own_id:
                 return _error_response(
                     421, f"The request is for another cluster. This is cluster {own_id}."
                 )
             return await handler(request)
-        except (Malformed, Refused) as error:
-            return _error_response(400 if isinstance(error, Malformed) else 409, str(error))
+        except (MalformedAdminRequest, AdminRequestRefused) as error:
+            return _error_response(
+                400 if isinstance(error, MalformedAdminRequest) else 409, str(error)
+            )
         except RecursionError:
             return _error_response(400, "the body is nested too deeply")
         except (web.HTTPNotFound, web.HTTPMethodNotAllowed) as error:
@@ -270,8 +273,8 @@ class AdminListener:
         finally:
             self._busy_connections.discard(request.protocol)
 
-    async def _add_cluster_header(self, _: web.Request, response: web.StreamResponse) -> None:
-        response.headers[CLUSTER_HEADER] = self._config.cluster_id
+    async def _add_cluster_id_header(self, _: web.Request, response: web.StreamResponse) -> None:
+        response.headers[CLUSTER_ID_HEADER] = self._config.cluster_id
 
     @web.middleware
     async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -280,11 +283,11 @@ class AdminListener:
         A cluster without TLS has no authentication. In that case this middleware checks only the
         Host header, to prevent DNS rebinding.
         """
-        operators = self._config.operators
+        operators = self._config.operator_authenticator
         if operators is None:
             why = self._host_header_error(request)
             return _error_response(403, why) if why else await handler(request)
-        if operators.is_public(request.path):
+        if operators.is_public_path(request.path):
             return await handler(request)
         authorization = request.headers.get(hdrs.AUTHORIZATION)
         certificate, cookie = (
@@ -296,7 +299,7 @@ class AdminListener:
             operators.authenticate, request.path, certificate, authorization, cookie, address
         )
         try:
-            request[OPERATOR_REQUEST_KEY] = authenticate()
+            request[AUTHENTICATED_OPERATOR_KEY] = authenticate()
         except AuthError as error:
             if request.path in ("/", "/ui") and authorization is None and not error.is_transient:
                 raise web.HTTPSeeOther(SIGN_IN_PATH) from error
@@ -324,7 +327,7 @@ class AdminListener:
         return web.Response(text="ok\n")
 
     async def _serve_readyz(self, request: web.Request) -> web.Response:
-        checks = self._config.checks()
+        checks = self._config.run_health_checks()
         body = _readiness_report(checks)
         if "verbose" in request.query:
             body["checks"] = [
@@ -333,7 +336,7 @@ class AdminListener:
         if body["ready"]:
             return web.json_response(body)
         if "serving" in request.query and can_serve_degraded(checks):
-            return web.json_response(body, headers={DEGRADED_HEADER: "true"})
+            return web.json_response(body, headers={ENVOY_DEGRADED_HEADER: "true"})
         return web.json_response(body, status=503)
 
     async def _serve_version(self, _: web.Request) -> web.Response:
@@ -342,7 +345,7 @@ class AdminListener:
         )
 
     async def _serve_metrics(self, _: web.Request) -> web.Response:
-        body = generate_latest(self._config.registry)
+        body = generate_latest(self._config.metrics_registry)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _serve_route(self, route: Route, request: web.Request) -> web.StreamResponse:
@@ -354,16 +357,18 @@ class AdminListener:
             arguments.append(decode_body(await request.read(), route.body_type))
         if route.needs_operator_name:
             arguments.append(
-                request[OPERATOR_REQUEST_KEY].name if OPERATOR_REQUEST_KEY in request else ""
+                request[AUTHENTICATED_OPERATOR_KEY].name
+                if AUTHENTICATED_OPERATOR_KEY in request
+                else ""
             )
         brief = {"brief": "brief" in request.query} if route.supports_brief_response else {}
         answer = route.handler(*arguments, **brief)
         if isinstance(answer, Awaitable):
             answer = await answer
         if answer is None:
-            return web.json_response(_readiness_report(self._config.checks()))
+            return web.json_response(_readiness_report(self._config.run_health_checks()))
         if isinstance(answer, Job):
-            view, job = self._config.jobs.view(answer), f"/admin/jobs/{answer.id}"
+            view, job = self._config.jobs.admin_api_view(answer), f"/admin/jobs/{answer.id}"
             return web.json_response(view, status=202, headers={"Location": job})
         if isinstance(answer, bytes):
             return web.Response(body=answer)
@@ -373,7 +378,9 @@ class AdminListener:
 
     async def _serve_job_list(self, _: web.Request) -> web.Response:
         jobs = self._config.jobs
-        return web.json_response({"jobs": [jobs.view(job) for job in jobs.by_id.values()]})
+        return web.json_response(
+            {"jobs": [jobs.admin_api_view(job) for job in jobs.by_id.values()]}
+        )
 
     async def _serve_job(self, request: web.Request) -> web.Response:
         """Return a job's state. A DELETE request cancels the job first."""
@@ -385,13 +392,15 @@ class AdminListener:
             )
         if request.method == "DELETE":
             jobs.cancel(job)
-        return web.json_response(jobs.view(job))
+        return web.json_response(jobs.admin_api_view(job))
 
     async def _serve_trace_list(self, request: web.Request) -> web.Response:
-        return _json_response_with_version(await self._config.traces.list_traces(request.query))
+        return _json_response_with_version(
+            await self._config.trace_endpoints.list_traces(request.query)
+        )
 
     async def _serve_trace(self, request: web.Request) -> web.Response:
-        view = await self._config.traces.trace(request.match_info["id"])
+        view = await self._config.trace_endpoints.get_trace(request.match_info["id"])
         return _json_response_with_version(view, status=200 if view.traces else 404)
 
 
@@ -442,7 +451,9 @@ def _is_cross_site(request: web.Request) -> bool:
 
 
 def _error_response(status: int, why: str) -> web.Response:
-    return web.Response(status=status, text=f"{why}\n", headers=_ERROR_HEADERS.get(status))
+    return web.Response(
+        status=status, text=f"{why}\n", headers=_HEADERS_BY_ERROR_STATUS.get(status)
+    )
 
 
 def _json_response_with_version(
@@ -454,12 +465,12 @@ def _json_response_with_version(
 
 
 def _readiness_report(checks: list[Check]) -> dict[str, Any]:
-    reasons = failure_texts(checks, CheckSeverity.UNREADY)
+    reasons = failed_check_messages(checks, CheckSeverity.UNREADY)
     takes_part = not any(check.problem for check in checks if check.name == MEMBERSHIP_CHECK_NAME)
     return {
         "ready": not reasons,
         "reasons": reasons,
-        "warnings": failure_texts(checks, CheckSeverity.WARNING),
+        "warnings": failed_check_messages(checks, CheckSeverity.WARNING),
         "takes_part": takes_part,
     }
 
@@ -472,4 +483,4 @@ def decode_body(body: bytes, body_type: Any) -> Any:  # noqa: ANN401 (the type i
     try:
         return body if body_type is bytes else msgspec.json.decode(body, type=body_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Malformed(str(error)) from error
+        raise MalformedAdminRequest(str(error)) from error

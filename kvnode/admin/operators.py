@@ -11,7 +11,7 @@ Rules
    is HttpOnly and SameSite=Strict. The cookie contains a new token that lasts at most
    SESSION_LIFETIME_S. Revoking the operator's token also ends the session.
 4. An *operator file* holds an operator's client certificate. To revoke that certificate, revoke the
-   token name that ``operator_revocation_name`` returns for it.
+   token name that ``operator_name_in_revocation_list`` returns for it.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
 6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). The limit does not
    apply to certificates.
@@ -27,13 +27,13 @@ from kvnode.errors import Unavailable
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.identity import (
-    NAME_RULE,
+    VALID_NAME_HELP_TEXT,
     is_valid_name,
-    operator_revocation_name,
-    peer_issued_at_s,
+    operator_name_in_revocation_list,
+    peer_certificate_issued_at_s,
     peer_subject,
 )
-from kvnode.security.tokens import Grant, Rejected, Scope, Signer, TokenUnverifiable, Verifier
+from kvnode.security.tokens import Grant, Scope, Signer, TokenRejected, TokenUnverifiable, Verifier
 from kvnode.topology.settings import ClusterSettings
 
 SIGN_IN_PATH: Final = "/ui/sign-in"
@@ -48,9 +48,9 @@ _METRICS_PATH: Final = "/metrics"
 SESSION_COOKIE_NAME: Final = "__Host-stele-operator"
 SESSION_LIFETIME_S: Final = 8 * 3600
 #: The lifetime of the token for one document request of the console.
-_REQUEST_TOKEN_LIFETIME_S: Final = 60
+_SINGLE_REQUEST_TOKEN_LIFETIME_S: Final = 60
 
-_CREDENTIALS_ADVICE: Final = (
+_HOW_TO_AUTHENTICATE_MESSAGE: Final = (
     "Use an operator file (`stele --cluster FILE ...`), or send a token with the scope operate: "
     "Authorization: Bearer TOKEN."
 )
@@ -94,7 +94,7 @@ class OperatorAuthenticator:
             _PUBLIC_PATHS | {_METRICS_PATH} if settings.auth.metrics_open else _PUBLIC_PATHS
         )
 
-    def is_public(self, path: str) -> bool:
+    def is_public_path(self, path: str) -> bool:
         """Whether a path is served without credentials."""
         return path in self._public_paths
 
@@ -119,24 +119,30 @@ class OperatorAuthenticator:
             scheme, _, token = authorization.partition(" ")
             if scheme.lower() != "bearer":
                 raise AuthError(
-                    f"The Authorization header has no bearer token. {_CREDENTIALS_ADVICE}"
+                    f"The Authorization header has no bearer token. {_HOW_TO_AUTHENTICATE_MESSAGE}"
                 )
             return self.verify_token(token.strip(), address, path)
         subject = peer_subject(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
-            name = operator_revocation_name(subject.name)
-            if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
+            name = operator_name_in_revocation_list(subject.name)
+            if subject.kind == "operator" and self._is_revoked(
+                name, peer_certificate_issued_at_s(certificate)
+            ):
                 raise AuthError(f"The operator file for {subject.name} was revoked.", 403)
             if subject.kind == "operator" or path in _PATHS_ALLOWED_FOR_NODES:
                 now_s = self._now_s
                 return Grant(
-                    subject.name, "", frozenset(Scope), now_s, now_s + _REQUEST_TOKEN_LIFETIME_S
+                    subject.name,
+                    "",
+                    frozenset(Scope),
+                    now_s,
+                    now_s + _SINGLE_REQUEST_TOKEN_LIFETIME_S,
                 )
             text = f"The certificate of {subject.kind} {subject.name} grants no access here."
-            raise AuthError(f"{text} {_CREDENTIALS_ADVICE}", 403)
+            raise AuthError(f"{text} {_HOW_TO_AUTHENTICATE_MESSAGE}", 403)
         if cookie is not None:
             return self.verify_token(cookie, address)
-        raise AuthError(f"Operator credentials are required. {_CREDENTIALS_ADVICE}")
+        raise AuthError(f"Operator credentials are required. {_HOW_TO_AUTHENTICATE_MESSAGE}")
 
     def verify_token(self, token: str, address: str, path: str = "") -> Grant:
         """Verify that a token permits access to ``path``, and return the token's permissions.
@@ -145,7 +151,7 @@ class OperatorAuthenticator:
         """
         try:
             grant = self._token_cache.verify(token, address)
-        except Rejected as error:
+        except TokenRejected as error:
             raise AuthError(str(error)) from error
         except TokenUnverifiable as error:
             raise AuthError(
@@ -177,16 +183,16 @@ class OperatorAuthenticator:
         """
         return self._sign_short_lived_token(self.verify_token(token, address), SESSION_LIFETIME_S)
 
-    def token_for_documents(self, operator: Grant, tenant: str) -> str:
+    def issue_document_api_token(self, operator: Grant, tenant: str) -> str:
         """Issue a short-lived token with which the console accesses a tenant's documents.
 
         This is no privilege escalation, because operators can already issue any token. Raises
         ValueError if the tenant name is invalid.
         """
         if tenant and not is_valid_name(tenant):
-            raise ValueError(f"{tenant!r} is not a valid tenant name; {NAME_RULE}")
+            raise ValueError(f"{tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}")
         grant = replace(operator, scopes=frozenset(Scope), tenant=tenant)
-        return self._sign_short_lived_token(grant, _REQUEST_TOKEN_LIFETIME_S)[0]
+        return self._sign_short_lived_token(grant, _SINGLE_REQUEST_TOKEN_LIFETIME_S)[0]
 
     def _sign_short_lived_token(self, grant: Grant, lifetime_max_s: int) -> tuple[str, int]:
         """Issue a token with the permissions of ``grant``, valid for at most ``lifetime_max_s``.
@@ -194,7 +200,7 @@ class OperatorAuthenticator:
         Returns the token and its actual lifetime in seconds.
         """
         expiry_s = min(grant.expires_s, self._now_s + lifetime_max_s)
-        return self._signer.sign_unvalidated(
+        return self._signer.sign_without_validating_grant(
             replace(grant, expires_s=expiry_s)
         ), expiry_s - self._now_s
 

@@ -31,7 +31,7 @@ EXPORT_INTERVAL_S: Final = 1.0
 SPANS_PER_BATCH: Final = 512
 SEND_TIMEOUT_S: Final = 5.0
 #: The minimum time between two warnings about dropped batches, in case the collector flaps.
-WARNING_INTERVAL_S: Final = 60.0
+EXPORT_FAILURE_LOG_INTERVAL_S: Final = 60.0
 #: The time limit for sending the remaining spans at shutdown.
 FLUSH_TIMEOUT_S: Final = 2.0
 _TRACES_URL_PATH: Final = "/v1/traces"
@@ -101,7 +101,7 @@ class OtlpExporter:
         self.lost_count += len(batch)
         if (
             not self._is_export_failure_logged
-            and loop.time() - self._export_failure_logged_at_s >= WARNING_INTERVAL_S
+            and loop.time() - self._export_failure_logged_at_s >= EXPORT_FAILURE_LOG_INTERVAL_S
         ):
             self._is_export_failure_logged, self._export_failure_logged_at_s = True, loop.time()
             self._log.warning("trace.dropped", spans=len(batch), reason=reason)

@@ -14,13 +14,13 @@ import msgspec
 
 from kvnode.admin.listener import decode_body
 from kvnode.codec import decode
-from kvnode.errors import KeyDeleted, Refused, StoreError
+from kvnode.errors import AdminRequestRefused, KeyDeleted, StoreError
 from kvnode.node import Node
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
 from kvnode.services.backup.lines import line_to_record
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import DocumentId, format_document_id, uuid8_of_key
-from kvnode.views.backup import Line, RecordsRequest, Rows
+from kvnode.views.backup import BackupLine, BackupPage, RecordsRequest
 from kvnode.views.nodes import (
     RecoveredDocumentView,
 )
@@ -37,7 +37,7 @@ class _RecoveryRequest(msgspec.Struct):
     requested_by: str = msgspec.field(default="", name="by")
 
 
-async def recover(
+async def recover_deleted_document(
     node: Node, tenant: str, document_id: DocumentId, body: bytes, operator: str
 ) -> RecoveredDocumentView:
     """Create a new document with the content of a deleted one. Raises Malformed or Refused.
@@ -49,7 +49,7 @@ async def recover(
     request = decode_body(body or b"{}", _RecoveryRequest)
     now_ms, id_text = node.clock.wall_ms(), format_document_id(document_id)
     original = await _fetch_deleted_content(
-        node, node.stored_id(document_id, tenant), id_text, now_ms
+        node, node.tenant_scoped_document_id(document_id, tenant), id_text, now_ms
     )
     cluster_id = bytes.fromhex(node.settings.cluster_id)
     new_id = uuid8_of_key(cluster_id, tenant, f"{_RECOVERY_IDEMPOTENCY_KEY_PREFIX}{id_text}")
@@ -57,18 +57,18 @@ async def recover(
     # The fingerprint is needed only to cover attributes.
     fingerprint = original.fingerprint if original.attributes else bytes(FINGERPRINT_BYTES)
     create = msgspec.structs.replace(original, created_at_ms=now_ms, fingerprint=fingerprint)
-    options = WriteOptions(node.coordinator.copies // 2 + 1, sloppy=False, keyed=True)
+    options = WriteOptions(node.coordinator.copies // 2 + 1, sloppy=False, has_idempotency_key=True)
     deadline_s = node.clock.monotonic_s() + _RECOVERY_TIMEOUT_S
     try:
-        records = [(node.stored_id(new_id, tenant), Record(create))]
+        records = [(node.tenant_scoped_document_id(new_id, tenant), Record(create))]
         single_result_or_raise(await node.coordinator.create(records, options, deadline_s))
     except KeyDeleted as error:
-        raise Refused(
+        raise AdminRequestRefused(
             f"{id_text} cannot be recovered again: it was already recovered as {new_id_text}, "
             f"and that document no longer exists"
         ) from error
     except StoreError as error:
-        raise Refused(
+        raise AdminRequestRefused(
             f"the content was found, but storing it as a new document failed: {error}"
         ) from error
     tenant_field = {"tenant": tenant} if tenant else {}
@@ -83,29 +83,31 @@ async def _fetch_deleted_content(
     node: Node, stored_id: DocumentId, id_text: str, now_ms: int
 ) -> Create:
     """Fetch a deleted document's content from any replica. Raises Refused if that fails."""
-    rows = await node.background.backup_reader.query(RecordsRequest([stored_id]))
-    assert isinstance(rows, Rows)
+    rows = await node.background.backup_reader.handle_decoded_request(RecordsRequest([stored_id]))
+    assert isinstance(rows, BackupPage)
     if not rows.rows:
         never_existed_or_unknown = (
             "never existed, or was deleted and purged" if rows.absent_ids else "is unknown"
         )
-        raise Refused(
+        raise AdminRequestRefused(
             f"{id_text} {never_existed_or_unknown}: no responding replica has a record of it"
         )
-    record = decode(*line_to_record(msgspec.json.decode(rows.rows[0].line, type=Line)))
+    record = decode(*line_to_record(msgspec.json.decode(rows.rows[0].json_line, type=BackupLine)))
     if record.tombstone is not None and record.tombstone.erased:
-        raise Refused(f"{id_text} cannot be recovered: its content was erased")
+        raise AdminRequestRefused(f"{id_text} cannot be recovered: its content was erased")
     if record.create is None:
-        raise Refused(f"{id_text} cannot be recovered: no responding replica has its content")
+        raise AdminRequestRefused(
+            f"{id_text} cannot be recovered: no responding replica has its content"
+        )
     if record.tombstone is None and record.status(now_ms) is Status.ACTIVE:
-        raise Refused(f"{id_text} is not deleted")
+        raise AdminRequestRefused(f"{id_text} is not deleted")
     if Record(record.create).status(now_ms) is not Status.ACTIVE:
-        raise Refused(f"{id_text} cannot be recovered: its TTL has passed")
+        raise AdminRequestRefused(f"{id_text} cannot be recovered: its TTL has passed")
     recoverable_until_ms = node.replica.lifecycle.content_expiry_ms(record)
     if (
         recoverable_until_ms is not None
         and recoverable_until_ms <= now_ms
         and node.replica.format.allows_v2
     ):
-        raise Refused(f"{id_text} cannot be recovered: its recovery window has passed")
+        raise AdminRequestRefused(f"{id_text} cannot be recovered: its recovery window has passed")
     return record.create

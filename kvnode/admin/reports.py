@@ -18,9 +18,9 @@ from kvnode.admin.traces import PEER_TIMEOUT_S
 from kvnode.codec import DELETED, EXPIRING, Family
 from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
-from kvnode.replica.conflicts import conflict_fields
+from kvnode.replica.conflicts import conflict_to_dict
 from kvnode.replica.handlers import (
-    Inspection,
+    DocumentInspection,
     RecordMetadata,
     inspect_document,
     inspection_from_wire,
@@ -49,7 +49,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         report_regions(node),
         node.replica.records,
     )
-    reasons = health.failure_texts(checks, health.CheckSeverity.UNREADY)
+    reasons = health.failed_check_messages(checks, health.CheckSeverity.UNREADY)
     problems = {check.name: check.problem for check in checks}
     refused = health.failed_handshakes(node)
     return nodes.NodeStatus(
@@ -63,10 +63,10 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         ready=not reasons,
         reasons=reasons,
         drain_state=node.background.drain.state,
-        warnings=health.failure_texts(checks, health.CheckSeverity.WARNING),
+        warnings=health.failed_check_messages(checks, health.CheckSeverity.WARNING),
         handshake_failures={peer: refusal.reason for peer, refusal in refused.items()},
         handshake_failure_codes={peer: refusal.code.value for peer, refusal in refused.items()},
-        reconnecting_replaced_hosts=node.access_sync.reconnecting_replaced_hosts,
+        reconnecting_replaced_hosts=node.access_sync.replaced_hosts_still_dialling,
         event_loop_lag_warning=problems[health.EVENT_LOOP_LAG_CHECK_NAME],
         identity_provider_warning=problems["provider"],
         findings=[finding for check in checks for finding in check.findings],
@@ -93,16 +93,16 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
             for region, link in region_view.regions.items()
         },
         gone_regions=region_view.gone_regions,
-        outdated_nodes=region_view.outdated_nodes,
+        nodes_unaware_of_gone_regions=region_view.nodes_unaware_of_gone_regions,
         background_speed_factor=round(node.background.budget.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
-        disk_copy_detected_at_ms=node.replica.incarnations.copy_detected_ms,
+        copied_data_files_detected_at_ms=node.replica.incarnations.copy_detected_ms,
         backup_age_s=(
             max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backup_complete_until_s, 3))
             if node.access.backup_complete_until_s
             else None
         ),
-        capacity=node.capacity.view(),
+        capacity=node.capacity.usage_report(),
         certificates=(
             node.certificates.warnings(node.clock.wall_ms() / 1000) if node.certificates else []
         ),
@@ -131,11 +131,13 @@ def report_hints(node: Node) -> nodes.HintsView:
         delivered=store.delivered_count,
         superseded=store.superseded_count,
         dropped=dict(store.dropped_counts.items()),
-        pending_repairs=dict(Counter(str(repair.target) for repair in store.pending_repairs())),
+        partitions_to_repair_by_node=dict(
+            Counter(str(repair.target) for repair in store.pending_repairs())
+        ),
     )
 
 
-def report_lifecycle(node: Node) -> nodes.LifecycleView:
+def report_expiry_purge_and_repair(node: Node) -> nodes.RecordLifecycleView:
     """Report the state of expiry, purging, anti-entropy repair and scrubbing."""
     forest, background = node.replica.records.forest, node.background
     totals, scrub, vetoes = background.antientropy.totals, background.scrub, background.purge.vetoes
@@ -151,7 +153,7 @@ def report_lifecycle(node: Node) -> nodes.LifecycleView:
     def age_s(at_ms: int) -> float:
         return round((now_ms - at_ms) / 1000, 3)
 
-    return nodes.LifecycleView(
+    return nodes.RecordLifecycleView(
         uptime_s=round(node.uptime_s, 3),
         records=node.replica.records.count,
         tombstones=node.replica.records.deleted_count,
@@ -159,17 +161,17 @@ def report_lifecycle(node: Node) -> nodes.LifecycleView:
         partitions_with_expiring=count_partitions_with_family(EXPIRING),
         purged=background.sweep.purged_count,
         expired=background.sweep.expired_count,
-        verified_removals=background.removal_verifier.verified_count,
-        surviving_copy_count=background.removal_verifier.surviving_copy_count,
+        removals_verified_on_replicas=background.removal_verifier.verified_count,
+        removed_but_still_served_count=background.removal_verifier.surviving_copy_count,
         blocked_purges=[
             nodes.BlockedPurgeView(partition, veto.node, veto.reason, age_s(veto.since_ms))
             for partition, veto in list(vetoes.items())[:_LIST_ENTRIES_MAX]
         ],
-        blocked_partition_count=len(vetoes),
+        purge_blocked_partition_count=len(vetoes),
         fenced_partitions=[*background.ledger.fenced_partitions()],
         repair_progress_by_peer={
             peer: nodes.RepairProgress(
-                since_last_complete_s=age_s(round_.last_complete_round_start_ms)
+                since_last_completed_round_s=age_s(round_.last_complete_round_start_ms)
                 if round_.last_complete_round_start_ms
                 else None,
                 partitions_left=len(round_.remaining_partitions),
@@ -191,7 +193,7 @@ def report_quarantine(node: Node) -> nodes.QuarantineView:
     """Report the node's quarantine, which holds stale copies of possibly deleted documents."""
     store = node.replica.quarantine
     return nodes.QuarantineView(
-        pending_check_count=store.counts[QuarantineState.AWAITING_CHECK],
+        copies_being_checked_count=store.counts[QuarantineState.AWAITING_CHECK],
         orphan_count=store.counts[QuarantineState.ORPHAN],
         copies=[
             {
@@ -223,7 +225,7 @@ def report_backup_info(node: Node) -> BackupInfo:
             if not is_gone(region)
             for name in node.rings.nodes_of(region)
         },
-        secret_id=node.secret_id,
+        secret_id=node.cluster_secret_fingerprint,
         now_ms=node.clock.wall_ms(),
         access_entries=node.access.entries_for_restore(),
         record_version=2 if node.replica.format.allows_v2 else 1,
@@ -240,18 +242,18 @@ def report_key_conflicts(node: Node) -> dict[str, Any]:
     recorded = node.replica.conflicts
     return {
         "held": len(recorded),
-        "conflicts": list(map(conflict_fields, recorded.newest(_LIST_ENTRIES_MAX))),
+        "conflicts": list(map(conflict_to_dict, recorded.newest(_LIST_ENTRIES_MAX))),
     }
 
 
 def report_ring(node: Node) -> nodes.RingView:
     """Report the assignment of partitions to nodes in every region."""
-    others = {region: _region_ring(node, region) for region in node.rings.by_region}
+    others = {region: _region_ring_view(node, region) for region in node.rings.by_region}
     own = others.pop(node.region)
     return nodes.RingView(**asdict(own), other_regions=others)
 
 
-def _region_ring(node: Node, region: str) -> nodes.RegionRing:
+def _region_ring_view(node: Node, region: str) -> nodes.RegionRing:
     region_ring, region_layout = node.rings.by_region[region], node.rings.layouts[region]
     owned = Counter(owner for owners in region_ring.owners for owner in owners)
     quorum = node.settings.replication.copies // 2 + 1
@@ -291,7 +293,7 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
 
     ``gossiped`` is the member's gossip state. It is None for a member of another region.
     """
-    name, member = member.node_id, node.access.with_current_address(member)
+    name, member = member.node_id, node.access.node_with_current_address(member)
     skew = node.replica.clock_guard.skews.get(name)
     view = nodes.MemberView(
         id=member.id,
@@ -301,8 +303,8 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
         connected=node.own_settings.node_id == name or node.transport.connected(name),
         state="alive" if node.is_up(name) else "unreachable",
         disconnected_s=round(health.seconds_since_disconnect(node, name), 3),
-        clock_ahead_s=None if skew is None else round(skew.ahead_s, 4),
-        clock_error_s=None if skew is None else round(skew.error_s, 4),
+        clock_ahead_s=None if skew is None else round(skew.peer_ahead_s, 4),
+        clock_error_s=None if skew is None else round(skew.uncertainty_s, 4),
     )
     if gossiped is None:
         return replace(view, watermark_ms=node.watermarks.node_watermark_ms(name) or None)
@@ -320,25 +322,27 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
 
 async def report_document_replicas(
     node: Node, tenant: str, document_id: DocumentId
-) -> nodes.OwnersView:
+) -> nodes.DocumentReplicasView:
     """Report what every node stores for a document, without the content.
 
     The document's replicas are listed first, starting with those in this region. For a tenant's
     document, the result also has ``stored_id``, the internal id that appears in the nodes' logs.
     """
     if tenant:
-        view = await report_document_replicas(node, "", node.stored_id(document_id, tenant))
+        view = await report_document_replicas(
+            node, "", node.tenant_scoped_document_id(document_id, tenant)
+        )
         return replace(view, id=format_document_id(document_id), stored_id=view.id)
     partition = partition_of(document_id, node.rings.partitions)
     local = node.rings.owners_in_region(node.region, partition)
     primaries = list(dict.fromkeys([*local, *node.rings.owners(partition)]))
     peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own_settings.node_id]
     requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
-    responses: dict[NodeId, ResponseOrFailure | Inspection] = {
+    responses: dict[NodeId, ResponseOrFailure | DocumentInspection] = {
         node.own_settings.node_id: inspect_document(node.replica, document_id, partition)
     }
     responses |= await requester.send_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
-    return nodes.OwnersView(
+    return nodes.DocumentReplicasView(
         format_document_id(document_id),
         partition,
         [*primaries],
@@ -350,28 +354,28 @@ async def report_document_replicas(
 
 
 def _replica_view(
-    name: NodeId, region: str, response: ResponseOrFailure | Inspection
+    name: NodeId, region: str, response: ResponseOrFailure | DocumentInspection
 ) -> nodes.ReplicaView:
     try:
         held = (
             response
-            if isinstance(response, Inspection | RpcFailure)
+            if isinstance(response, DocumentInspection | RpcFailure)
             else inspection_from_wire(response)
         )
     except ValueError as error:
-        held = RpcFailure(f"invalid response: {error}", "", sent=True)
+        held = RpcFailure(f"invalid response: {error}", "", may_have_executed=True)
     if isinstance(held, RpcFailure):
         return nodes.ReplicaView(name, region, has_responded=False, failure_reason=held.code)
     return nodes.ReplicaView(
         name,
         region,
         has_responded=True,
-        is_owner=held.owner,
+        is_owner=held.is_owner,
         not_serving_reason=held.not_serving_reason,
         record=_record_view(held.record),
         is_corrupt=held.is_record_unreadable,
-        hint_targets=[*held.hints_for],
-        quarantine_state=held.quarantined,
+        holds_hints_for_nodes=[*held.hint_target_nodes],
+        quarantine_state=held.quarantine_state,
     )
 
 
@@ -397,8 +401,8 @@ def report_regions(node: Node) -> nodes.RegionsView:
         region=node.region,
         regions={region: _region_link_view(node, region) for region in others},
         gone_regions=region_states.gone_regions,
-        revision_by_region=dict(sorted(region_states.state_counters.items())),
-        outdated_nodes=[*node.region_links.outdated_nodes],
+        gone_status_version_by_region=dict(sorted(region_states.state_counters.items())),
+        nodes_unaware_of_gone_regions=[*node.region_links.nodes_with_outdated_region_states],
     )
 
 
@@ -408,14 +412,14 @@ def _region_link_view(node: Node, region: str) -> nodes.RegionLinkView:
     region_nodes = node.rings.nodes_of(region)
     return nodes.RegionLinkView(
         connected=[name for name in region_nodes if node.transport.connected(name)],
-        cut_off_since_ms=node.reachability.cut_off_since_ms(region),
+        cut_off_since_ms=node.reachability.region_unreachable_since_ms(region),
         watermark_ms=watermark_ms or None,
         lag_s=round((now_ms - watermark_ms) / 1000, 3) if watermark_ms else None,
         slowest_node=node.watermarks.slowest_node(region),
         queued_writes=outbox.backlog_count(region),
         queued_bytes=outbox.backlog_bytes(region),
         outbox_fullness=round(outbox.backlog_fraction(region), 4),
-        pending_repairs=len(outbox.pending_repairs(region)),
+        partitions_awaiting_repair=len(outbox.pending_repairs(region)),
         outbound_lag_s=round(max(0, now_ms - outbox.watermark_ms(region)) / 1000, 3),
         shipped_writes=shipping.shipped_count,
         shipped_bytes=shipping.shipped_bytes,
@@ -425,7 +429,7 @@ def _region_link_view(node: Node, region: str) -> nodes.RegionLinkView:
 def report_layout(node: Node, *, brief: bool = False) -> LayoutView:
     """Report the layout of each region, and the progress of a layout change in this region."""
     layouts, transfer, layout_changes = node.layouts, node.background.transfer, node.layout_changes
-    done, total = transfer.progress()
+    done, total = transfer.moved_and_total_partition_counts()
     regions = {region: to_region_layout(current) for region, current in node.rings.layouts.items()}
     if brief:
         own = regions[node.region]
@@ -434,7 +438,7 @@ def report_layout(node: Node, *, brief: bool = False) -> LayoutView:
     return LayoutView(
         node=node.own_settings.id,
         region=node.region,
-        initiating_node=layouts.own_layout.ids[0],
+        change_initiator_node=layouts.own_region_layout.ids[0],
         membership_problem=health.membership_problem(node),
         regions=regions,
         moves_total=layout_changes.moves_total,
@@ -443,9 +447,11 @@ def report_layout(node: Node, *, brief: bool = False) -> LayoutView:
         total=total,
         wait_reason_by_node={}
         if brief
-        else {str(name): why for name, why in layouts.blocking_members().items()},
-        pending_handover=transfer.pending_handover(),
-        outdated_nodes=[str(name) for name in layouts.outdated_nodes()],
-        stalled_s=round(layout_changes.stalled_s, 3),
+        else {str(name): why for name, why in layouts.members_blocking_phase().items()},
+        data_left_to_hand_over=transfer.describe_pending_handover(),
+        nodes_with_outdated_layout=[
+            str(name) for name in layouts.remote_nodes_with_outdated_layout()
+        ],
+        since_last_progress_s=round(layout_changes.time_without_progress_s, 3),
         staged=layout_changes.staged_changes,
     )

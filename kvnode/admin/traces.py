@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.errors import Malformed
+from kvnode.errors import MalformedAdminRequest
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.requests import Requester
@@ -42,20 +42,22 @@ class TraceEndpoints(msgspec.Struct):
 
     tracer: Tracer
     #: Sends requests to peers, with a timeout of ``PEER_TIMEOUT_S``.
-    requester: Requester
+    rpc_requester: Requester
     #: Returns the nodes that may hold more spans of a trace.
-    peers: Callable[[], Sequence[NodeId]]
+    get_peers: Callable[[], Sequence[NodeId]]
 
     async def list_traces(self, query: Mapping[str, str]) -> TracesView:
         """List the traces that a query selects. Raises Malformed if the query is invalid."""
         for name in query:
             if name not in ("order", "limit", "document"):
-                raise Malformed("unknown query parameter; use 'order', 'limit' or 'document'")
+                raise MalformedAdminRequest(
+                    "unknown query parameter; use 'order', 'limit' or 'document'"
+                )
         order, limit = query.get("order", "newest"), query.get("limit", str(_LISTED_TRACES_DEFAULT))
         if order not in ("newest", "slowest"):
-            raise Malformed("the query parameter 'order' must be 'newest' or 'slowest'")
+            raise MalformedAdminRequest("the query parameter 'order' must be 'newest' or 'slowest'")
         if not (limit.isascii() and limit.isdigit() and 1 <= int(limit) <= _LISTED_TRACES_MAX):
-            raise Malformed(
+            raise MalformedAdminRequest(
                 f"the query parameter 'limit' must be a number from 1 to {_LISTED_TRACES_MAX}"
             )
         unresponsive: list[NodeId] = []
@@ -71,12 +73,12 @@ class TraceEndpoints(msgspec.Struct):
             self.tracer.node, traces[::-1][: int(limit)], list(map(str, unresponsive))
         )
 
-    async def trace(self, text: str) -> TracesView:
+    async def get_trace(self, text: str) -> TracesView:
         """Collect one trace from all nodes. Raises Malformed if the trace id is invalid."""
         trace_id = bytes.fromhex(text) if _TRACE_ID_PATTERN.fullmatch(text) else None
         if trace_id is None:
-            raise Malformed("a trace id must have 32 hexadecimal digits, in lower case")
-        spans, unresponsive = await self._collect_spans(self.peers(), [[trace_id], b""])
+            raise MalformedAdminRequest("a trace id must have 32 hexadecimal digits, in lower case")
+        spans, unresponsive = await self._collect_spans(self.get_peers(), [[trace_id], b""])
         traces = [trace_view(spans, with_spans=True)] if spans else []
         return TracesView(self.tracer.node, traces, list(map(str, unresponsive)))
 
@@ -89,11 +91,11 @@ class TraceEndpoints(msgspec.Struct):
         query would miss spans, because a node that only served an RPC may not know which document
         it was for.
         """
-        matching, unresponsive = await self._collect_spans(self.peers(), [[], document_id])
+        matching, unresponsive = await self._collect_spans(self.get_peers(), [[], document_id])
         trace_ids = list(dict.fromkeys(span.trace_id for span in matching))[
             :TRACE_IDS_PER_REQUEST_MAX
         ]
-        responding = [peer for peer in self.peers() if peer not in unresponsive]
+        responding = [peer for peer in self.get_peers() if peer not in unresponsive]
         spans, newly_unresponsive = await self._collect_spans(responding, [trace_ids, b""])
         by_trace: dict[bytes, list[Span]] = {}
         for span in spans:
@@ -108,7 +110,7 @@ class TraceEndpoints(msgspec.Struct):
         ``fields`` is the body of the TRACES RPC, which selects spans by trace ids or by a document
         id. Returns the spans, and the peers that did not respond.
         """
-        responses = await self.requester.send_all(peers, Op.TRACES, fields)
+        responses = await self.rpc_requester.send_all(peers, Op.TRACES, fields)
         unresponsive = [peer for peer, response in responses if isinstance(response, RpcFailure)]
         spans = find_requested_spans(self.tracer, fields)
         for _, response in responses:
@@ -124,7 +126,7 @@ def parse_document_id_or_raise(text: str) -> DocumentId:
     """Parse a document id. Raises Malformed if the text is not a UUID with hyphens."""
     document_id = parse_document_id(text)
     if document_id is None:
-        raise Malformed("a document id must be a UUID with hyphens")
+        raise MalformedAdminRequest("a document id must be a UUID with hyphens")
     return document_id
 
 

@@ -25,7 +25,7 @@ from kvnode.views.nodes import CapacityView
 #: This many connections are accepted however low memory is, so that reads remain possible.
 LOW_MEMORY_CONNECTIONS_MAX: Final = 128
 #: At least this many connections beyond the limit can stay open to receive an error response.
-REJECTION_SLOTS_MIN: Final = 64
+CONNECTIONS_FOR_REJECTING_MIN: Final = 64
 #: The memory reserve for untracked uses, such as the database's write buffers and the allocator.
 MEMORY_HEADROOM_BYTES: Final = 64 * 1024 * 1024
 #: Requests up to this size are accepted however low memory is. Rejecting one would cost as much.
@@ -57,7 +57,7 @@ class Capacity:
         http: HttpSettings,
         now_s: Callable[[], float],
         read_available_memory: Callable[[], int | None] = lambda: None,
-        rejection_slots_max: int = REJECTION_SLOTS_MIN,
+        rejection_slots_max: int = CONNECTIONS_FOR_REJECTING_MIN,
     ) -> None:
         self.connections_max = http.connections_max
         self.rejection_slots_max = rejection_slots_max
@@ -128,10 +128,10 @@ class Capacity:
         return warnings
 
     @property
-    def warning_text(self) -> str:
+    def shortage_warning_text(self) -> str:
         return ", and ".join(self.shortage_warnings.values())
 
-    def view(self) -> CapacityView:
+    def usage_report(self) -> CapacityView:
         troubles = self.shortage_warnings
         return CapacityView(
             connections=self.connection_count(),
@@ -143,7 +143,7 @@ class Capacity:
                 resource.value: count for resource, count in self.rejection_counts.items()
             },
             closed_idle_connections=self.evicted_connection_count,
-            problem=self.warning_text,
+            client_rejection_reason=self.shortage_warning_text,
             exhausted_resources=[resource.value for resource in Resource if resource in troubles],
         )
 

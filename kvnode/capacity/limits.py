@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.capacity.capacity import REJECTION_SLOTS_MIN
+from kvnode.capacity.capacity import CONNECTIONS_FOR_REJECTING_MIN
 from kvnode.errors import CannotStart
 from kvnode.log import Log
 from kvnode.topology.settings import ClusterSettings
@@ -33,20 +33,20 @@ from kvnode.topology.settings import ClusterSettings
 _PROC_DIRECTORY: Final = Path("/proc")
 _CGROUP_DIRECTORY: Final = Path("/sys/fs/cgroup")
 #: The ``memory.stat`` entries that the kernel cannot reclaim, for cgroup v2 and v1.
-_UNRECLAIMABLE_STATS_V2: Final = ("anon", "shmem", "slab_unreclaimable", "sock")
-_UNRECLAIMABLE_STATS_V1: Final = ("total_rss",)
+_CGROUP_V2_USED_MEMORY_KEYS: Final = ("anon", "shmem", "slab_unreclaimable", "sock")
+_CGROUP_V1_USED_MEMORY_KEYS: Final = ("total_rss",)
 #: In cgroup v1, a limit of at least this size means unlimited.
 _CGROUP_UNLIMITED_BYTES: Final = 1 << 60
 #: LevelDB may use a fifth of the process's limit on open files for its table files.
 _LEVELDB_FILE_LIMIT_DIVISOR: Final = 5
 #: The descriptors reserved for logs, the manifest, a compaction, operators, document services, and
-#: REJECTION_SLOTS_MIN rejected clients.
+#: CONNECTIONS_FOR_REJECTING_MIN rejected clients.
 _RESERVED_FILE_DESCRIPTORS: Final = 192
 #: The limit on rejected connections that stay open to receive an error. It equals the listen
 #: backlog, so that all waiting clients can be rejected at once.
-_REJECTION_SLOTS_MAX: Final = 1024
+_CONNECTIONS_FOR_REJECTING_MAX: Final = 1024
 #: A node that cannot serve this many concurrent clients does not start.
-_CONNECTIONS_REQUIRED_TO_START: Final = 16
+_CONNECTION_LIMIT_MIN: Final = 16
 
 
 class MemoryMonitor:
@@ -96,14 +96,14 @@ def _cgroups_with_memory_limit(
     """
     for line in _read_lines(proc / "self/cgroup"):
         _, controllers, path = line.split(":", 2)
-        entries: tuple[str, ...] = _UNRECLAIMABLE_STATS_V2
+        entries: tuple[str, ...] = _CGROUP_V2_USED_MEMORY_KEYS
         if not controllers:
             top, limit_file = groups, "memory.max"
         elif "memory" in controllers.split(","):
             top, limit_file, entries = (
                 groups / "memory",
                 "memory.limit_in_bytes",
-                _UNRECLAIMABLE_STATS_V1,
+                _CGROUP_V1_USED_MEMORY_KEYS,
             )
         else:
             continue
@@ -149,9 +149,7 @@ def connections_within_file_limit(limit: int, peers: int, *, tables: bool) -> in
     )
 
 
-def rejection_slots_within_file_limit(
-    settings: ClusterSettings, limit: int, *, tables: bool
-) -> int:
+def spare_connections_for_rejecting(settings: ClusterSettings, limit: int, *, tables: bool) -> int:
     """Return how many rejected connections may stay open long enough to receive an error.
 
     These connections are in addition to ``http.connections_max``.
@@ -162,12 +160,12 @@ def rejection_slots_within_file_limit(
     """
     available = connections_within_file_limit(limit, len(settings.node), tables=tables)
     return min(
-        _REJECTION_SLOTS_MAX,
-        REJECTION_SLOTS_MIN + max(0, available - settings.http.connections_max),
+        _CONNECTIONS_FOR_REJECTING_MAX,
+        CONNECTIONS_FOR_REJECTING_MIN + max(0, available - settings.http.connections_max),
     )
 
 
-def fit_to_file_limit(
+def cap_connections_to_file_limit(
     settings: ClusterSettings, limit: int, log: Log, *, tables: bool
 ) -> ClusterSettings:
     """Return the settings with ``http.connections_max`` lowered to fit the limit on open files.
@@ -198,7 +196,7 @@ def fit_to_file_limit(
         f"http.connections_max = {wanted} needs {needed} files: run `ulimit -n {needed}` as root "
         f"in the shell that starts the process, or set LimitNOFILE={needed} in its systemd unit"
     )
-    if available < min(wanted, _CONNECTIONS_REQUIRED_TO_START):
+    if available < min(wanted, _CONNECTION_LIMIT_MIN):
         raise CannotStart(
             f"this process may open {limit} files, which is too few to serve clients; "
             f"{how_to_raise_limit}"

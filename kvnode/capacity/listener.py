@@ -22,7 +22,7 @@ from enum import Enum, auto
 from typing import Final, Protocol
 
 from kvnode.capacity.capacity import Capacity, Resource
-from kvnode.log import Log, Sampler
+from kvnode.log import Log, LogRateLimiter
 from kvnode.ports import Clock
 from kvnode.security.listener import SecureServer
 from kvnode.topology.settings import HttpSettings
@@ -36,7 +36,7 @@ MEMORY_CHECK_INTERVAL_S: Final = 1.0
 _DEADLINE_CHECKS_PER_TIMEOUT: Final = 4
 _LISTEN_BACKLOG: Final = 1024
 #: The limit on tracked clients that keep sending requests while the node drains.
-_LINGERING_CLIENTS_MAX: Final = 8
+_CLIENTS_TRACKED_DURING_DRAIN_MAX: Final = 8
 #: When rejected and closing connections fill this fraction of ``rejection_slots_max``, the oldest
 #: of them is closed immediately.
 _CLOSING_CONNECTIONS_FRACTION_MAX: Final = 0.75
@@ -44,7 +44,7 @@ _CLOSING_CONNECTIONS_FRACTION_MAX: Final = 0.75
 EVICT_AFTER_IDLE_S: Final = 2.0
 
 
-class Client(Protocol):
+class ClientConnection(Protocol):
     """The interface that a listener requires of a connection, whatever its protocol."""
 
     @property
@@ -63,7 +63,7 @@ class Client(Protocol):
         """Cancel the request in flight, and close the connection immediately."""
 
 
-class Admission(Enum):
+class ConnectionAdmission(Enum):
     """The decision about a new connection: serve it, send an error, or just close it."""
 
     SERVED = auto()
@@ -74,20 +74,20 @@ class Admission(Enum):
 class ConnectionLimit:
     """Enforces one listener's connection limit, including connections that are being closed."""
 
-    def __init__(self, capacity: Capacity, connections: dict[Client, None]) -> None:
+    def __init__(self, capacity: Capacity, connections: dict[ClientConnection, None]) -> None:
         self._capacity = capacity
         self._connections = connections
         #: The connections that are being rejected or closed, oldest first. Each removes itself once
         #: it is closed.
-        self.closing_connections: dict[Client, None] = {}
+        self.closing_connections: dict[ClientConnection, None] = {}
         #: The connections that were idle when last checked. The longest idle one is last.
-        self._eviction_candidates: list[tuple[float, Client]] = []
+        self._eviction_candidates: list[tuple[float, ClientConnection]] = []
         self._last_idle_scan_s = -1.0
 
-    def admit(self, new: Client, now_s: float) -> Admission:
+    def admit(self, new: ClientConnection, now_s: float) -> ConnectionAdmission:
         present, capacity = len(self._connections), self._capacity
         if present - len(self.closing_connections) < capacity.effective_connections_max:
-            return Admission.SERVED
+            return ConnectionAdmission.SERVED
         if (
             len(self.closing_connections)
             >= _CLOSING_CONNECTIONS_FRACTION_MAX * capacity.rejection_slots_max
@@ -95,13 +95,13 @@ class ConnectionLimit:
             next(iter(self.closing_connections)).close_now()
         can_respond = present < capacity.connections_max + capacity.rejection_slots_max
         if can_respond and self._evict_idle(now_s):
-            return Admission.SERVED
+            return ConnectionAdmission.SERVED
         is_low_on_memory = capacity.effective_connections_max < capacity.connections_max
         capacity.count_rejection(Resource.MEMORY if is_low_on_memory else Resource.CONNECTIONS)
         if not can_respond:
-            return Admission.CLOSED_WITHOUT_RESPONSE
+            return ConnectionAdmission.CLOSED_WITHOUT_RESPONSE
         self.closing_connections[new] = None
-        return Admission.REFUSED
+        return ConnectionAdmission.REFUSED
 
     def _evict_idle(self, now_s: float) -> bool:
         # Scan all connections at most once per tick, so that a flood of new ones stays cheap.
@@ -133,7 +133,7 @@ class ClientListener:
         self.clock, self.monotonic_s = clock, clock.monotonic_s
         #: All connections in order of arrival. Each is removed once it is closed and its work is
         #: done.
-        self.connections: dict[Client, None] = {}
+        self.connections: dict[ClientConnection, None] = {}
         self.capacity = capacity
         capacity.connection_count = lambda: len(self.connections)
         #: Decides whether a new connection is served.
@@ -153,7 +153,7 @@ class ClientListener:
         #: deadlines, and takes no system call to read.
         self.now_s = self._last_memory_check_s = clock.monotonic_s()
         self._log = log
-        self._handshake_log_sampler = Sampler(per_s=1)
+        self._handshake_log_sampler = LogRateLimiter(per_s=1)
         self._servers: list[asyncio.Server | SecureServer] = []
         self._tick_timer: asyncio.TimerHandle | None = None
         shortest_s = min(http.header_timeout_s, http.body_timeout_s, http.idle_timeout_s)
@@ -178,7 +178,7 @@ class ClientListener:
         """
         loop = asyncio.get_running_loop()
         server: asyncio.Server | SecureServer
-        self.tick()
+        self.run_periodic_checks()
         if tls is None:
             server = await loop.create_server(new_connection, host, port, backlog=_LISTEN_BACKLOG)
         else:
@@ -186,7 +186,7 @@ class ClientListener:
                 new_connection,
                 tls,
                 plaintext_response=plaintext_response,
-                on_refused=self.log_failed_handshake,
+                on_handshake_failure=self.log_failed_handshake,
                 shutdown_timeout_s=self.http.body_timeout_s,
             )
             await server.start(host, port)
@@ -243,14 +243,14 @@ class ClientListener:
         """
         self._should_shed_clients = is_leaving
 
-    def record_lingering_client(self, address: str) -> None:
+    def record_client_during_drain(self, address: str) -> None:
         """Record that a client still sends requests although this node is draining."""
         self._lingering_clients.pop(address, None)
         self._lingering_clients[address] = self.now_s
-        if len(self._lingering_clients) > _LINGERING_CLIENTS_MAX:
+        if len(self._lingering_clients) > _CLIENTS_TRACKED_DURING_DRAIN_MAX:
             del self._lingering_clients[next(iter(self._lingering_clients))]
 
-    def lingering_addresses(self, within_s: float) -> list[str]:
+    def clients_active_during_drain(self, within_s: float) -> list[str]:
         """Return the addresses of clients that still use this node although it is draining.
 
         Only clients that sent a request in the last ``within_s`` seconds are included.
@@ -260,7 +260,7 @@ class ClientListener:
 
     # Callbacks from connections
 
-    def remove_connection(self, connection: Client) -> None:
+    def remove_connection(self, connection: ClientConnection) -> None:
         self.connections.pop(connection, None)
         self.connection_limit.closing_connections.pop(connection, None)
         if (
@@ -272,7 +272,7 @@ class ClientListener:
 
     # The coarse clock
 
-    def tick(self) -> None:
+    def run_periodic_checks(self) -> None:
         """Refresh the cached time ``now_s``, and check every connection's deadline."""
         self.now_s = self.clock.monotonic_s()
         if self.now_s - self._last_memory_check_s >= MEMORY_CHECK_INTERVAL_S:
@@ -286,4 +286,4 @@ class ClientListener:
         self._tick_timer = asyncio.get_running_loop().call_later(
             self._tick_interval_s, self._on_timer
         )
-        self.tick()
+        self.run_periodic_checks()

@@ -17,16 +17,16 @@ import msgspec
 
 from kvnode.ports import Clock
 from kvnode.recent import RecentCache
-from kvnode.security.tokens import Grant, Rejected, TokenRejectionReason, Verifier
+from kvnode.security.tokens import Grant, TokenRejected, TokenRejectionReason, Verifier
 
 #: The limits on invalid tokens verified per second, in total and per address. A verification takes
 #: up to a millisecond.
-INVALID_TOKENS_PER_S: Final = 100
+INVALID_TOKENS_PER_S_MAX: Final = 100
 INVALID_TOKENS_PER_ADDRESS_PER_S: Final = 25
 #: How long an invalid token is rejected from the cache.
 INVALID_TOKEN_CACHE_TTL_S: Final = 10.0
-_VALID_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
-_INVALID_CACHE_BYTES_MAX: Final = 2 * 1024 * 1024
+_VALID_TOKEN_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
+_INVALID_TOKEN_CACHE_BYTES_MAX: Final = 2 * 1024 * 1024
 #: The memory that a cache entry takes in addition to the token's text.
 _CACHE_ENTRY_OVERHEAD_BYTES: Final = 512
 
@@ -48,8 +48,10 @@ class TokenCache:
     def __init__(self, verifier: Verifier, clock: Clock) -> None:
         self._verifier = verifier
         self._clock = clock
-        self._valid_tokens: RecentCache[Grant] = RecentCache(_VALID_CACHE_BYTES_MAX)
-        self._invalid_tokens: RecentCache[_InvalidToken] = RecentCache(_INVALID_CACHE_BYTES_MAX)
+        self._valid_tokens: RecentCache[Grant] = RecentCache(_VALID_TOKEN_CACHE_BYTES_MAX)
+        self._invalid_tokens: RecentCache[_InvalidToken] = RecentCache(
+            _INVALID_TOKEN_CACHE_BYTES_MAX
+        )
         #: The counts of invalid tokens in the current one-second window.
         self._rate_limit_window_start_s = float("-inf")
         self._invalid_count = 0
@@ -61,7 +63,7 @@ class TokenCache:
         This does not check whether the token was revoked.
 
         Raises:
-            Rejected: The token is invalid.
+            TokenRejected: The token is invalid.
             TooManyInvalidTokens: The rate limit has been reached (rule 3).
             TokenUnverifiable: The identity provider's keys are unavailable.
         """
@@ -72,12 +74,12 @@ class TokenCache:
         now_s = self._clock.monotonic_s()
         invalid = self._invalid_tokens.get(token)
         if invalid is not None and now_s < invalid.cached_until_s:
-            raise Rejected(invalid.reason, invalid.error_message, invalid.token_name)
+            raise TokenRejected(invalid.reason, invalid.error_message, invalid.token_name)
         if self._is_rate_limited(address, now_s):
             raise TooManyInvalidTokens
         try:
             grant = self._verifier.verify(token, wall_s)
-        except Rejected as error:
+        except TokenRejected as error:
             self._invalid_count += 1
             self._invalid_count_by_address[address] = (
                 self._invalid_count_by_address.get(address, 0) + 1
@@ -92,8 +94,8 @@ class TokenCache:
 
     def clear(self) -> None:
         """Clear the cache."""
-        self._valid_tokens = RecentCache(_VALID_CACHE_BYTES_MAX)
-        self._invalid_tokens = RecentCache(_INVALID_CACHE_BYTES_MAX)
+        self._valid_tokens = RecentCache(_VALID_TOKEN_CACHE_BYTES_MAX)
+        self._invalid_tokens = RecentCache(_INVALID_TOKEN_CACHE_BYTES_MAX)
 
     def _is_rate_limited(self, address: str, now_s: float) -> bool:
         if now_s - self._rate_limit_window_start_s >= 1.0:
@@ -101,6 +103,6 @@ class TokenCache:
             self._invalid_count_by_address.clear()
         address_count = self._invalid_count_by_address.get(address, 0)
         return (
-            self._invalid_count >= INVALID_TOKENS_PER_S
+            self._invalid_count >= INVALID_TOKENS_PER_S_MAX
             or address_count >= INVALID_TOKENS_PER_ADDRESS_PER_S
         )

@@ -7,5 +7,5 @@
 The inputs come from ``kvnode.services.membership.clocks`` on a node, and from ``kvnode.client`` in
 a standalone document service.
 
-Invariant: irreversible work reads ``ClockGuard.certainly_passed_ms``, never the wall clock.
+Invariant: irreversible work reads ``ClockGuard.earliest_possible_now_ms``, never the wall clock.
 """

@@ -16,9 +16,9 @@ Rules
 4. If a peer has the same wall time but a smaller unconfirmed jump, this node adopts the smaller
    jump. Downtime counts as a jump, so this saves a restarted node the waiting period. It also
    spreads an operator's confirmation from one node to the others.
-5. A node without a stored ``Checkpoint`` cannot know whether its clock jumped before it started. It
-   adopts the jump of the first peer that reports one. Until then, it reports its own jump as
-   unknown, so that no peer adopts it. The node stops waiting for a report
+5. A node without a stored ``SavedClockState`` cannot know whether its clock jumped before it
+   started. It adopts the jump of the first peer that reports one. Until then, it reports its own
+   jump as unknown, so that no peer adopts it. The node stops waiting for a report
    ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first agrees with its peers' clocks.
 """
 
@@ -34,9 +34,9 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 
 #: The longest wait before a jump is confirmed. It gives an operator time to notice the jump.
-JUMP_CONFIRMATION_MAX_S: Final = 86_400.0
+JUMP_CONFIRMATION_WAIT_MAX_S: Final = 86_400.0
 #: The minimum tolerance, however small ``clock_skew_max_s`` is.
-TOLERANCE_MIN_S: Final = 1.0
+SKEW_TOLERANCE_MIN_S: Final = 1.0
 #: A peer's measured clock offset is discarded at this age, and no longer counts in rule 1.
 SKEW_MEASUREMENT_TTL_MS: Final = 300_000
 #: How long a node without a stored checkpoint waits for a peer to report whether the clocks have
@@ -44,18 +44,18 @@ SKEW_MEASUREMENT_TTL_MS: Final = 300_000
 PEER_JUMP_REPORT_TIMEOUT_MS: Final = 5_000
 #: A gap between checks counts towards confirmation only up to this length, because the clock was
 #: not observed in between.
-_COUNTED_CHECK_INTERVAL_MAX_MS: Final = 3_000
+_JUMP_WAIT_CREDIT_PER_CHECK_MAX_MS: Final = 3_000
 
 
-class Checkpoint(msgspec.Struct, frozen=True):
+class SavedClockState(msgspec.Struct, frozen=True):
     """The state of a ``ClockGuard`` that is stored on disk, to detect jumps across restarts."""
 
     #: The wall clock without its unconfirmed jump.
-    confirmed_wall_ms: int
+    last_trusted_wall_ms: int
     #: The part of the clock jump that is waiting to be accepted as correct.
-    pending_size_ms: int
-    #: How long ``pending_size_ms`` has waited.
-    pending_age_ms: int
+    jump_awaiting_confirmation_ms: int
+    #: How long ``jump_awaiting_confirmation_ms`` has waited.
+    jump_confirmation_waited_ms: int
 
 
 class ClockGuard:
@@ -63,16 +63,16 @@ class ClockGuard:
 
     def __init__(self, clock: Clock, settings: LifecycleSettings) -> None:
         self._clock = clock
-        self._tolerance_s = max(settings.clock_skew_max_s, TOLERANCE_MIN_S)
+        self._tolerance_s = max(settings.clock_skew_max_s, SKEW_TOLERANCE_MIN_S)
         self.tolerance_ms = round(self._tolerance_s * 1000)
         self._skew_warning_s = settings.clock_skew_warning_s
         self._jump_wait_max_ms = round(
-            min(JUMP_CONFIRMATION_MAX_S, settings.tombstone_retention_s) * 1000
+            min(JUMP_CONFIRMATION_WAIT_MAX_S, settings.tombstone_retention_s) * 1000
         )
-        #: Both clocks at the last ``check``.
+        #: Both clocks at the last ``check_for_jump``.
         self._last_check_wall_ms, self._last_check_elapsed_ms = (
             clock.wall_ms(),
-            round(clock.elapsed_s() * 1000),
+            round(clock.monotonic_with_suspend_s() * 1000),
         )
         self._jump = Jump()
         self.skews = ClockSkews()
@@ -103,17 +103,17 @@ class ClockGuard:
         wall_ms = self._clock.wall_ms()
         if 0 <= wall_ms - self._last_check_wall_ms <= self.tolerance_ms:
             return wall_ms
-        self.check()
+        self.check_for_jump()
         return self._last_check_wall_ms
 
-    def certainly_passed_ms(self) -> int:
+    def earliest_possible_now_ms(self) -> int:
         """Return a Unix time that has certainly passed, or 0 while the clock is wrong."""
         wall_ms = self.wall_ms()
         if self.is_wrong:
             return 0
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
 
-    def latest_possible_ms(self) -> int:
+    def latest_possible_now_ms(self) -> int:
         """Return the latest Unix time that it may be now. Use it to compute deadlines.
 
         This is normally the wall clock. After a backward jump that is not yet accepted as correct,
@@ -135,7 +135,7 @@ class ClockGuard:
         return self._first_agreed_with_peers_ms is not None and not self.is_wrong_or_jumped_back
 
     @property
-    def seconds_until_confirmed(self) -> float:
+    def seconds_until_jump_accepted(self) -> float:
         """The time left until the current clock jump is accepted as correct."""
         return self._jump.ms_until_confirmed(self._jump_wait_max_ms) / 1000
 
@@ -154,23 +154,26 @@ class ClockGuard:
         if not self.is_wrong:
             return ""
         skews = sorted(self.disagreeing_peers.values())
-        ahead_s = skews[len(skews) // 2].ahead_s
+        ahead_s = skews[len(skews) // 2].peer_ahead_s
         direction = "behind" if ahead_s > 0 else "ahead of"
         return f"its clock is {abs(ahead_s):,.0f} s {direction} those of most peers"
 
     # Inputs -------------------------------------------------------------------------------------
 
-    def check(self) -> None:
+    def check_for_jump(self) -> None:
         """Detect jumps by comparing the wall clock with monotonic time. Call every few seconds."""
-        wall_ms, elapsed_ms = self._clock.wall_ms(), round(self._clock.elapsed_s() * 1000)
+        wall_ms, elapsed_ms = (
+            self._clock.wall_ms(),
+            round(self._clock.monotonic_with_suspend_s() * 1000),
+        )
         passed_ms = elapsed_ms - self._last_check_elapsed_ms
         step_ms = wall_ms - self._last_check_wall_ms - passed_ms
         self._last_check_wall_ms, self._last_check_elapsed_ms = wall_ms, elapsed_ms
-        observed_ms = 0 if self.is_wrong else min(passed_ms, _COUNTED_CHECK_INTERVAL_MAX_MS)
-        self._jump.advance(observed_ms, step_ms, self._jump_wait_max_ms)
+        observed_ms = 0 if self.is_wrong else min(passed_ms, _JUMP_WAIT_CREDIT_PER_CHECK_MAX_MS)
+        self._jump.advance_confirmation_wait(observed_ms, step_ms, self._jump_wait_max_ms)
         if abs(step_ms) > self.tolerance_ms:
             self.has_jumped_while_running = True
-            self.skews.shift(step_ms)
+            self.skews.adjust_for_local_jump(step_ms)
             for peer in self.skews:
                 self._update_skew_warning(peer)
         self._expire_skew_measurements()
@@ -181,12 +184,12 @@ class ClockGuard:
             self._is_jump_size_known = True
         self._update_clock_status()
 
-    def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
+    def record_peer_time(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
         """Record the wall time ``theirs_ms`` that a peer has just returned.
 
         ``sent_ms`` is the local wall time at which the request was sent.
         """
-        self.check()
+        self.check_for_jump()
         self.skews.observe(peer, sent_ms, self._last_check_wall_ms, theirs_ms)
         if peer in self.skews:
             self._skew_measured_at_ms.pop(peer, None)
@@ -194,16 +197,16 @@ class ClockGuard:
             self._update_skew_warning(peer)
             self._update_clock_status()
 
-    def observe_probe(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
+    def record_clock_probe_reply(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
         """Record a peer's reply to a clock probe that was sent at local time ``sent_ms``.
 
         If the two clocks agree, this node may adopt the peer's estimate of how far the wall clock
         has jumped (rules 4 and 5).
         """
-        self.observe(peer, sent_ms, reply.wall_ms)
+        self.record_peer_time(peer, sent_ms, reply.wall_ms)
         # The stored bounds may predate a jump, so use only this exchange.
         offset_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._last_check_wall_ms))
-        theirs_ms = reply.jump_ms
+        theirs_ms = reply.unconfirmed_clock_jump_ms
         if self.is_wrong or offset_ms > self.tolerance_ms or theirs_ms is None:
             return
         if theirs_ms is msgspec.UNSET:
@@ -214,12 +217,12 @@ class ClockGuard:
         if not self._is_jump_size_known or abs(theirs_ms) + self.tolerance_ms < abs(self.jump_ms):
             self._set_jump_size(theirs_ms)
 
-    def confirm(self) -> None:
+    def accept_current_time(self) -> None:
         """Accept the current wall time as correct, because an operator has confirmed it."""
-        self.check()
+        self.check_for_jump()
         self._set_jump_size(0)
 
-    def record_no_peers(self) -> None:
+    def trust_clock_without_peers(self) -> None:
         """Record that this node has no peers to compare clocks with."""
         if self._first_agreed_with_peers_ms is None:
             self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
@@ -230,38 +233,40 @@ class ClockGuard:
     def has_unconfirmed_or_unknown_jump(self) -> bool:
         return bool(self.jump_ms) or not self._is_jump_size_known
 
-    def jump_to_report_ms(self) -> int | None:
+    def jump_size_for_peers_ms(self) -> int | None:
         """Return the size of this clock's jump, for the reply to a peer's clock probe.
 
         The result is 0 once the jump has been accepted as correct. It is None if this clock is
         wrong or the size is unknown, so that the peer does not adopt a wrong value (rule 4).
         """
-        self.check()
+        self.check_for_jump()
         return self.jump_ms if self._is_jump_size_known and not self.is_wrong else None
 
     def peers_by_measurement_age(self) -> list[NodeId]:
         """Return the peers whose skew has been measured, least recently measured first."""
         return list(self._skew_measured_at_ms)
 
-    def checkpoint(self) -> Checkpoint | None:
+    def state_to_save(self) -> SavedClockState | None:
         """Return the state to save on disk, or None if this clock has not been verified yet."""
         if not self._is_jump_size_known and (
             self._first_agreed_with_peers_ms is None or self.is_wrong
         ):
             return None
         jump = self._jump
-        return Checkpoint(
-            self._last_check_wall_ms - jump.size_ms, jump.pending_size_ms, jump.pending_age_ms
+        return SavedClockState(
+            self._last_check_wall_ms - jump.size_ms,
+            jump.size_awaiting_confirmation_ms,
+            jump.confirmation_waited_ms,
         )
 
-    def restore(self, stored: Checkpoint) -> None:
+    def restore_saved_state(self, stored: SavedClockState) -> None:
         """Load the state saved before a restart. The downtime counts as a forward jump."""
         self._jump = Jump(
-            self._last_check_wall_ms - stored.confirmed_wall_ms,
-            stored.pending_size_ms,
-            stored.pending_age_ms,
+            self._last_check_wall_ms - stored.last_trusted_wall_ms,
+            stored.jump_awaiting_confirmation_ms,
+            stored.jump_confirmation_waited_ms,
         )
-        self._jump.advance(0, 0, self._jump_wait_max_ms)
+        self._jump.advance_confirmation_wait(0, 0, self._jump_wait_max_ms)
         self._is_jump_size_known = True
         self._update_clock_status()
 

@@ -23,31 +23,36 @@ class Jump(msgspec.Struct):
     #: The wall clock minus the confirmed time; negative after a backward jump.
     size_ms: int = 0
     #: The part of ``size_ms`` that is accepted as correct when the current wait ends.
-    pending_size_ms: int = 0
+    size_awaiting_confirmation_ms: int = 0
     #: How long the current wait has lasted.
-    pending_age_ms: int = 0
+    confirmation_waited_ms: int = 0
 
-    def advance(self, passed_ms: int, step_ms: int, wait_max_ms: int) -> None:
+    def advance_confirmation_wait(self, passed_ms: int, step_ms: int, wait_max_ms: int) -> None:
         """Record that ``passed_ms`` have elapsed, during which the wall clock jumped ``step_ms``.
 
         A jump is accepted as correct after a wait as long as the jump itself. The wait is limited
         to ``wait_max_ms``.
         """
         self.size_ms += step_ms
-        if self.pending_size_ms * self.size_ms <= 0:
+        if self.size_awaiting_confirmation_ms * self.size_ms <= 0:
             self.reset(self.size_ms)
             return
-        self.pending_size_ms = min(self.pending_size_ms, self.size_ms, key=abs)
-        self.pending_age_ms += passed_ms
-        if self.pending_age_ms >= min(abs(self.pending_size_ms), wait_max_ms):
-            self.reset(self.size_ms - self.pending_size_ms)
+        self.size_awaiting_confirmation_ms = min(
+            self.size_awaiting_confirmation_ms, self.size_ms, key=abs
+        )
+        self.confirmation_waited_ms += passed_ms
+        if self.confirmation_waited_ms >= min(abs(self.size_awaiting_confirmation_ms), wait_max_ms):
+            self.reset(self.size_ms - self.size_awaiting_confirmation_ms)
 
     def reset(self, size_ms: int) -> None:
         """Set the jump to ``size_ms``, and restart the wait until it is accepted as correct."""
-        self.size_ms = self.pending_size_ms = size_ms
-        self.pending_age_ms = 0
+        self.size_ms = self.size_awaiting_confirmation_ms = size_ms
+        self.confirmation_waited_ms = 0
 
     def ms_until_confirmed(self, wait_max_ms: int) -> int:
         """Return the time until the whole jump is accepted as correct, if no other jump follows."""
-        first_ms = max(0, min(abs(self.pending_size_ms), wait_max_ms) - self.pending_age_ms)
-        return first_ms + min(abs(self.size_ms - self.pending_size_ms), wait_max_ms)
+        first_ms = max(
+            0,
+            min(abs(self.size_awaiting_confirmation_ms), wait_max_ms) - self.confirmation_waited_ms,
+        )
+        return first_ms + min(abs(self.size_ms - self.size_awaiting_confirmation_ms), wait_max_ms)

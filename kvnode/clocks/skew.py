@@ -27,33 +27,33 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True):
     """A peer's response to a clock probe."""
 
     #: The hash of the peer's membership state, which every response to SUMMARY contains.
-    summary: bytes
+    membership_hash: bytes
     wall_ms: int
     #: The peer's unconfirmed jump. It is None if the peer cannot confirm its own clock, and UNSET
     #: if the peer's release does not track jumps.
-    jump_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    unconfirmed_clock_jump_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class Skew(NamedTuple):
     """Lower and upper bounds on a peer's clock offset, which is positive if the peer is ahead."""
 
-    ahead_min_ms: int
-    ahead_max_ms: int
+    peer_ahead_min_ms: int
+    peer_ahead_max_ms: int
 
     @property
-    def ahead_s(self) -> float:
+    def peer_ahead_s(self) -> float:
         """The estimated number of seconds by which the peer's clock is ahead."""
-        return (self.ahead_min_ms + self.ahead_max_ms) / 2000
+        return (self.peer_ahead_min_ms + self.peer_ahead_max_ms) / 2000
 
     @property
-    def error_s(self) -> float:
-        """The maximum error of the estimated clock offset (``ahead_s``), in seconds."""
-        return (self.ahead_max_ms - self.ahead_min_ms) / 2000
+    def uncertainty_s(self) -> float:
+        """The maximum error of the estimated clock offset (``peer_ahead_s``), in seconds."""
+        return (self.peer_ahead_max_ms - self.peer_ahead_min_ms) / 2000
 
     @property
     def min_offset_s(self) -> float:
         """The minimum distance between the two clocks, in seconds; 0 if they may be equal."""
-        return max(self.ahead_min_ms, -self.ahead_max_ms, 0) / 1000
+        return max(self.peer_ahead_min_ms, -self.peer_ahead_max_ms, 0) / 1000
 
 
 class ClockSkews(dict[NodeId, Skew]):
@@ -83,12 +83,12 @@ class ClockSkews(dict[NodeId, Skew]):
         )
         previous = self.get(peer, measured)
         ahead_min_ms, ahead_max_ms = (
-            max(measured.ahead_min_ms, previous.ahead_min_ms),
-            min(measured.ahead_max_ms, previous.ahead_max_ms),
+            max(measured.peer_ahead_min_ms, previous.peer_ahead_min_ms),
+            min(measured.peer_ahead_max_ms, previous.peer_ahead_max_ms),
         )
         self[peer] = Skew(ahead_min_ms, ahead_max_ms) if ahead_min_ms <= ahead_max_ms else measured
 
-    def shift(self, step_ms: int) -> None:
+    def adjust_for_local_jump(self, step_ms: int) -> None:
         """Adjust all bounds after this node's own clock has stepped forward by ``step_ms``."""
         for peer, skew in self.items():
-            self[peer] = Skew(skew.ahead_min_ms - step_ms, skew.ahead_max_ms - step_ms)
+            self[peer] = Skew(skew.peer_ahead_min_ms - step_ms, skew.peer_ahead_max_ms - step_ms)

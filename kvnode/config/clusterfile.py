@@ -16,7 +16,12 @@ from typing import Final
 
 import msgspec
 
-from kvnode.config.tomlfile import explain_validation_error, locate_key, parse_toml, read_text
+from kvnode.config.tomlfile import (
+    explain_validation_error,
+    line_number_prefix_for_key,
+    parse_toml,
+    read_text,
+)
 from kvnode.config.validation import find_problems
 from kvnode.errors import ConfigError
 from kvnode.topology.settings import (
@@ -25,16 +30,16 @@ from kvnode.topology.settings import (
 )
 
 #: The tables that a node file or an operator file adds to a cluster file.
-CREDENTIALS_TABLES: Final = ("trust", "credentials")
+CREDENTIALS_TOML_TABLES: Final = ("trust", "credentials")
 #: Matches the key that a validation message starts with.
-_LEADING_SETTING_PATTERN: Final = re.compile(r"(?P<key>[a-z_]+\.[a-z_]+) = ")
+_SETTING_KEY_IN_ERROR_PATTERN: Final = re.compile(r"(?P<key>[a-z_]+\.[a-z_]+) = ")
 
 
 def read_cluster_file(path: Path) -> ClusterSettings:
     """Read and validate the settings in a cluster file, node file or operator file."""
     text = read_text(path)
     raw = parse_toml(text, path)
-    for table in CREDENTIALS_TABLES:
+    for table in CREDENTIALS_TOML_TABLES:
         raw.pop(table, None)
     return _convert_and_validate(raw, str(path), text)
 
@@ -100,7 +105,7 @@ def _convert_and_validate(raw: dict[str, object], source: str, text: str = "") -
             f"{source}: {explain_validation_error(error, raw, ClusterSettings, text)}"
         ) from error
     for problem in find_problems(settings):
-        key_match = _LEADING_SETTING_PATTERN.match(problem)
-        line = locate_key(text, key_match["key"].split(".")) if key_match else ""
+        key_match = _SETTING_KEY_IN_ERROR_PATTERN.match(problem)
+        line = line_number_prefix_for_key(text, key_match["key"].split(".")) if key_match else ""
         raise ConfigError(f"{source}: {line}{problem}")
     return settings

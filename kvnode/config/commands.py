@@ -9,15 +9,15 @@ from typing import Final
 DEFAULT_CLUSTER_DIRECTORY: Final = Path("var")
 
 
-class LocalCommandStyle:
+class LocalCommandRewriter:
     """Rewrites suggested ``stele`` commands to address the local cluster in directory ``root``."""
 
     def __init__(self, root: Path) -> None:
         self._cluster_directory = root
 
-    def command(self, words: str) -> str:
+    def command_for_cluster(self, words: str) -> str:
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
-        command = f"{stele_program()} {words.partition(' ')[2]}"
+        command = f"{stele_executable_command()} {words.partition(' ')[2]}"
         if self._cluster_directory != DEFAULT_CLUSTER_DIRECTORY:
             command += f" --var {shlex.quote(str(self._cluster_directory))}"
         return f"`{command}`"
@@ -29,7 +29,7 @@ def quote_path(path: Path) -> str:
     return shlex.quote(f"./{text}" if text.startswith("-") else text)
 
 
-def stele_program() -> str:
+def stele_executable_command() -> str:
     """Return the shell command that runs this installation of ``stele``.
 
     This is just ``stele`` if PATH leads to this installation. Otherwise it contains a path.

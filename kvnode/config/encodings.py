@@ -34,7 +34,7 @@ _MAGIC_NUMBERS: Final = {
 }
 
 
-class Unreadable(Exception):
+class UnreadableFileError(Exception):
     """An input file cannot be read, either at all or from a certain line on.
 
     Args:
@@ -59,14 +59,14 @@ def detect_encoding(head: bytes, requested: str | None = None) -> tuple[str, int
             return encoding, len(mark)
     for signature, file_type_and_fix in _MAGIC_NUMBERS.items():
         if head.startswith(signature):
-            raise Unreadable(f"the file is {file_type_and_fix}")
+            raise UnreadableFileError(f"the file is {file_type_and_fix}")
     # The names utf-16 and utf-32 leave the byte order open.
     if requested is not None and requested not in ("utf-16", "utf-32"):
         return requested, 0
     if b"\0" not in head:
         if requested is None:
             return UTF_8, 0
-        raise Unreadable(
+        raise UnreadableFileError(
             f"the file has no byte-order mark, so its byte order is unknown; "
             f"pass --encoding {requested}-le or {requested}-be"
         )
@@ -74,7 +74,7 @@ def detect_encoding(head: bytes, requested: str | None = None) -> tuple[str, int
         first = [at for at, byte in enumerate(head[:4]) if byte == 0]
         if len(head) >= 4 and first == nuls and _is_text(head, encoding):
             return encoding, 0
-    raise Unreadable(
+    raise UnreadableFileError(
         "the file contains NUL bytes; if it is text, specify its encoding, such as --encoding "
         "utf-16-le"
     )

@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from kvnode.config.clusterfile import CREDENTIALS_TABLES
-from kvnode.config.secret import decode_secret, permission_problem
+from kvnode.config.clusterfile import CREDENTIALS_TOML_TABLES
+from kvnode.config.secret import decode_secret, file_permission_problem
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
 from kvnode.security.identity import Credentials, RedactedRepr
@@ -53,21 +53,21 @@ class TrustBundle(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fiel
 
 def read_trust_bundle(path: Path) -> TrustBundle | None:
     """Return the credentials in a cluster file, or None if it has none."""
-    return read_tables_and_bundle(path)[1]
+    return read_raw_settings_and_credentials(path)[1]
 
 
-def read_tables_and_bundle(path: Path) -> tuple[dict[str, object], TrustBundle | None]:
+def read_raw_settings_and_credentials(path: Path) -> tuple[dict[str, object], TrustBundle | None]:
     """Return a cluster file's unvalidated settings, and its credentials. Raises ConfigError.
 
     The ``[[node]]`` tables are skipped for speed. A cluster may have a thousand node files, each of
     which lists a thousand nodes.
     """
-    raw = _parse_without_nodes(path)
+    raw = _parse_toml_skipping_node_tables(path)
     raw.pop("node", None)
-    table, credentials = (raw.pop(name, None) for name in CREDENTIALS_TABLES)
+    table, credentials = (raw.pop(name, None) for name in CREDENTIALS_TOML_TABLES)
     if table is credentials is None:
         return raw, None
-    if mode_and_fix := permission_problem(path, path.stat()):
+    if mode_and_fix := file_permission_problem(path, path.stat()):
         raise ConfigError(
             f"{path}: other users can read the private key in this file {mode_and_fix}."
         )
@@ -80,7 +80,7 @@ def read_tables_and_bundle(path: Path) -> tuple[dict[str, object], TrustBundle |
         ) from error
 
 
-def _parse_without_nodes(path: Path) -> dict[str, object]:
+def _parse_toml_skipping_node_tables(path: Path) -> dict[str, object]:
     text = read_text(path)
     tables = _TABLE_START_PATTERN.split(text)
     try:
@@ -92,7 +92,7 @@ def _parse_without_nodes(path: Path) -> dict[str, object]:
         return parse_toml(text, path)
 
 
-def sole_credentials_name(path: Path) -> str | None:
+def credentials_owner_name(path: Path) -> str | None:
     """Return the name of the node or operator whose credentials a file contains.
 
     Returns None if the file has no credentials, or has those of several nodes.

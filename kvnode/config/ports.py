@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from kvnode.topology.settings import (
-    EDGE,
+    LOAD_BALANCER_NAME,
     ClusterSettings,
     NodeSettings,
 )
@@ -33,7 +33,7 @@ def redis_ports(
             yield node.host, port, f"the Redis port of node {node.id}"
 
 
-def edge_ports(settings: ClusterSettings) -> Iterator[PortAssignment]:
+def load_balancer_ports(settings: ClusterSettings) -> Iterator[PortAssignment]:
     """Yield the load balancer's ports, if it is enabled."""
     if settings.edge.port:
         for listener in load_balancer_listeners(settings):
@@ -41,7 +41,7 @@ def edge_ports(settings: ClusterSettings) -> Iterator[PortAssignment]:
         yield settings.edge.host, settings.edge.admin_port, "edge.admin_port"
 
 
-class Listener(msgspec.Struct, frozen=True):
+class LoadBalancerListener(msgspec.Struct, frozen=True):
     """A client port of the load balancer, and the region whose nodes it prefers."""
 
     name: str
@@ -49,16 +49,16 @@ class Listener(msgspec.Struct, frozen=True):
     region: str
 
 
-def load_balancer_listeners(settings: ClusterSettings) -> list[Listener]:
+def load_balancer_listeners(settings: ClusterSettings) -> list[LoadBalancerListener]:
     """Return the load balancer's client ports: the default port, then one port per region.
 
     A region's port prefers the nodes of that region.
     """
     port, names = settings.edge.port, settings.region_names
     return [
-        Listener(EDGE, port, names[0]),
+        LoadBalancerListener(LOAD_BALANCER_NAME, port, names[0]),
         *(
-            Listener(f"{EDGE}-{region}", port + number, region)
+            LoadBalancerListener(f"{LOAD_BALANCER_NAME}-{region}", port + number, region)
             for number, region in enumerate(names, start=1)
         ),
     ]

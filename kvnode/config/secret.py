@@ -20,7 +20,7 @@ from kvnode.errors import ConfigError
 SECRET_BYTES: Final = 32
 
 
-def permission_problem(path: Path, file_stat: os.stat_result) -> str:
+def file_permission_problem(path: Path, file_stat: os.stat_result) -> str:
     """Check that other users cannot access a file that contains secrets.
 
     Returns "" if they cannot. Otherwise returns text for an error message, with the file's mode and
@@ -59,7 +59,7 @@ def read_secret(path: Path) -> bytes:
     """
     try:
         with path.open("rb") as file:
-            mode_and_fix = permission_problem(path, os.fstat(file.fileno()))
+            mode_and_fix = file_permission_problem(path, os.fstat(file.fileno()))
             text = file.read()
     except OSError as error:
         raise ConfigError(

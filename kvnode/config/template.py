@@ -18,7 +18,7 @@ from kvnode.views.formatting import format_duration, format_size
 
 _LINE_WIDTH: Final = 96
 #: From this value on, the comments also give seconds and bytes in a larger unit.
-_LARGER_UNIT_THRESHOLD: Final = 120
+_HUMANIZED_VALUE_MIN: Final = 120
 
 _FILE_HEADER = """\
 # The settings and nodes of a Stele cluster. Nodes read this file when they start, so restart them
@@ -271,7 +271,7 @@ def render_cluster_file(settings: ClusterSettings) -> str:
             default, description = defaults[table][key], SETTING_DESCRIPTIONS[f"{table}.{key}"]
             if default is not None:
                 description += (
-                    f" Default {_format_toml(default)}{_format_in_larger_unit(key, default)}."
+                    f" Default {_format_toml(default)}{_humanize_size_or_duration(key, default)}."
                 )
             parts += (f"# {line}\n" for line in textwrap.wrap(description, _LINE_WIDTH))
             # TOML has no null, so the comment shows an example.
@@ -325,12 +325,12 @@ def _format_toml(value: object) -> str:
     return repr(value)
 
 
-def _format_in_larger_unit(key: str, value: object) -> str:
+def _humanize_size_or_duration(key: str, value: object) -> str:
     """Return a size or duration in a larger unit, such as `` (64 MiB)`` or `` (3 h)``.
 
     The text is appended to a setting's comment. It is empty if the value is small.
     """
-    if not isinstance(value, int | float) or value < _LARGER_UNIT_THRESHOLD:
+    if not isinstance(value, int | float) or value < _HUMANIZED_VALUE_MIN:
         return ""
     hint = (
         format_size(value)

@@ -24,7 +24,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-from kvnode.config.encodings import Unreadable, detect_encoding
+from kvnode.config.encodings import UnreadableFileError, detect_encoding
 from kvnode.errors import ConfigError
 
 _SHOWN_VALUE_LENGTH_MAX: Final = 60
@@ -53,7 +53,7 @@ def read_text(path: Path) -> str:
         text = raw[mark:].decode(encoding)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read ({error.strerror}).") from error
-    except Unreadable as error:
+    except UnreadableFileError as error:
         raise ConfigError(f"{path}: cannot be read as text: {error}.") from error
     except UnicodeDecodeError as error:
         raise ConfigError(
@@ -88,7 +88,7 @@ def parse_toml(text: str, source: object) -> dict[str, object]:
         raise ConfigError(f"{source}: invalid TOML: {error}.") from error
 
 
-def locate_key(text: str, path: Sequence[str | int]) -> str:
+def line_number_prefix_for_key(text: str, path: Sequence[str | int]) -> str:
     """Return an error prefix with the line of a key or table, such as ``line 7: ``.
 
     Returns "" if the key or table is not found.
@@ -131,14 +131,14 @@ def explain_validation_error(
         actual = json.dumps(reduce(operator.getitem, path, raw), default=str)  # type: ignore[arg-type]
         if len(actual) > _SHOWN_VALUE_LENGTH_MAX:
             actual = f"{actual[:_SHOWN_VALUE_LENGTH_MAX]}..."
-        allowed = _describe_type(_type_at_path(root, path))
-        return f"{locate_key(text, path)}{name} must be {allowed}, not {actual}."
+        allowed = _describe_type(_schema_type_at_key_path(root, path))
+        return f"{line_number_prefix_for_key(text, path)}{name} must be {allowed}, not {actual}."
     problem, key = field.groups()
     where = f"{name or 'the top level'} has"
     if problem.startswith("missing"):
-        expected = _describe_type(_type_at_path(root, [*path, key]))
-        return f"{locate_key(text, path)}{where} no {key}; add it: {expected}."
-    known = [member.encode_name for member in _type_at_path(root, path).fields]
+        expected = _describe_type(_schema_type_at_key_path(root, [*path, key]))
+        return f"{line_number_prefix_for_key(text, path)}{where} no {key}; add it: {expected}."
+    known = [member.encode_name for member in _schema_type_at_key_path(root, path).fields]
     all_keys = [
         f"{table.encode_name}.{member.encode_name}"
         for table in inspect.type_info(root).fields  # type: ignore[attr-defined]
@@ -154,11 +154,11 @@ def explain_validation_error(
         if suggestions
         else f"known keys: {', '.join(known)}"
     )
-    line = locate_key(text, [*path, key])
+    line = line_number_prefix_for_key(text, [*path, key])
     return f"{line}{where} an unknown key {key} ({hint}); correct or remove it."
 
 
-def _type_at_path(root: type, path: Sequence[str | int]) -> Any:  # noqa: ANN401 (any of msgspec's)
+def _schema_type_at_key_path(root: type, path: Sequence[str | int]) -> Any:  # noqa: ANN401 (any of msgspec's)
     current: Any = inspect.type_info(root)
     for step in path:
         if isinstance(step, int):

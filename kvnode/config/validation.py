@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import msgspec
 
-from kvnode.config.ports import PORT_MAX, edge_ports, node_ports, redis_ports
+from kvnode.config.ports import PORT_MAX, load_balancer_ports, node_ports, redis_ports
 from kvnode.topology.settings import (
-    EDGE,
+    LOAD_BALANCER_NAME,
     NODES_MAX,
     REGIONS_MAX,
     AuthSettings,
@@ -24,7 +24,7 @@ from kvnode.topology.settings import (
 
 def find_problems(settings: ClusterSettings) -> Iterator[str]:
     """Yield an error message for each problem in the settings that type checks cannot detect."""
-    yield from _value_problems(settings)
+    yield from _setting_value_problems(settings)
     if not settings.node:
         yield "there is no [[node]]; add at least one."
     if len(settings.node) > NODES_MAX:
@@ -53,7 +53,7 @@ def find_problems(settings: ClusterSettings) -> Iterator[str]:
             )
 
 
-def _value_problems(settings: ClusterSettings) -> Iterator[str]:
+def _setting_value_problems(settings: ClusterSettings) -> Iterator[str]:
     replication = settings.replication
     for name in ("read_quorum", "write_quorum"):
         quorum = getattr(replication, name)
@@ -88,10 +88,13 @@ def _node_problems(settings: ClusterSettings) -> Iterator[str]:
     ((name, occurrences),) = Counter(names).most_common(1)
     if occurrences > 1:
         yield f"two nodes have the id {name}; give each its own id."
-    if EDGE in names:
-        yield f'the node id "{EDGE}" is reserved for the load balancer; choose another id.'
+    if LOAD_BALANCER_NAME in names:
+        yield (
+            f'the node id "{LOAD_BALANCER_NAME}" is reserved for the load balancer; '
+            "choose another id."
+        )
     taken: dict[tuple[str, int], str] = {}
-    for host, port, name in (*node_ports(settings.node), *edge_ports(settings)):
+    for host, port, name in (*node_ports(settings.node), *load_balancer_ports(settings)):
         if not 1 <= port <= PORT_MAX:
             yield f"{name} = {port} is not a valid port; change edge.port or edge.admin_port."
         elif (other := taken.setdefault((host, port), name)) != name:

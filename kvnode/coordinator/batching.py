@@ -39,11 +39,11 @@ R = TypeVar("R")
 #: resolution of one millisecond.
 BATCH_DELAY_S: Final = 0.002
 #: A batch of this size indicates concurrent load, which is then expected to last for
-#: _CONCURRENT_LOAD_WINDOW_S.
-_CONCURRENT_LOAD_BATCH_SIZE: Final = 3
-_CONCURRENT_LOAD_WINDOW_S: Final = 0.02
+#: _HIGH_LOAD_MODE_DURATION_S.
+_HIGH_LOAD_BATCH_SIZE_MIN: Final = 3
+_HIGH_LOAD_MODE_DURATION_S: Final = 0.02
 #: Items share a batch only if their timeouts fall into the same 10 ms bucket.
-_TIMEOUT_BUCKETS_PER_S: Final = 100
+_TIMEOUT_ROUNDING_STEPS_PER_S: Final = 100
 #: The limit on queues. There is one queue per combination of write function, options and timeout.
 #: Beyond the limit, all queues are evicted, but their items are still written.
 _QUEUES_MAX: Final = 256
@@ -100,7 +100,7 @@ class Batcher:
                 group gets a separate write. It is ignored if ``document_id`` is None.
         """
         now_s = self._now_s()
-        kind = write, options, round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)
+        kind = write, options, round((deadline_s - now_s) * _TIMEOUT_ROUNDING_STEPS_PER_S)
         queue = self._queues.get(kind)
         if queue is None:
             if len(self._queues) >= _QUEUES_MAX:
@@ -134,8 +134,8 @@ class Batcher:
         queue.timer.cancel()
         items, callbacks, groups = queue.items, queue.callbacks, queue.group_by_document_id
         queue.items, queue.callbacks, queue.group_by_document_id = [], [], {}
-        if len(items) >= _CONCURRENT_LOAD_BATCH_SIZE:
-            queue.under_load_until_s = self._now_s() + _CONCURRENT_LOAD_WINDOW_S
+        if len(items) >= _HIGH_LOAD_BATCH_SIZE_MIN:
+            queue.under_load_until_s = self._now_s() + _HIGH_LOAD_MODE_DURATION_S
         write, options, deadline_s = queue.write_function, queue.options, queue.deadline_s
         if len(groups) <= 1 or len({*groups.values()}) == 1:
             start_batch_write(write, items, options, deadline_s, callbacks)

@@ -12,7 +12,8 @@ Rules
    shows that two replicas have the record on disk, and no read repair is needed.
 2. The caller falls back to a full read if the peer has a different record, fails, or is slower than
    usual. It also falls back while the partition is moving between nodes. The full read reuses the
-   FETCH request (``Read.resume``), so the failed attempt adds no round trip and no delay.
+   FETCH request (``Read.start_reusing_peer_request``), so the failed attempt adds no round trip and
+   no delay.
 """
 
 from contextvars import copy_context
@@ -27,11 +28,11 @@ from kvnode.store import PeerConfirmationCallback, ReadOptions
 from kvnode.topology.ids import PartitionId
 
 #: An alias, because looking up an enum member is ten times slower in Python 3.11.
-_FETCH: Final = Op.FETCH
+_FETCH_OP: Final = Op.FETCH
 _SAME_RECORD_RESPONSE: Final = [FetchResult.SAME.value, None]
 
 
-class PeerConfirmation:
+class PeerRecordCheck:
     """A request that checks whether the nearest peer has the same record as this node.
 
     The constructor sends the request. ``kvnode.store.LocalReplica.confirm_with_peer`` describes the
@@ -83,7 +84,7 @@ class PeerConfirmation:
         node = self.target.node
         self._sent_at_s = context.clock.monotonic_s()
         context.peers.request(
-            node, _FETCH, deadline_s, [document_id, header], 0, self._on_peer_outcome
+            node, _FETCH_OP, deadline_s, [document_id, header], 0, self._on_peer_outcome
         )
         #: When to stop waiting for the peer and fall back to a full quorum read
         #: (``kvnode.rpc.timers.DeadlineEntry``).
@@ -96,10 +97,10 @@ class PeerConfirmation:
         That read reuses the request that was sent to the peer.
         """
         self._context_variables.run(
-            self._on_done, replace(self._options, reusable_peer_request=self)
+            self._on_done, replace(self._options, already_sent_peer_request=self)
         )
 
-    def forward_response(self, reader: ResponseCallback) -> None:
+    def forward_peer_response_to(self, reader: ResponseCallback) -> None:
         """Call ``reader`` with the peer's response, immediately or as soon as it arrives."""
         if self.peer_outcome is None:
             self._fallback_read_callback = reader
@@ -116,8 +117,9 @@ class PeerConfirmation:
             reader, self._fallback_read_callback = self._fallback_read_callback, None
             if reader is not None:
                 reader(outcome)
-        elif outcome == _SAME_RECORD_RESPONSE and not context.placement.ring.extra_acks(
-            self._partition
+        elif (
+            outcome == _SAME_RECORD_RESPONSE
+            and not context.placement.ring.extra_write_acks_during_move(self._partition)
         ):
             self._context_variables.run(self._on_done, None)
         else:

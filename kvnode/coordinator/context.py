@@ -12,12 +12,12 @@ from kvnode.coordinator.placement import Latencies, Placement
 from kvnode.errors import Overloaded, StoreError
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
-from kvnode.replica.reservations import Reservations
+from kvnode.replica.reservations import TakeReservations
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.merges import MergeBatcher, MergeDiscrepancies, MergeResponseHandler
 from kvnode.rpc.requests import attempt_deadline_s
-from kvnode.rpc.timers import DeadlineSweep
+from kvnode.rpc.timers import DeadlineTracker
 from kvnode.rpc.transport import Transport
 from kvnode.store import CoordinatorCounts
 from kvnode.topology.ids import NodeId
@@ -54,15 +54,15 @@ class RequestContext:
         self.placement = placement
         self.replica = replica
         #: The documents that the local replica has reserved for read-once requests.
-        self.reservations = Reservations(replica, clock, lambda: placement.ring.epoch)
+        self.reservations = TakeReservations(replica, clock, lambda: placement.ring.epoch)
         self.latencies = latencies
         self.clock = clock
         self.clock_guard = replica.clock_guard
         self.copies = copies
         #: Expires writes and elections at their deadlines.
-        self.write_timers = DeadlineSweep(self.loop, clock, _WRITE_TIMER_RESOLUTION_S)
+        self.write_timers = DeadlineTracker(self.loop, clock, _WRITE_TIMER_RESOLUTION_S)
         #: Wakes reads when it is time to query one more replica.
-        self.hedge_timers = DeadlineSweep(self.loop, clock, _HEDGE_TIMER_RESOLUTION_S)
+        self.hedge_timers = DeadlineTracker(self.loop, clock, _HEDGE_TIMER_RESOLUTION_S)
         #: Sends records to other replicas, in one batch per peer.
         self.merges = MergeBatcher(self.loop, transport)
         #: The RPC connections to other nodes.
@@ -98,7 +98,7 @@ class RequestContext:
             position. The entry is the error if the record was rejected, or else the merged record.
         """
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
-        part = span.child("replica.merge") if span is not None else None
+        part = span.start_child("replica.merge") if span is not None else None
 
         def on_durable(discrepancies: Mapping[int, bytes | StoreError]) -> None:
             response = _to_peer_response_format(discrepancies) if discrepancies else {}
@@ -117,6 +117,8 @@ class RequestContext:
 
 def _to_peer_response_format(discrepancies: Mapping[int, bytes | StoreError]) -> MergeDiscrepancies:
     return {
-        position: held if isinstance(held, bytes) else RpcFailure(held.code, str(held), sent=False)
+        position: held
+        if isinstance(held, bytes)
+        else RpcFailure(held.code, str(held), may_have_executed=False)
         for position, held in discrepancies.items()
     }

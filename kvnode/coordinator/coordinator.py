@@ -13,12 +13,12 @@ from typing import TypeVar
 
 from kvnode.codec import verify, version_of
 from kvnode.coordinator.batching import Batcher
-from kvnode.coordinator.confirmation import PeerConfirmation
+from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import RequestContext
-from kvnode.coordinator.fast_election import allows_fast_election
-from kvnode.coordinator.keyed import KeyedCreates
+from kvnode.coordinator.fast_election import allows_one_round_election
+from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.read import Read
-from kvnode.coordinator.regions import EachRegion, OtherRegions
+from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator
 from kvnode.coordinator.take import take
 from kvnode.coordinator.timestamps import require_clock_independent_result, wrong_clock_error
 from kvnode.coordinator.writes import WriteStarter
@@ -34,14 +34,14 @@ from kvnode.record import Record
 from kvnode.store import (
     BatchWriteFunction,
     EncodedRecords,
-    Fetched,
     PeerConfirmationCallback,
     ReadOptions,
-    Result,
+    ReadResult,
     ResultCallback,
-    Stored,
-    Taken,
+    TakeResult,
     WriteOptions,
+    WriteResult,
+    WriteResultOrError,
     single_result_or_raise,
     start_batch_write,
 )
@@ -62,7 +62,10 @@ class Coordinator:
     """
 
     def __init__(
-        self, context: RequestContext, entropy: Entropy, other_regions: OtherRegions | None = None
+        self,
+        context: RequestContext,
+        entropy: Entropy,
+        other_regions: CrossRegionReader | None = None,
     ) -> None:
         self.context = context
         self.clock, self.copies, self.counts = context.clock, context.copies, context.counts
@@ -71,10 +74,10 @@ class Coordinator:
         #: (``kvnode.store.LocalReplica``).
         self.database = context.replica.get_native_database
         #: Serves requests at the consistency level ``each_quorum``.
-        self.each_region = EachRegion(context)
+        self.each_region = EachQuorumCoordinator(context)
         self._entropy = entropy
         self.writes = WriteStarter(context, self.each_region)
-        self._keyed_creates = KeyedCreates(
+        self._keyed_creates = IdempotentCreates(
             context, self.writes, self.each_region, self.read, self._look_up_locally
         )
         self._cluster_format = context.replica.format
@@ -117,12 +120,12 @@ class Coordinator:
         (``kvnode.coordinator.idempotency``).
         """
         group: Hashable = None
-        can_share = not options.each_region and CURRENT_SPAN.get() is None
+        can_share = not options.quorum_in_each_region and CURRENT_SPAN.get() is None
         if document_id is not None:
             plan = self.writes.plan_for_document(document_id, sloppy=options.sloppy)
             group = plan.replica_set_key
-            if options.keyed and self._keyed_creates.needs_election(options):
-                can_share = can_share and allows_fast_election(plan)
+            if options.has_idempotency_key and self._keyed_creates.needs_election(options):
+                can_share = can_share and allows_one_round_election(plan)
         if can_share:
             self._batcher.add(write, item, document_id, options, deadline_s, done, group)
         else:
@@ -132,7 +135,7 @@ class Coordinator:
 
     async def create(
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
-    ) -> Sequence[Result]:
+    ) -> Sequence[WriteResultOrError]:
         """Store new documents, as ``kvnode.store.DocumentStore`` describes."""
         context, records = self.context, EncodedRecords.of(records)
         guard = context.clock_guard
@@ -142,19 +145,22 @@ class Coordinator:
             )
         if not self._cluster_format.allows_v2 and max(map(version_of, records.flat[1::2])) > 1:
             return await asyncio.gather(
-                *(self._create_if_format_enabled(*pair, options, deadline_s) for pair in records)
+                *(
+                    self._create_if_record_version_allowed(*pair, options, deadline_s)
+                    for pair in records
+                )
             )
-        if options.keyed:
+        if options.has_idempotency_key:
             return await self._keyed_creates.create(records, options, deadline_s)
-        if options.each_region:
+        if options.quorum_in_each_region:
             return await asyncio.gather(
                 *(self._create_in_each_region(*pair, options, deadline_s) for pair in records)
             )
         return await self.writes.start(records, options, deadline_s)
 
-    async def _create_if_format_enabled(
+    async def _create_if_record_version_allowed(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Result:
+    ) -> WriteResultOrError:
         """Create one document, or return UpgradeNotFinalized if it needs a newer record format.
 
         ``stele upgrade finalize`` enables that format. The error is returned instead of raised, so
@@ -169,7 +175,7 @@ class Coordinator:
 
     async def _create_in_each_region(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Result:
+    ) -> WriteResultOrError:
         try:
             return await self.writes.put(document_id, record, options, deadline_s)
         except StoreError as error:
@@ -177,21 +183,21 @@ class Coordinator:
 
     # Reading ------------------------------------------------------------------------------------
 
-    async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
+    async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> ReadResult:
         """Read a document, as ``kvnode.store.DocumentStore`` describes."""
-        seen, guard = options.seen_by_client, self.context.clock_guard
+        seen, guard = options.version_seen_by_client, self.context.clock_guard
         if guard.is_wrong:
             return require_clock_independent_result(
                 await self.read_in_this_region(document_id, options, deadline_s), options, guard
             )
-        if options.each_region:
+        if options.quorum_in_each_region:
             fetched = await self.each_region.read(
                 document_id, options, self.read_in_this_region, deadline_s
             )
             if seen is None or seen.is_satisfied_by(fetched.record):
                 return fetched
         other_regions = self.other_regions
-        if seen is not None and other_regions is not None and other_regions.regions:
+        if seen is not None and other_regions is not None and other_regions.other_active_regions:
             return await other_regions.read_for_session(
                 document_id, options, self.read_in_this_region, deadline_s
             )
@@ -216,29 +222,29 @@ class Coordinator:
 
         ``done`` is called with the result (``kvnode.store.LocalReplica``).
         """
-        PeerConfirmation(self.context, partition, document_id, header, options, deadline_s, done)
+        PeerRecordCheck(self.context, partition, document_id, header, options, deadline_s, done)
 
     async def read_in_this_region(
         self, document_id: bytes, options: ReadOptions, deadline_s: float
-    ) -> Fetched:
+    ) -> ReadResult:
         """Read a document from the replicas in this region only."""
-        context, required, seen = self.context, options.quorum, options.seen_by_client
+        context, required, seen = self.context, options.quorum, options.version_seen_by_client
         partition = partition_of(document_id, self._partition_count)
         is_authoritative, held = self._look_up_locally(document_id)
         if held is not None and required == 1 and (seen is None or seen.is_satisfied_by(held[0])):
-            return Fetched(held[0], 1, required, context.copies)
+            return ReadResult(held[0], 1, required, context.copies)
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
         read = Read(
             context, document_id, targets, required=required, seen=seen, deadline_s=deadline_s
         )
         if is_authoritative:
             read.add_local_response(targets[0], *(held or (None, None)))
-        if isinstance(options.reusable_peer_request, PeerConfirmation):
-            read.resume(options.reusable_peer_request)
+        if isinstance(options.already_sent_peer_request, PeerRecordCheck):
+            read.start_reusing_peer_request(options.already_sent_peer_request)
         else:
             read.start()
         fetched = await read.result
-        if required > 1 and context.placement.ring.extra_acks(partition):
+        if required > 1 and context.placement.ring.extra_write_acks_during_move(partition):
             await self._write_back_to_quorum(document_id, fetched.record, required, deadline_s)
         return fetched
 
@@ -275,17 +281,17 @@ class Coordinator:
 
     async def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Stored:
+    ) -> WriteResult:
         """Store a tombstone, as ``kvnode.store.DocumentStore`` describes."""
         if not self._cluster_format.allows_v2 and record.tombstone and record.tombstone.erased:
-            self._cluster_format.require_v2("an erasing delete")
+            self._cluster_format.require_record_v2_allowed("an erasing delete")
         if self.context.replica.disk_low and self.context.replica.out_of_space:
             raise self._disk_low_error()
-        if options.each_region:
+        if options.quorum_in_each_region:
             return await self.writes.put(document_id, record, options, deadline_s)
         deletion = document_id, record
         # ``await_callback`` raises a result that is a StoreError.
-        stored: Stored = await await_callback(
+        stored: WriteResult = await await_callback(
             partial(
                 self.batch, self._write_tombstone_batch, deletion, document_id, options, deadline_s
             )
@@ -294,15 +300,15 @@ class Coordinator:
 
     def _write_tombstone_batch(
         self, deletions: list[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
-    ) -> Awaitable[Sequence[Result]]:
+    ) -> Awaitable[Sequence[WriteResultOrError]]:
         # The replicas may have changed while the deletes waited for their batch.
         records = EncodedRecords.of(deletions)
         return self.writes.write_per_replica_set(self.writes.start, records, options, deadline_s)
 
-    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
+    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> TakeResult:
         """Read a document and erase it, so that at most one caller ever receives it."""
         context = self.context
-        self._cluster_format.require_v2("take")
+        self._cluster_format.require_record_v2_allowed("take")
         context.clock_guard.wall_ms()
         if context.clock_guard.is_wrong:
             raise wrong_clock_error(context.clock_guard)
@@ -326,7 +332,7 @@ class Coordinator:
         deadline_s: float,
         *,
         count_quarantined: bool = True,
-    ) -> "asyncio.Future[Sequence[Result]]":
+    ) -> "asyncio.Future[Sequence[WriteResultOrError]]":
         """Store a record from another region on a majority of this region's replicas.
 
         Hints do not count toward that majority.
@@ -340,7 +346,7 @@ class Coordinator:
             verify(document_id, encoded)
             self._cluster_format.require_supported(encoded)
         except (CorruptRecord, UnsupportedFormat, UpgradeNotFinalized) as error:
-            return self.writes.failed_results(1, error)
+            return self.writes.future_with_failed_results(1, error)
         records = EncodedRecords([document_id, encoded])
         return self.writes.start(
             records,

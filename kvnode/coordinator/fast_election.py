@@ -27,21 +27,21 @@ from typing import Final
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
-from kvnode.errors import Overloaded, VoteNotGranted
+from kvnode.errors import IdempotencyVoteNotGranted, Overloaded
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import Op
-from kvnode.store import EncodedRecords, Result, WriteOptions
+from kvnode.store import EncodedRecords, WriteOptions, WriteResultOrError
 from kvnode.topology.ring import ReplicaTarget
 
 #: With more replicas, the votes of the coordinator and one peer are not a majority.
-_FAST_ELECTION_REPLICAS_MAX: Final = 3
+_ONE_ROUND_ELECTION_REPLICAS_MAX: Final = 3
 
 #: The results of a write that may still be in flight.
-PendingResults = asyncio.Future[Sequence[Result]]
+WriteResultsFuture = asyncio.Future[Sequence[WriteResultOrError]]
 
 
-def allows_fast_election(plan: WritePlan) -> bool:
+def allows_one_round_election(plan: WritePlan) -> bool:
     """Return whether the replicas can vote on an idempotency key in one round trip.
 
     All replicas must be up, and this node must be one of them. This node and any one peer must form
@@ -50,11 +50,11 @@ def allows_fast_election(plan: WritePlan) -> bool:
     return (
         plan.all_replicas_healthy
         and plan.local_target is not None
-        and 1 < len(plan.targets) <= _FAST_ELECTION_REPLICAS_MAX
+        and 1 < len(plan.targets) <= _ONE_ROUND_ELECTION_REPLICAS_MAX
     )
 
 
-class FastElection:
+class OneRoundKeyElection:
     """Writes a batch of creates that have idempotency keys, in a single round trip.
 
     The same round trip collects the replicas' votes, which ensure that only one request body is
@@ -89,7 +89,7 @@ class FastElection:
         #: (rule 4).
         self.were_records_sent = False
         #: The future results of the write, or None if a full election is needed.
-        self.write_results_or_none: asyncio.Future[PendingResults | None] = (
+        self.write_results_or_none: asyncio.Future[WriteResultsFuture | None] = (
             context.loop.create_future()
         )
 
@@ -144,7 +144,7 @@ class FastElection:
         self, write: Write, target: ReplicaTarget, discrepancies: MergeDiscrepancies
     ) -> None:
         if any(
-            isinstance(held, RpcFailure) and held.code == VoteNotGranted.code
+            isinstance(held, RpcFailure) and held.code == IdempotencyVoteNotGranted.code
             for held in discrepancies.values()
         ):
             # The bodies have won without this peer's vote, but the peer still needs their records.
@@ -154,7 +154,7 @@ class FastElection:
         else:
             write.on_replica_response(target, discrepancies)
 
-    def _finish(self, results: PendingResults | None) -> None:
+    def _finish(self, results: WriteResultsFuture | None) -> None:
         if not self._is_finished:
             self._is_finished = True
             self._context.write_timers.pop(self._timeout_handle)

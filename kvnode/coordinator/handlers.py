@@ -12,7 +12,7 @@ import msgspec
 
 from kvnode.codec import decode, verify
 from kvnode.coordinator.coordinator import Coordinator
-from kvnode.record import SeenVersion
+from kvnode.record import VersionSeenByClient
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.batches import RECORDS_MAX, check_id, parse_record_pairs, unpack
 from kvnode.rpc.connection import Handler, Responder
@@ -26,7 +26,7 @@ from kvnode.rpc.operations import (
 )
 from kvnode.store import (
     EncodedRecords,
-    ReadDocument,
+    ReadDocumentFunction,
     ReadOptions,
     WriteOptions,
     single_result_or_raise,
@@ -65,11 +65,14 @@ async def _handle_read_in_this_region(
 
 
 async def _respond_to_read(
-    read: ReadDocument, fields: Fields, deadline_s: float, *, each_region: bool = False
+    read: ReadDocumentFunction, fields: Fields, deadline_s: float, *, each_region: bool = False
 ) -> ResponseWithSize:
     document_id, required, sloppy, seen_create = fields
     options = ReadOptions(
-        _parse_quorum(required), bool(sloppy), each_region, _parse_seen_version(seen_create)
+        _parse_quorum(required),
+        bool(sloppy),
+        each_region,
+        _parse_version_seen_by_client(seen_create),
     )
     return encode_read_response(document_id, await read(document_id, options, deadline_s))
 
@@ -115,14 +118,14 @@ def _parse_quorum(required: object) -> int:
     return required
 
 
-def _parse_seen_version(seen_create: object) -> SeenVersion | None:
+def _parse_version_seen_by_client(seen_create: object) -> VersionSeenByClient | None:
     if seen_create is None:
         return None
     fields = tuple[int, bytes, bytes]
-    return SeenVersion(*msgspec.convert(seen_create, fields, builtin_types=(bytes,)))
+    return VersionSeenByClient(*msgspec.convert(seen_create, fields, builtin_types=(bytes,)))
 
 
-_OPERATIONS: Final[Mapping[int, OperationHandler]] = {
+_HANDLER_BY_OPERATION: Final[Mapping[int, OperationHandler]] = {
     Op.CREATE: _handle_create,
     Op.READ: _handle_read,
     Op.READ_HERE: _handle_read_in_this_region,
@@ -150,7 +153,7 @@ class CoordinatorHandlers:
         return {
             **{
                 op: partial(self._start_operation, operation)
-                for op, operation in _OPERATIONS.items()
+                for op, operation in _HANDLER_BY_OPERATION.items()
             },
             **self._coordinator.context.reservations.handlers(),
             Op.SHIP: self._handle_cross_region_batch,
@@ -179,10 +182,10 @@ class CoordinatorHandlers:
         pairs = parse_record_pairs(unpack(codec, batch), RECORDS_MAX)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
         size_bytes = sum(len(encoded) for _, encoded in pairs)
-        storing = self._store_batch(pairs, deadline_s)
+        storing = self._store_cross_region_batch(pairs, deadline_s)
         self._request_tasks.start(connection, request_id, storing, size_bytes)
 
-    async def _store_batch(
+    async def _store_cross_region_batch(
         self, pairs: list[tuple[bytes, bytes]], deadline_s: float
     ) -> ResponseWithSize:
         """Store a batch. If any write fails, wait for the others and then raise the first error."""

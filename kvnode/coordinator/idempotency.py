@@ -35,14 +35,20 @@ from typing import Final
 
 from kvnode.codec import decode
 from kvnode.coordinator.context import RequestContext
-from kvnode.coordinator.quorum import Verdict
-from kvnode.errors import CorruptRecord, KeyReused, StoreError, Unavailable, UnsupportedFormat
+from kvnode.coordinator.quorum import QuorumState
+from kvnode.errors import (
+    CorruptRecord,
+    IdempotencyKeyReused,
+    StoreError,
+    Unavailable,
+    UnsupportedFormat,
+)
 from kvnode.record import Record
 from kvnode.rpc.connection import (
     ResponseCallback,
     ResponseOrFailure,
     RpcFailure,
-    callback_that_resolves,
+    callback_that_resolves_future,
 )
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
@@ -51,17 +57,17 @@ from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT_SPAN
 
 #: How long a replica that has failed to vote is assumed to be down.
-_VOTER_ASSUMED_DOWN_S: Final = 10.0
+_FAILED_VOTER_COOLDOWN_S: Final = 10.0
 #: If a replica has voted for another request's body, the coordinator polls it until that body is
 #: stored. This is the first delay between polls. It doubles with each poll.
-_INITIAL_POLL_DELAY_S: Final = 0.005
+_INITIAL_WINNER_POLL_DELAY_S: Final = 0.005
 #: How long the coordinator waits for another request's body to be stored under the same key.
 _WAIT_FOR_WINNER_TIMEOUT_S: Final = 1.5
 
 
 def election_verdict(
     fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool = False
-) -> Verdict:
+) -> QuorumState:
     """Count the replicas' votes on which request body to store for an idempotency key.
 
     Returns REACHED if the caller's body has won, LOST if another body has won, or else PENDING.
@@ -76,11 +82,11 @@ def election_verdict(
     majority = voters // 2 + 1
     for candidate, count in counts.items():
         if count >= majority:
-            return Verdict.REACHED if candidate == fingerprint else Verdict.LOST
+            return QuorumState.REACHED if candidate == fingerprint else QuorumState.LOST
     if len(votes) < voters or moving:
-        return Verdict.PENDING
+        return QuorumState.PENDING
     elected = min(counts, key=lambda candidate: (-counts[candidate], candidate))
-    return Verdict.REACHED if elected == fingerprint else Verdict.LOST
+    return QuorumState.REACHED if elected == fingerprint else QuorumState.LOST
 
 
 async def hold_election(
@@ -93,11 +99,14 @@ async def hold_election(
         with the hash ``fingerprint`` has won.
 
     Raises:
-        KeyReused: Another body has won.
+        IdempotencyKeyReused: Another body has won.
         Unavailable: The election is undecided.
     """
     partition = partition_of(document_id, ring.partitions)
-    voters, is_moving = ring.voters(partition), partition in ring.moves
+    voters, is_moving = (
+        ring.replicas_counted_in_quorum(partition),
+        partition in ring.moving_partitions,
+    )
     if is_moving or not _are_all_voters_available(context, voters):
         await _request_first_vote(context, voters, document_id, fingerprint, deadline_s)
     votes: list[bytes] = []
@@ -108,7 +117,9 @@ async def hold_election(
         nonlocal pending_count
         pending_count -= 1
         if isinstance(outcome, RpcFailure):
-            context.assume_voter_down_until_s = context.clock.monotonic_s() + _VOTER_ASSUMED_DOWN_S
+            context.assume_voter_down_until_s = (
+                context.clock.monotonic_s() + _FAILED_VOTER_COOLDOWN_S
+            )
         if result.done():
             return
         vote = _parse_vote(outcome, document_id)
@@ -116,11 +127,11 @@ async def hold_election(
             voted, held = vote
             votes.append(voted)
             verdict = election_verdict(fingerprint, votes, len(voters), moving=is_moving)
-            if held is not None or verdict is Verdict.REACHED:
+            if held is not None or verdict is QuorumState.REACHED:
                 result.set_result(held)
-            elif verdict is Verdict.LOST:
-                context.counts.key_conflicts += 1
-                result.set_exception(KeyReused("this key was used with another body"))
+            elif verdict is QuorumState.LOST:
+                context.counts.idempotency_key_conflicts += 1
+                result.set_exception(IdempotencyKeyReused("this key was used with another body"))
         if pending_count == 0:
             fail_as_undecided("too few replicas could vote")
 
@@ -157,7 +168,7 @@ async def _request_first_vote(
     If that replica has voted for another request body, wait briefly for that body to be stored
     (rule 5).
     """
-    now_s, pause_s = context.clock.monotonic_s, _INITIAL_POLL_DELAY_S
+    now_s, pause_s = context.clock.monotonic_s, _INITIAL_WINNER_POLL_DELAY_S
     until_s, remaining = attempt_deadline_s(now_s(), deadline_s), list(voters)
     winner_due_s = None
     while remaining and now_s() < until_s:
@@ -168,7 +179,7 @@ async def _request_first_vote(
             document_id,
             fingerprint,
             deadline_s,
-            callback_that_resolves(outcome),
+            callback_that_resolves_future(outcome),
         )
         await asyncio.wait([outcome], timeout=context.straggler_deadline_s(deadline_s) - now_s())
         vote = _parse_vote(outcome.result(), document_id) if outcome.done() else None
@@ -196,9 +207,13 @@ def _request_vote(
         request_with_tracing(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
         return
     try:
-        context.replica.vote(document_id, fingerprint, lambda *vote: on_outcome([*vote]))
+        context.replica.vote_on_idempotency_key(
+            document_id, fingerprint, lambda *vote: on_outcome([*vote])
+        )
     except StoreError as error:
-        context.loop.call_soon(on_outcome, RpcFailure(error.code, str(error), sent=False))
+        context.loop.call_soon(
+            on_outcome, RpcFailure(error.code, str(error), may_have_executed=False)
+        )
 
 
 def _parse_vote(

@@ -1,4 +1,4 @@
-"""``KeyedCreates`` stores documents whose ids come from idempotency keys.
+"""``IdempotentCreates`` stores documents whose ids come from idempotency keys.
 
 A key may have a document already. The create then returns that document if the request body is the
 same, and is rejected otherwise. When the write quorum W is a majority of the N replicas, the
@@ -22,24 +22,24 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.coordinator.context import RequestContext
-from kvnode.coordinator.fast_election import FastElection, allows_fast_election
+from kvnode.coordinator.fast_election import OneRoundKeyElection, allows_one_round_election
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.coordinator.placement import WritePlan
-from kvnode.coordinator.regions import EachRegion
+from kvnode.coordinator.regions import EachQuorumCoordinator
 from kvnode.coordinator.writes import WriteStarter
-from kvnode.errors import KeyDeleted, KeyReused, StoreError, Unavailable, WriteTimeout
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record
-from kvnode.rpc.handshake import VOTE_MERGE_FEATURE
+from kvnode.rpc.handshake import VOTE_AND_MERGE_RPC_FEATURE
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.store import (
     EncodedRecords,
-    ReadDocument,
+    ReadDocumentFunction,
     ReadOptions,
-    Result,
-    Stored,
-    UniformWriteResults,
     WriteOptions,
-    check_repeated_key,
+    WriteResult,
+    WriteResultOrError,
+    WriteResultsWithSameAcks,
+    check_repeated_idempotency_key,
 )
 from kvnode.tracing import CURRENT_SPAN
 
@@ -51,15 +51,15 @@ _READ_FROM_ANY_REPLICA: Final = ReadOptions(1, sloppy=True)
 LocalLookupFunction = Callable[[bytes], tuple[bool, tuple[Record, bytes] | None]]
 
 
-class KeyedCreates:
+class IdempotentCreates:
     """Coordinates creates that have an idempotency key."""
 
     def __init__(
         self,
         context: RequestContext,
         writes: WriteStarter,
-        each_region: EachRegion,
-        read: ReadDocument,
+        each_region: EachQuorumCoordinator,
+        read: ReadDocumentFunction,
         look_up_locally: LocalLookupFunction,
     ) -> None:
         self._context = context
@@ -79,7 +79,7 @@ class KeyedCreates:
 
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
-    ) -> Sequence[Result]:
+    ) -> Sequence[WriteResultOrError]:
         """Create documents, after waiting for this node's earlier creates with the same keys.
 
         Without the wait, concurrent creates would each find the key unused. If W is less than a
@@ -117,23 +117,23 @@ class KeyedCreates:
 
     async def _create_on_one_replica_set(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
-    ) -> Sequence[Result]:
+    ) -> Sequence[WriteResultOrError]:
         """Create documents that have the same replicas, in one batch if that is safe."""
-        results: Sequence[Result] | None = None
+        results: Sequence[WriteResultOrError] | None = None
         create = self._look_up_and_create
-        if options.each_region:
+        if options.quorum_in_each_region:
             pass
         elif self.needs_election(options):
-            election = self._start_fast_election(records, options, deadline_s)
+            election = self._start_one_round_election(records, options, deadline_s)
             if election is not None and (write := await election.write_results_or_none) is not None:
                 results = await write
             elif election is not None and election.were_records_sent:
-                create = self._create_after_failed_fast_election
+                create = self._retry_create_with_full_election
         elif all(map(self._is_key_unused_locally, records.ids)):
             results = await self._writes.start(records, options, deadline_s)
         if results is None:
             return await asyncio.gather(*(create(*pair, options, deadline_s) for pair in records))
-        if isinstance(results, UniformWriteResults):
+        if isinstance(results, WriteResultsWithSameAcks):
             return results
         return [
             self._result_or_key_conflict(result, record)
@@ -145,27 +145,33 @@ class KeyedCreates:
         is_authoritative, held = self._look_up_locally(document_id)
         return is_authoritative and held is None
 
-    def _start_fast_election(
+    def _start_one_round_election(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
-    ) -> FastElection | None:
+    ) -> OneRoundKeyElection | None:
         """Start to vote and write in one round trip, or return None if that is not possible.
 
         A traced create always votes in a separate round trip, so that its trace shows each vote.
         """
         plan = self._writes.plan_for_document(records.flat[0], sloppy=options.sloppy)
-        is_possible = partial(self._can_use_fast_election, records.flat[0], plan, options)
-        if CURRENT_SPAN.get() is not None or not allows_fast_election(plan) or not is_possible():
+        is_possible = partial(self._can_use_one_round_election, records.flat[0], plan, options)
+        if (
+            CURRENT_SPAN.get() is not None
+            or not allows_one_round_election(plan)
+            or not is_possible()
+        ):
             return None
-        election = FastElection(self._context, records, plan, options, deadline_s, is_possible)
+        election = OneRoundKeyElection(
+            self._context, records, plan, options, deadline_s, is_possible
+        )
         election.start()
         return election
 
-    def _can_use_fast_election(
+    def _can_use_one_round_election(
         self, document_id: bytes, plan: WritePlan, options: WriteOptions
     ) -> bool:
         context, writes = self._context, self._writes
         for peer in plan.peer_targets:
-            if not context.peers.supports(peer.node, VOTE_MERGE_FEATURE):
+            if not context.peers.peer_supports_feature(peer.node, VOTE_AND_MERGE_RPC_FEATURE):
                 return False
         return (
             writes.plan_for_document(document_id, sloppy=options.sloppy) is plan
@@ -176,14 +182,14 @@ class KeyedCreates:
 
     async def _look_up_and_create(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Result:
+    ) -> WriteResultOrError:
         """Create one document, or return the existing document if its key was used before."""
         try:
             existing = await self._look_up_existing_record(document_id, deadline_s)
             if existing is None:
                 return await self._create_with_unused_key(document_id, record, options, deadline_s)
             self._require_same_document(existing, record)
-            self._context.counts.key_replays += 1
+            self._context.counts.idempotency_key_replays += 1
             # The earlier write may have reached fewer than W replicas, so it is stored again.
             stored = await self._writes.put(document_id, existing, options, deadline_s)
             self._require_same_document(stored.record, existing)
@@ -191,9 +197,9 @@ class KeyedCreates:
             return error
         return replace(stored, replayed=True)
 
-    async def _create_after_failed_fast_election(
+    async def _retry_create_with_full_election(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Result:
+    ) -> WriteResultOrError:
         """Create one document in two steps (vote, then write), after the combined step failed.
 
         A peer may have stored the document in the combined step, so a failure now has an unknown
@@ -201,7 +207,7 @@ class KeyedCreates:
         """
         try:
             return await self._create_with_unused_key(document_id, record, options, deadline_s)
-        except (KeyReused, KeyDeleted, WriteTimeout) as error:
+        except (IdempotencyKeyReused, KeyDeleted, WriteTimeout) as error:
             return error
         except StoreError as error:
             acked = error.acked if isinstance(error, Unavailable) else 0
@@ -209,7 +215,7 @@ class KeyedCreates:
 
     async def _create_with_unused_key(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Stored:
+    ) -> WriteResult:
         """Store a document whose idempotency key was not found in use. Raises StoreError."""
         if self.needs_election(options):
             record = await self._elect_record_to_store(document_id, record, options, deadline_s)
@@ -239,13 +245,15 @@ class KeyedCreates:
             The record to store: the given record, or the one that a replica holds already.
 
         Raises:
-            KeyReused: another body has won.
+            IdempotencyKeyReused: another body has won.
             Unavailable: too few votes are known to decide.
         """
         assert record.create is not None
         context, fingerprint = self._context, record.create.fingerprint
-        if options.each_region:
-            held = await self._each_region.elect(document_id, fingerprint, deadline_s)
+        if options.quorum_in_each_region:
+            held = await self._each_region.elect_idempotency_key_winner(
+                document_id, fingerprint, deadline_s
+            )
         else:
             ring = context.placement.ring
             held = await hold_election(context, ring, document_id, fingerprint, deadline_s)
@@ -254,9 +262,11 @@ class KeyedCreates:
         self._require_same_document(held, record)
         return held
 
-    def _result_or_key_conflict(self, result: Result, wanted: Record) -> Result:
+    def _result_or_key_conflict(
+        self, result: WriteResultOrError, wanted: Record
+    ) -> WriteResultOrError:
         """Return a write's result, or an error if a replica has another document for the key."""
-        if isinstance(result, Stored):
+        if isinstance(result, WriteResult):
             try:
                 self._require_same_document(result.record, wanted)
             except StoreError as error:
@@ -264,10 +274,15 @@ class KeyedCreates:
         return result
 
     def _require_same_document(self, held: Record, wanted: Record) -> None:
-        """Raise KeyReused or KeyDeleted if the key's record does not match the wanted document."""
+        """Check that the key's record matches the wanted document.
+
+        Raises IdempotencyKeyReused or KeyDeleted if it does not.
+        """
         assert wanted.create is not None
         try:
-            check_repeated_key(held, wanted.create.fingerprint, self._context.clock.wall_ms())
-        except KeyReused:
-            self._context.counts.key_conflicts += 1
+            check_repeated_idempotency_key(
+                held, wanted.create.fingerprint, self._context.clock.wall_ms()
+            )
+        except IdempotencyKeyReused:
+            self._context.counts.idempotency_key_conflicts += 1
             raise

@@ -32,8 +32,8 @@ INITIAL_LATENCY_ESTIMATE_S: Final = 0.02
 #: been delayed by this process itself.
 HEDGE_DELAY_MIN_S: Final = 0.005
 #: The step size for adjusting a latency estimate, as a fraction of the estimate.
-_ESTIMATE_STEP_FRACTION: Final = 0.05
-_ESTIMATE_MIN_S: Final = 1e-5
+_LATENCY_ESTIMATE_LEARNING_RATE: Final = 0.05
+_LATENCY_ESTIMATE_MIN_S: Final = 1e-5
 
 
 class Latencies:
@@ -46,11 +46,11 @@ class Latencies:
     def add(self, node: NodeId, sample_s: float) -> None:
         """Update a peer's estimate with one response time."""
         estimate_s = self.estimate_s_by_node.get(node, INITIAL_LATENCY_ESTIMATE_S)
-        step_s = _ESTIMATE_STEP_FRACTION * estimate_s
+        step_s = _LATENCY_ESTIMATE_LEARNING_RATE * estimate_s
         if sample_s > estimate_s:
             estimate_s += step_s * HEDGE_QUANTILE
         else:
-            estimate_s = max(_ESTIMATE_MIN_S, estimate_s - step_s * (1 - HEDGE_QUANTILE))
+            estimate_s = max(_LATENCY_ESTIMATE_MIN_S, estimate_s - step_s * (1 - HEDGE_QUANTILE))
         self.estimate_s_by_node[node] = estimate_s
 
     def hedge_delay_s(self, node: NodeId) -> float:
@@ -73,7 +73,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     fallbacks: tuple[NodeId, ...]
     #: How many acknowledgements are required beyond W while the partition is moving
     #: (``kvnode.topology.layout``).
-    extra_acks: int = 0
+    extra_acks_while_rebalancing: int = 0
     #: New replicas that are still receiving the partition. Their acknowledgements don't count.
     bootstrapping_nodes: tuple[NodeId, ...] = ()
     #: Whether all replicas are up and the partition is not moving, so that no hints are needed.
@@ -122,9 +122,9 @@ class Placement:
         self._read_plans: dict[tuple[int, bool], tuple[ReplicaTarget, ...]] = {}
         #: Cached results of ``fraction_of_partitions_with_quorum``, which health checks poll.
         self._quorum_fraction_cache: dict[int, float] = {}
-        self.adopt(ring, zones)
+        self.switch_to_ring(ring, zones)
 
-    def adopt(self, ring: Ring, zones: Mapping[NodeId, str]) -> None:
+    def switch_to_ring(self, ring: Ring, zones: Mapping[NodeId, str]) -> None:
         """Switch to a new ring and its members' zones, and discard the cached request plans."""
         self.ring = ring
         self._zone_by_node = zones
@@ -133,14 +133,14 @@ class Placement:
         every = [PartitionId(partition) for partition in range(ring.partitions)]
         #: By partition, whether reads query this node.
         self.serves_reads_by_partition = [
-            self.self_node in ring.readers(partition) for partition in every
+            self.self_node in ring.replicas_serving_reads(partition) for partition in every
         ]
         #: The partitions for which this node serves reads.
         self.readable_partitions = tuple(compress(every, self.serves_reads_by_partition))
         self._fallbacks_by_partition: dict[int, tuple[NodeId, ...]] = {}
         self._set_live_nodes(self._find_live_nodes())
 
-    def refresh(self) -> None:
+    def refresh_cached_plans(self) -> None:
         """Clear the cached read plans, so that reads use the latest latencies.
 
         The cached write plans are cleared too if a peer has gone up or down.
@@ -165,11 +165,11 @@ class Placement:
         self._write_plans.clear()
         self._read_plans.clear()
 
-    def is_fully_replicated(self, copies: int) -> bool:
+    def every_node_stores_all_partitions(self, copies: int) -> bool:
         """Return whether every node stores every partition, so all writes go to the same nodes."""
-        return len(self._zone_by_node) == copies and not self.ring.moves
+        return len(self._zone_by_node) == copies and not self.ring.moving_partitions
 
-    def owns(self, partition: int) -> bool:
+    def owns_partition(self, partition: int) -> bool:
         """Whether this node is one of the partition's replicas."""
         return self._owns_partition[partition]
 
@@ -188,7 +188,7 @@ class Placement:
         """
         order = self._read_plans.get((partition, sloppy))
         if order is None:
-            readers = self.ring.readers(partition)
+            readers = self.ring.replicas_serving_reads(partition)
             reachable = preference_list(
                 readers, self._fallbacks_of(partition), self._live_nodes, sloppy=sloppy
             )
@@ -230,11 +230,11 @@ class Placement:
         # This node comes first, because its own copy costs no hop and completes a write with W=1.
         targets = tuple(sorted(targets, key=lambda target: target.node != self.self_node))
         all_replicas_healthy = (
-            self._live_nodes.issuperset(primaries) and partition not in self.ring.moves
+            self._live_nodes.issuperset(primaries) and partition not in self.ring.moving_partitions
         )
         is_local = all_replicas_healthy and self.self_node in primaries
         # Otherwise the fallback nodes or the move make the plan specific to its partition.
-        is_shared = all_replicas_healthy or self.is_fully_replicated(len(primaries))
+        is_shared = all_replicas_healthy or self.every_node_stores_all_partitions(len(primaries))
         return WritePlan(
             targets=targets,
             down_replicas_without_fallback=tuple(node for node in primaries if node not in served),
@@ -243,8 +243,8 @@ class Placement:
             )
             if sloppy
             else (),
-            extra_acks=self.ring.extra_acks(partition),
-            bootstrapping_nodes=self.ring.filling_replicas(partition),
+            extra_acks_while_rebalancing=self.ring.extra_write_acks_during_move(partition),
+            bootstrapping_nodes=self.ring.replicas_still_copying(partition),
             all_replicas_healthy=all_replicas_healthy,
             local_target=targets[0] if is_local else None,
             peer_targets=(targets[1:] if is_local else targets) if all_replicas_healthy else (),

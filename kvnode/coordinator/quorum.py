@@ -25,7 +25,7 @@ from enum import Enum, auto
 from kvnode.topology.ids import NodeId
 
 
-class Verdict(Enum):
+class QuorumState(Enum):
     """Whether a quorum was reached, was lost, or is still pending."""
 
     PENDING = auto()
@@ -70,13 +70,13 @@ class WriteTally:
         self.maybe_stored_count += maybe_stored
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> QuorumState:
         """Whether the write quorum is REACHED, LOST, or still PENDING on outstanding responses."""
         if self.acked >= self.required:
-            return Verdict.REACHED
+            return QuorumState.REACHED
         if self.acked + self.pending_count < self.required:
-            return Verdict.LOST
-        return Verdict.PENDING
+            return QuorumState.LOST
+        return QuorumState.PENDING
 
 
 class ReadTally:
@@ -110,7 +110,7 @@ class ReadTally:
         self.pending_count -= 1
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> QuorumState:
         """Whether the read quorum is REACHED, LOST or PENDING.
 
         If it is REACHED and no node had a record, the document is absent.
@@ -122,7 +122,7 @@ class ReadTally:
             enough = self.absent_count >= self.absent_responses_required
             reached = enough and (self.straggler_wait_expired or not self.pending_count)
         if reached:
-            return Verdict.REACHED
+            return QuorumState.REACHED
         if not self.pending_count or answered + self.pending_count < self.required:
-            return Verdict.LOST
-        return Verdict.PENDING
+            return QuorumState.LOST
+        return QuorumState.PENDING

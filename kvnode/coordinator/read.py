@@ -30,16 +30,16 @@ from math import inf
 from typing import Final
 
 from kvnode.codec import decode, encode, header_of
-from kvnode.coordinator.confirmation import PeerConfirmation
+from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import RequestContext
-from kvnode.coordinator.quorum import ReadTally, Verdict
+from kvnode.coordinator.quorum import QuorumState, ReadTally
 from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable, UnsupportedFormat
-from kvnode.record import Record, SeenVersion, merge
+from kvnode.record import Record, VersionSeenByClient, merge
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.requests import request_with_tracing
-from kvnode.store import Fetched
+from kvnode.store import ReadResult
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
@@ -58,7 +58,7 @@ class Read:
         targets: tuple[ReplicaTarget, ...],
         *,
         required: int,
-        seen: SeenVersion | None,
+        seen: VersionSeenByClient | None,
         deadline_s: float,
     ) -> None:
         self._context = context
@@ -93,13 +93,13 @@ class Read:
         #: (``kvnode.rpc.timers.DeadlineEntry``).
         self.deadline_s = 0.0
         self._hedge_timer_handle = 0
-        self.result: asyncio.Future[Fetched] = context.loop.create_future()
+        self.result: asyncio.Future[ReadResult] = context.loop.create_future()
 
     def start(self) -> None:
         """Query the first replicas."""
         self._take_next_step()
 
-    def resume(self, confirmation: PeerConfirmation) -> None:
+    def start_reusing_peer_request(self, confirmation: PeerRecordCheck) -> None:
         """Start the read, and reuse the request that ``confirmation`` has sent to one peer."""
         is_slow = confirmation.peer_outcome is None
         # The local record or the plan may have changed since. A request that is still outstanding
@@ -110,7 +110,7 @@ class Read:
             and (not is_slow or confirmation.request_deadline_s <= self._deadline_s)
         ):
             self._queried_count, self._requests_in_flight = 2, 1
-            confirmation.forward_response(
+            confirmation.forward_peer_response_to(
                 partial(self._on_fetch_response, confirmation.target, 0.0)
             )
         else:
@@ -145,15 +145,15 @@ class Read:
         if self._record_being_repaired is not None or self.result.done():
             self._repair_after_last_response()
             return
-        verdict = self._verdict()
-        if verdict is Verdict.PENDING:
+        verdict = self._quorum_state()
+        if verdict is QuorumState.PENDING:
             wanted = self._desired_requests_in_flight()
             while self._requests_in_flight < wanted and self._queried_count < len(self._targets):
                 self._query_next_replica()
             self._start_timer()
             return
         self._stop_timer()
-        if verdict is not Verdict.REACHED:
+        if verdict is not QuorumState.REACHED:
             self._fail()
         elif self._merged_record is None or self._is_record_on_quorum(self._merged_record):
             self._succeed(self._merged_record)
@@ -164,21 +164,21 @@ class Read:
             self._finish_if_repaired(self._merged_record)
         self._repair_after_last_response()
 
-    def _verdict(self) -> Verdict:
+    def _quorum_state(self) -> QuorumState:
         """Return the state of the read quorum, taking the client's session into account.
 
         If the client has seen a newer state than the merged record, every replica must respond. If
         any replica fails to respond, the verdict is LOST and the read fails.
         """
         verdict = self._tally.verdict
-        if verdict is not Verdict.REACHED or not self._is_behind_session():
+        if verdict is not QuorumState.REACHED or not self._is_older_than_client_has_seen():
             return verdict
         if self._replica_response_count >= self._context.copies:
             return verdict
         more = self._requests_in_flight or self._queried_count < len(self._targets)
-        return Verdict.PENDING if more else Verdict.LOST
+        return QuorumState.PENDING if more else QuorumState.LOST
 
-    def _is_behind_session(self) -> bool:
+    def _is_older_than_client_has_seen(self) -> bool:
         """Whether the client has seen a newer state than the replicas have returned so far."""
         return self._seen_by_client is not None and not self._seen_by_client.is_satisfied_by(
             self._merged_record
@@ -197,7 +197,7 @@ class Read:
     def _succeed(self, record: Record | None) -> None:
         tally = self._tally
         responses = tally.found_count + tally.absent_count
-        self.result.set_result(Fetched(record, responses, tally.required, self._context.copies))
+        self.result.set_result(ReadResult(record, responses, tally.required, self._context.copies))
 
     # Read repair --------------------------------------------------------------------------------
 
@@ -281,7 +281,7 @@ class Read:
         """
         tally = self._tally
         responses = tally.found_count + tally.absent_count
-        if responses and (not tally.found_count or self._is_behind_session()):
+        if responses and (not tally.found_count or self._is_older_than_client_has_seen()):
             return len(self._targets)
         return tally.required - tally.found_count - tally.absent_count
 
@@ -388,7 +388,7 @@ class Read:
         tally = self._tally
         responses = tally.found_count + tally.absent_count
         required = tally.required if tally.found_count else tally.absent_responses_required
-        if self._is_behind_session():
+        if self._is_older_than_client_has_seen():
             required = self._context.copies
             detail = f"{responses} of {required} replicas responded, and all lag behind the session"
         elif tally.found_count:

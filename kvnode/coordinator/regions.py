@@ -1,8 +1,9 @@
 """Cross-region requests: reads that fall back to other regions, and ``each_quorum`` requests.
 
-Normally a request involves only the replicas of its own region. ``OtherRegions`` reads a document
-from other regions when this region lacks it and may not have received it yet. ``EachRegion`` serves
-the consistency level ``each_quorum``, which needs a quorum of the replicas in every region.
+Normally a request involves only the replicas of its own region. ``CrossRegionReader`` reads a
+document from other regions when this region lacks it and may not have received it yet.
+``EachQuorumCoordinator`` serves the consistency level ``each_quorum``, which needs a quorum of the
+replicas in every region.
 
 Rules for all cross-region requests
 -----------------------------------
@@ -63,12 +64,19 @@ from kvnode.codec import encode
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
-from kvnode.record import Record, SeenVersion, merge, region_tag
+from kvnode.record import Record, VersionSeenByClient, merge, region_name_hash
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Fields, Op, decode_read_response
 from kvnode.rpc.requests import attempt_deadline_s, request_with_failover
-from kvnode.store import Fetched, ReadDocument, ReadOptions, Result, Stored, single_result_or_raise
+from kvnode.store import (
+    ReadDocumentFunction,
+    ReadOptions,
+    ReadResult,
+    WriteResult,
+    WriteResultOrError,
+    single_result_or_raise,
+)
 from kvnode.topology.ids import NodeId, creation_time_ms, partition_of
 from kvnode.topology.rings import Rings
 
@@ -83,14 +91,14 @@ class _RegionResult(msgspec.Struct, frozen=True):
 
     region: str
     acked: int
-    required: int
-    copies: int = 0
+    required_acks: int
+    replica_count: int = 0
     record: Record | None = None
     #: The error if the region reached no quorum, and None otherwise.
     failure: RpcFailure | None = None
 
     def __str__(self) -> str:
-        counts = f"{self.region} {self.acked} of {self.required}"
+        counts = f"{self.region} {self.acked} of {self.required_acks}"
         return counts if self.failure is None else f"{counts} ({self.failure.detail})"
 
 
@@ -108,9 +116,9 @@ async def _send_to_region(
     response = await request_with_failover(
         context.peers, context.clock, nodes, op, deadline_s, fields, size_bytes
     )
-    outcome = response.outcome
+    outcome = response.response_or_failure
     if isinstance(outcome, RpcFailure):
-        acked, required = (*outcome.extra, 0, 0)[:2]
+        acked, required = (*outcome.acked_and_required_counts, 0, 0)[:2]
         required = required or _quorum_size(context.rings, region, document_id)
         return _RegionResult(region, acked, required, failure=outcome)
     # A write's response starts with the same fields as a read's.
@@ -123,16 +131,18 @@ def _connected_nodes_in(
 ) -> Iterator[NodeId]:
     """Return the connected nodes of a region, starting with the document's replicas."""
     rings = context.rings
-    nodes = rings.nodes_with_readers_first(region, partition_of(document_id, rings.partitions))
+    nodes = rings.nodes_with_read_replicas_first(
+        region, partition_of(document_id, rings.partitions)
+    )
     return filter(context.peers.connected, nodes)
 
 
 def _quorum_size(rings: Rings, region: str, document_id: bytes) -> int:
     ring = rings.by_region[region]
-    return len(ring.voters(partition_of(document_id, ring.partitions))) // 2 + 1
+    return len(ring.replicas_counted_in_quorum(partition_of(document_id, ring.partitions))) // 2 + 1
 
 
-class OtherRegions:
+class CrossRegionReader:
     """Reads documents from other regions when this region may be behind (rules 1 to 7).
 
     Args:
@@ -142,7 +152,7 @@ class OtherRegions:
 
     def __init__(self, context: RequestContext, watermarks: Watermarks, slack_ms: int) -> None:
         self.context = context
-        self._tag_by_region = {region: region_tag(region) for region in watermarks.regions}
+        self._tag_by_region = {region: region_name_hash(region) for region in watermarks.regions}
         self._watermarks = watermarks
         self._id_age_margin_ms = slack_ms
         #: ``read_count`` is the number of reads that queried other regions. ``found_count`` is how
@@ -150,7 +160,7 @@ class OtherRegions:
         self.read_count = self.found_count = 0
 
     @property
-    def regions(self) -> list[str]:
+    def other_active_regions(self) -> list[str]:
         """The other regions, except those that an operator has declared permanently lost."""
         return self.context.replica.region_states.other_active_regions
 
@@ -162,13 +172,13 @@ class OtherRegions:
         until_ms = at_ms + self._id_age_margin_ms
         return [
             region
-            for region in self.regions
+            for region in self.other_active_regions
             if self._watermarks.region_watermark_ms(region) <= until_ms
         ]
 
     async def read(
         self, regions: Sequence[str], document_id: bytes, required: int, deadline_s: float
-    ) -> Fetched | None:
+    ) -> ReadResult | None:
         """Read a document from any of ``regions``. Return None if all of them lack it.
 
         Raises:
@@ -187,9 +197,9 @@ class OtherRegions:
         self,
         document_id: bytes,
         options: ReadOptions,
-        read_in_this_region: ReadDocument,
+        read_in_this_region: ReadDocumentFunction,
         deadline_s: float,
-    ) -> Fetched:
+    ) -> ReadResult:
         """Read a state of a document that is at least as new as the client's session has seen.
 
         Other regions are queried if this region has only an older state (rule 7).
@@ -201,9 +211,9 @@ class OtherRegions:
             Unavailable, ReadTimeout: A region did not respond, and all other regions have only an
                 older state.
         """
-        seen = options.seen_by_client
+        seen = options.version_seen_by_client
         assert seen is not None
-        merged: Fetched | None = None
+        merged: ReadResult | None = None
         lost: Unavailable | None = None
         now_s = self.context.clock.monotonic_s
         try:
@@ -216,8 +226,12 @@ class OtherRegions:
             if seen.is_satisfied_by(merged.record):
                 return merged
         self.read_count += 1
-        seen_in = [region for region in self.regions if self._tag_by_region[region] == seen.region]
-        others = [region for region in self.regions if region not in seen_in]
+        seen_in = [
+            region
+            for region in self.other_active_regions
+            if self._tag_by_region[region] == seen.region_hash
+        ]
+        others = [region for region in self.other_active_regions if region not in seen_in]
         rounds = [regions for regions in (seen_in, others) if regions]
         for regions in rounds:
             last = regions is rounds[-1]
@@ -241,10 +255,10 @@ class OtherRegions:
         self,
         regions: Sequence[str],
         document_id: bytes,
-        seen: SeenVersion | None,
+        seen: VersionSeenByClient | None,
         required: int,
         deadline_s: float,
-    ) -> tuple[Fetched | None, Unavailable | None]:
+    ) -> tuple[ReadResult | None, Unavailable | None]:
         """Query several regions in parallel, and stop once a recent enough record arrives.
 
         The record must be at least as new as ``seen``, the version that the client has already
@@ -253,7 +267,7 @@ class OtherRegions:
         Returns:
             The merged responses, and the error of the first region that failed.
         """
-        fields = [document_id, required, False, seen.fields if seen is not None else None]
+        fields = [document_id, required, False, seen.rpc_fields if seen is not None else None]
         tasks = [
             asyncio.ensure_future(
                 _send_to_region(
@@ -262,14 +276,16 @@ class OtherRegions:
             )
             for region in regions
         ]
-        found: Fetched | None = None
+        found: ReadResult | None = None
         lost: Unavailable | None = None
         for earliest in asyncio.as_completed(tasks):
             result = await earliest
             if result.failure is not None:
                 lost = lost or _region_error(result.region, result.failure)
             elif result.record is not None:
-                fetched = Fetched(result.record, result.acked, result.required, result.copies)
+                fetched = ReadResult(
+                    result.record, result.acked, result.required_acks, result.replica_count
+                )
                 found = _merge_read_results(found, fetched)
                 if seen is None or seen.is_satisfied_by(found.record):
                     break
@@ -283,7 +299,7 @@ def _region_error(region: str, lost: RpcFailure) -> Unavailable:
     return kind(f"region {region} may have the document, but can't be queried: {lost.detail}")
 
 
-def _merge_read_results(first: Fetched | None, second: Fetched) -> Fetched:
+def _merge_read_results(first: ReadResult | None, second: ReadResult) -> ReadResult:
     """Merge the read results of two regions.
 
     The result also reports how many replicas responded. These counts are taken from ``second`` if
@@ -295,7 +311,7 @@ def _merge_read_results(first: Fetched | None, second: Fetched) -> Fetched:
     return first if merged is first.record else msgspec.structs.replace(second, record=merged)
 
 
-class EachRegion:
+class EachQuorumCoordinator:
     """Serves ``each_quorum`` requests, which need a quorum of replicas in every region."""
 
     def __init__(self, context: RequestContext) -> None:
@@ -306,9 +322,9 @@ class EachRegion:
     async def write(
         self,
         document_id: bytes,
-        write_in_this_region: Callable[[], Awaitable[Sequence[Result]]],
+        write_in_this_region: Callable[[], Awaitable[Sequence[WriteResultOrError]]],
         deadline_s: float,
-    ) -> Stored:
+    ) -> WriteResult:
         """Write to this region, and then to all other regions in parallel (rules 8 and 9).
 
         Raises:
@@ -341,15 +357,17 @@ class EachRegion:
                 **counts,
             )
         assert found.record is not None
-        return Stored(found.record, found.response_count, found.required, found.copies, hints=0)
+        return WriteResult(
+            found.record, found.response_count, found.required, found.copies, hints=0
+        )
 
     async def read(
         self,
         document_id: bytes,
         options: ReadOptions,
-        read_in_this_region: ReadDocument,
+        read_in_this_region: ReadDocumentFunction,
         deadline_s: float,
-    ) -> Fetched:
+    ) -> ReadResult:
         """Read from a quorum in each region, and merge the results (rule 10).
 
         Args:
@@ -381,7 +399,7 @@ class EachRegion:
             )
         return found
 
-    async def elect(
+    async def elect_idempotency_key_winner(
         self, document_id: bytes, fingerprint: bytes, deadline_s: float
     ) -> Record | None:
         """Have every region vote on which request body to store for an idempotency key.
@@ -406,13 +424,13 @@ class EachRegion:
     # Requests to the individual regions.
 
     async def _await_own_region_result(
-        self, document_id: bytes, read: Awaitable[Fetched]
+        self, document_id: bytes, read: Awaitable[ReadResult]
     ) -> _RegionResult:
         try:
             here = await read
         except Unavailable as error:
             required = error.required or _quorum_size(self._rings, self._region, document_id)
-            lost = RpcFailure(error.code, error.detail, sent=False)
+            lost = RpcFailure(error.code, error.detail, may_have_executed=False)
             return _RegionResult(self._region, error.acked, required, failure=lost)
         return _RegionResult(
             self._region, here.response_count, here.required, here.copies, here.record
@@ -432,12 +450,12 @@ def _format_results(results: Sequence[_RegionResult]) -> str:
     return ", ".join(map(str, results))
 
 
-def _combine_region_results(results: Sequence[_RegionResult]) -> Fetched:
+def _combine_region_results(results: Sequence[_RegionResult]) -> ReadResult:
     """Merge the regions' records, and add up their replica and acknowledgement counts."""
     records = [result.record for result in results if result.record is not None]
-    return Fetched(
+    return ReadResult(
         reduce(merge, records) if records else None,
         sum(result.acked for result in results),
-        sum(result.required for result in results),
-        sum(result.copies for result in results),
+        sum(result.required_acks for result in results),
+        sum(result.replica_count for result in results),
     )

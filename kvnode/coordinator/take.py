@@ -43,7 +43,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.context import RequestContext
-from kvnode.coordinator.timestamps import with_safe_timestamps
+from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.errors import CorruptRecord, StoreError, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.ports import Entropy
 from kvnode.record import Create, Record, Status, merge
@@ -51,7 +51,7 @@ from kvnode.replica.reservations import RESERVATION_TOKEN_BYTES, TAKE_TIMEOUT_MA
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, ReserveResult
 from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
-from kvnode.store import EncodedRecords, Result, Taken, WriteOptions
+from kvnode.store import EncodedRecords, TakeResult, WriteOptions, WriteResultOrError
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.tracing import CURRENT_SPAN
 
@@ -70,7 +70,7 @@ class RegionWriteFunction(Protocol):
         deadline_s: float,
         *,
         from_replica: bool = False,
-    ) -> "asyncio.Future[Sequence[Result]]": ...
+    ) -> "asyncio.Future[Sequence[WriteResultOrError]]": ...
 
 
 class RegionVoters(NamedTuple):
@@ -79,7 +79,7 @@ class RegionVoters(NamedTuple):
     region: str
     layout_epoch: int
     voters: tuple[NodeId, ...]
-    required: int
+    required_votes: int
 
     def count_voters_among(self, nodes: Iterable[NodeId]) -> int:
         return sum(node in self.voters for node in nodes)
@@ -91,8 +91,14 @@ def voters_by_region(context: RequestContext, document_id: bytes) -> list[Region
     states, found = context.replica.region_states, []
     for region in sorted([states.own_region, *states.other_active_regions]):
         ring = context.rings.by_region[region]
-        required = len(ring.readers(partition)) // 2 + 1 + ring.extra_acks(partition)
-        found.append(RegionVoters(region, ring.epoch, ring.voters(partition), required))
+        required = (
+            len(ring.replicas_serving_reads(partition)) // 2
+            + 1
+            + ring.extra_write_acks_during_move(partition)
+        )
+        found.append(
+            RegionVoters(region, ring.epoch, ring.replicas_counted_in_quorum(partition), required)
+        )
     return found
 
 
@@ -103,7 +109,7 @@ async def take(
     document_id: bytes,
     record: Record,
     deadline_s: float,
-) -> Taken:
+) -> TakeResult:
     """Return a document and erase it, as ``kvnode.store.DocumentStore.take`` specifies."""
     now_s = context.clock.monotonic_s
     deadline_s = min(deadline_s, now_s() + TAKE_TIMEOUT_MAX_S)
@@ -137,7 +143,7 @@ class _TakeAttempt:
         self._reservation_token = token
         self._deadline_s = deadline_s
         self._span = CURRENT_SPAN.get()
-        self._started_s = context.clock.elapsed_s()
+        self._started_s = context.clock.monotonic_with_suspend_s()
         self._voters_by_region = voters_by_region(context, document_id)
         #: The replicas that were sent RESERVE and may hold a reservation.
         self._possible_reservation_holders: list[NodeId] = []
@@ -153,7 +159,7 @@ class _TakeAttempt:
         self._first_record_header: bytes | None = None
         self._state_changed: asyncio.Future[None] | None = None
 
-    async def run(self, record: Record, reserve_until_s: float) -> Taken | None:
+    async def run(self, record: Record, reserve_until_s: float) -> TakeResult | None:
         """Reserve the document, then erase it and return its content.
 
         Returns None if a concurrent request has reserved the document, so the caller should retry.
@@ -240,14 +246,14 @@ class _TakeAttempt:
         try:
             on_outcome([*reserve(self._first_record_header, left_s)])
         except StoreError as error:
-            on_outcome(RpcFailure(error.code, str(error), sent=False))
+            on_outcome(RpcFailure(error.code, str(error), may_have_executed=False))
 
     def _on_reserve_response(self, node: NodeId, outcome: ResponseOrFailure) -> None:
         if self._is_erasing:
             return
         self._nodes_yet_to_respond.remove(node)
         if isinstance(outcome, RpcFailure):
-            if not outcome.sent:
+            if not outcome.may_have_executed:
                 self._possible_reservation_holders.remove(node)
         else:
             state, encoded = outcome
@@ -292,12 +298,12 @@ class _TakeAttempt:
 
     # The second phase ---------------------------------------------------------------------------
 
-    async def _erase_and_collect_votes(self, record: Record) -> Taken:
+    async def _erase_and_collect_votes(self, record: Record) -> TakeResult:
         context, found = self._context, self._merged_record
         assert found is not None
         records = EncodedRecords([self._document_id, encode(self._document_id, record)])
         if context.clock_guard.is_wrong_or_jumped_back:
-            records = with_safe_timestamps(records, context.clock_guard, -1)
+            records = adjust_timestamps_after_clock_jump(records, context.clock_guard, -1)
         if self._remaining_s() <= 0:
             raise Unavailable(
                 "the read-once request timed out and did not erase the document: try again"
@@ -307,7 +313,7 @@ class _TakeAttempt:
             list(self._possible_reservation_holders),
         )
         for node in self._possible_reservation_holders:
-            self._send_tombstone_for_vote(node, records.flat[1])
+            self._send_tombstone_and_request_vote(node, records.flat[1])
         deleted = self._write_in_region(records, self._majority_write_options(), self._deadline_s)
         await self._wait_until(self._is_vote_decided, self._deadline_s)
         if not self._is_majority(self._nodes_that_voted) or self._remaining_s() < 0:
@@ -331,7 +337,7 @@ class _TakeAttempt:
         nodes assume that no read-once request runs longer than that (rule 7).
         """
         clock = self._context.clock
-        suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.elapsed_s()
+        suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.monotonic_with_suspend_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)
 
     def _is_vote_decided(self) -> bool:
@@ -339,20 +345,20 @@ class _TakeAttempt:
         can_win = self._is_majority([*self._nodes_that_voted, *self._nodes_yet_to_respond])
         return self._is_majority(self._nodes_that_voted) or not can_win
 
-    def _send_tombstone_for_vote(self, node: NodeId, tombstone: bytes) -> None:
+    def _send_tombstone_and_request_vote(self, node: NodeId, tombstone: bytes) -> None:
         on_outcome = partial(self._on_vote_response, node)
         if node != self._context.node:
             self._send_request(node, Op.CONSUME, [tombstone], on_outcome)
             return
         try:
-            self._context.reservations.consume(
+            self._context.reservations.store_tombstone_and_vote(
                 self._document_id,
                 self._reservation_token,
                 tombstone,
                 lambda vote: on_outcome([vote]),
             )
         except StoreError as error:
-            on_outcome(RpcFailure(error.code, str(error), sent=False))
+            on_outcome(RpcFailure(error.code, str(error), may_have_executed=False))
 
     def _on_vote_response(self, node: NodeId, outcome: ResponseOrFailure) -> None:
         self._nodes_yet_to_respond.remove(node)
@@ -376,7 +382,8 @@ class _TakeAttempt:
     def _is_majority(self, nodes: Sequence[NodeId]) -> bool:
         """Return whether ``nodes`` include a majority of the replicas in every active region."""
         return all(
-            group.count_voters_among(nodes) >= group.required for group in self._voters_by_region
+            group.count_voters_among(nodes) >= group.required_votes
+            for group in self._voters_by_region
         )
 
     def _wake_waiter(self) -> None:
@@ -396,17 +403,18 @@ class _TakeAttempt:
 
     def _build_result(
         self, record: Record | None, counted: Sequence[NodeId], won: Create | None = None
-    ) -> Taken:
-        required = sum(group.required for group in self._voters_by_region)
+    ) -> TakeResult:
+        required = sum(group.required_votes for group in self._voters_by_region)
         copies = sum(len(group.voters) for group in self._voters_by_region)
-        return Taken(won, record, len(counted), required, copies)
+        return TakeResult(won, record, len(counted), required, copies)
 
     def _build_error(
         self, kind: type[Unavailable], counted: Sequence[NodeId], why: str
     ) -> Unavailable:
         counts = ", ".join(
-            f"{group.count_voters_among(counted)} of {group.required} in region {group.region}"
+            f"{group.count_voters_among(counted)} of {group.required_votes} "
+            f"in region {group.region}"
             for group in self._voters_by_region
         )
-        required = sum(group.required for group in self._voters_by_region)
+        required = sum(group.required_votes for group in self._voters_by_region)
         return kind(f"{why}: {counts}", acked=len(counted), required=required)

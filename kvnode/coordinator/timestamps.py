@@ -14,8 +14,8 @@ Rules
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import DELETED, EXPIRING, encode, is_erased, lifetime_of
 from kvnode.errors import ClockWrong, Unavailable
-from kvnode.record import NEVER_MS, Record, Tombstone
-from kvnode.store import EncodedRecords, Fetched, ReadOptions
+from kvnode.record import NEVER_EXPIRES_MS, Record, Tombstone
+from kvnode.store import EncodedRecords, ReadOptions, ReadResult
 
 
 def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
@@ -25,18 +25,26 @@ def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
 
 
 def require_clock_independent_result(
-    fetched: Fetched, options: ReadOptions, guard: ClockGuard
-) -> Fetched:
+    fetched: ReadResult, options: ReadOptions, guard: ClockGuard
+) -> ReadResult:
     """Return a read's result if it does not depend on this node's clock, or raise ClockWrong."""
-    record, seen = fetched.record, options.seen_by_client
-    if record is None or options.each_region or not (seen is None or seen.is_satisfied_by(record)):
+    record, seen = fetched.record, options.version_seen_by_client
+    if (
+        record is None
+        or options.quorum_in_each_region
+        or not (seen is None or seen.is_satisfied_by(record))
+    ):
         raise wrong_clock_error(guard)
-    if record.tombstone is None and record.create and record.create.expires_at_ms != NEVER_MS:
+    if (
+        record.tombstone is None
+        and record.create
+        and record.create.expires_at_ms != NEVER_EXPIRES_MS
+    ):
         raise wrong_clock_error(guard)
     return fetched
 
 
-def with_safe_timestamps(
+def adjust_timestamps_after_clock_jump(
     records: EncodedRecords, guard: ClockGuard, maybe_purged_before_ms: int
 ) -> EncodedRecords:
     """Make a write's timestamps safe after the clocks have jumped back, or reject the write.
@@ -53,7 +61,7 @@ def with_safe_timestamps(
     """
     if guard.is_wrong:
         raise wrong_clock_error(guard)
-    now_ms, flat = guard.latest_possible_ms(), list(records.flat)
+    now_ms, flat = guard.latest_possible_now_ms(), list(records.flat)
     for index, document_id in enumerate(records.ids):
         lifetime = lifetime_of(flat[2 * index + 1])
         if lifetime.family is DELETED:

@@ -48,19 +48,25 @@ from typing import Final
 from kvnode.codec import decode, has_tombstone
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
-from kvnode.coordinator.quorum import Verdict, WriteTally
-from kvnode.coordinator.timestamps import with_safe_timestamps
+from kvnode.coordinator.quorum import QuorumState, WriteTally
+from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.record import merge
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
-from kvnode.store import EncodedRecords, Result, Stored, UniformWriteResults, WriteOptions
+from kvnode.store import (
+    EncodedRecords,
+    WriteOptions,
+    WriteResult,
+    WriteResultOrError,
+    WriteResultsWithSameAcks,
+)
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
 
 #: An alias, because looking up an enum member is ten times slower in Python 3.11.
-_REACHED: Final = Verdict.REACHED
+_QUORUM_REACHED: Final = QuorumState.REACHED
 
 
 class Write:
@@ -120,8 +126,8 @@ class Write:
         #: The documents that are tracked individually, by position.
         self._document_writes: dict[int, DocumentWrite] = {}
         #: The results known so far, by position. Unused if all results come at once.
-        self._results_by_position: dict[int, Result] = {}
-        self.results: asyncio.Future[Sequence[Result]] = context.loop.create_future()
+        self._results_by_position: dict[int, WriteResultOrError] = {}
+        self.results: asyncio.Future[Sequence[WriteResultOrError]] = context.loop.create_future()
 
     def start(self, *, already_sent: bool = False) -> None:
         """Store the documents locally, and send them to the other replicas.
@@ -132,7 +138,10 @@ class Write:
                 are up.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
-        if context.clock_guard.is_wrong_or_jumped_back and not self._make_timestamps_safe():
+        if (
+            context.clock_guard.is_wrong_or_jumped_back
+            and not self._adjust_or_reject_after_clock_jump()
+        ):
             return
         if plan.local_target is None:
             # Without a local copy, this node's replica has no chance to notice a clock jump.
@@ -141,7 +150,7 @@ class Write:
             absent = self._store_and_send_batch(already_sent=already_sent)
         else:
             for position in range(len(self.records)):
-                self._track_individually(position).start()
+                self._get_or_create_document_write(position).start()
             absent = {
                 at for at, write in self._document_writes.items() if not write.is_stored_locally
             }
@@ -168,8 +177,8 @@ class Write:
             )
         return absent
 
-    def _make_timestamps_safe(self) -> bool:
-        """Adjust or reject the records after a clock jump (``with_safe_timestamps``).
+    def _adjust_or_reject_after_clock_jump(self) -> bool:
+        """Adjust or reject the records after a clock jump (``adjust_timestamps_after_clock_jump``).
 
         Returns whether the write may start. If not, every document in it has already been failed.
         """
@@ -178,7 +187,7 @@ class Write:
         context, self._timestamps_checked = self.context, True
         maybe_purged_before_ms = context.replica.lifecycle.maybe_purged_before_ms
         try:
-            self.records = with_safe_timestamps(
+            self.records = adjust_timestamps_after_clock_jump(
                 self.records, context.clock_guard, maybe_purged_before_ms
             )
         except Unavailable as error:
@@ -208,7 +217,7 @@ class Write:
 
     def _on_outbox_durable(self) -> None:
         self.is_outbox_durable = True
-        self._complete_documents_and_batch_if_ready()
+        self._complete_acknowledged_writes()
 
     def expire(self) -> None:
         """Handle the timer: stop waiting for slow replicas, or fail the write at its deadline."""
@@ -216,11 +225,11 @@ class Write:
             self.waits_for_all_replicas = False
             self.deadline_s = self.request_deadline_s
             self._timeout_handle = self.context.write_timers.add(self)
-            self._complete_documents_and_batch_if_ready()
+            self._complete_acknowledged_writes()
             return
         if not self._is_quorum_reached:
             for position in range(len(self.records)):
-                self._track_individually(position)
+                self._get_or_create_document_write(position)
         for write in self._document_writes.values():
             write.expire()
 
@@ -228,7 +237,7 @@ class Write:
         """Handle a replica's response to the write, or its failure (``kvnode.rpc.merges``)."""
         if discrepancies or self._document_writes:
             for position in discrepancies:
-                self._track_individually(position)
+                self._get_or_create_document_write(position)
             for position, write in self._document_writes.items():
                 write.on_replica_response(
                     target, {0: discrepancies[position]} if position in discrepancies else {}
@@ -236,7 +245,7 @@ class Write:
         self._tally.acknowledge(target.node, hint=False)
         self._complete_batch_if_acknowledged()
 
-    def _complete_documents_and_batch_if_ready(self) -> None:
+    def _complete_acknowledged_writes(self) -> None:
         for write in self._document_writes.values():
             write.complete_if_decided()
         self._complete_batch_if_acknowledged()
@@ -246,10 +255,12 @@ class Write:
             return
         tally, context = self._tally, self.context
         is_awaited = self.waits_for_all_replicas and tally.pending_count
-        if not (self._is_quorum_reached or is_awaited) and tally.verdict is _REACHED:
+        if not (self._is_quorum_reached or is_awaited) and tally.verdict is _QUORUM_REACHED:
             self._is_quorum_reached = True
             context.merges.flush()
-            results = UniformWriteResults(self.records, tally.acked, tally.required, context.copies)
+            results = WriteResultsWithSameAcks(
+                self.records, tally.acked, tally.required, context.copies
+            )
             if not self._document_writes:
                 self._complete(results)
             else:
@@ -270,14 +281,14 @@ class Write:
             # collector would stall requests for a tenth of a second to find them.
             self._document_writes = {}
 
-    def set_result(self, position: int, result: Result) -> None:
+    def set_result(self, position: int, result: WriteResultOrError) -> None:
         """Set the result of one document, unless it is set already."""
         results = self._results_by_position
         results.setdefault(position, result)
         if len(results) == len(self.records):
             self._complete([results[position] for position in range(len(results))])
 
-    def _complete(self, results: Sequence[Result]) -> None:
+    def _complete(self, results: Sequence[WriteResultOrError]) -> None:
         if self.context.clock_guard.is_wrong_or_jumped_back and not self._timestamps_checked:
             detail = "this node's clock became unreliable during the write: repeat the request"
             results = [WriteTimeout(detail, required=self.options.quorum)] * len(results)
@@ -285,7 +296,7 @@ class Write:
         if not self.results.done():
             self.results.set_result(results)
 
-    def _track_individually(self, position: int) -> "DocumentWrite":
+    def _get_or_create_document_write(self, position: int) -> "DocumentWrite":
         write = self._document_writes.get(position)
         if write is None:
             write = DocumentWrite(self, position, self._tally.acked_by)
@@ -319,7 +330,7 @@ class DocumentWrite:
         self.is_stored_locally = False
         self._is_complete = False
         # All targets are counted up front, because the first may reject the write at once.
-        required = write.options.quorum + write.plan.extra_acks
+        required = write.options.quorum + write.plan.extra_acks_while_rebalancing
         self.tally = WriteTally(required, len(self._plan.targets))
         for node in acked_by:
             self.tally.acknowledge(node, hint=False)
@@ -372,7 +383,7 @@ class DocumentWrite:
                 self._merged_record = merge(self._merged_record, decode(self._document_id, held))
                 self._last_response_record = held
             except (CorruptRecord, UnsupportedFormat) as error:
-                held = RpcFailure(error.code, str(error), sent=True)
+                held = RpcFailure(error.code, str(error), may_have_executed=True)
         if not self._write.from_replica and self._was_quarantined_or_ignored(held):
             self.tally.fail(maybe_stored=True)
         elif isinstance(held, RpcFailure):
@@ -405,14 +416,14 @@ class DocumentWrite:
     def _store_hint_for_failed_target(self, target: ReplicaTarget, lost: RpcFailure) -> None:
         """Store a hint for a replica that failed, on a fallback node or on this node (rule 3)."""
         primary = target.hint_for or target.node
-        if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
+        if self.tally.verdict is QuorumState.PENDING and (fallback := self._next_fallback()):
             self.tally.add_pending()
             self._send(ReplicaTarget(fallback, hint_for=primary), deferrable=False)
         elif primary != self._context.node:
             self._count_pending_hint()
             self._store_hint_locally(primary)
         # This comes after the replacement is counted, so that the tally does not give up too early.
-        self.tally.fail(maybe_stored=lost.sent)
+        self.tally.fail(maybe_stored=lost.may_have_executed)
 
     def _next_fallback(self) -> NodeId | None:
         """Return the next unused fallback node for this document, or None if there is none.
@@ -470,13 +481,13 @@ class DocumentWrite:
         if not self._is_complete:
             verdict = tally.verdict
             is_awaited = write.waits_for_all_replicas and tally.pending_count
-            if verdict is Verdict.REACHED and write.is_outbox_durable and not is_awaited:
+            if verdict is QuorumState.REACHED and write.is_outbox_durable and not is_awaited:
                 self._context.merges.flush()
                 acked, required, copies = tally.acked, tally.required, self._context.copies
                 self._complete(
-                    Stored(self._merged_record, acked, required, copies, tally.hint_count)
+                    WriteResult(self._merged_record, acked, required, copies, tally.hint_count)
                 )
-            elif verdict is Verdict.LOST:
+            elif verdict is QuorumState.LOST:
                 self._fail("too few replicas could store it")
         if tally.pending_count == 0:
             write.release_if_finished()
@@ -493,6 +504,6 @@ class DocumentWrite:
         kind = WriteTimeout if left_something else Unavailable
         self._complete(kind(detail, acked=tally.acked, required=tally.required))
 
-    def _complete(self, result: Result) -> None:
+    def _complete(self, result: WriteResultOrError) -> None:
         self._is_complete = True
         self._write.set_result(self._position_in_batch, result)

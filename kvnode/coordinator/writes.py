@@ -7,11 +7,17 @@ from typing import Final
 
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
-from kvnode.coordinator.regions import EachRegion
+from kvnode.coordinator.regions import EachQuorumCoordinator
 from kvnode.coordinator.write import Write
 from kvnode.errors import NotMember, Overloaded, StoreError, Unavailable
 from kvnode.record import Record
-from kvnode.store import EncodedRecords, Result, Stored, WriteOptions, single_result_or_raise
+from kvnode.store import (
+    EncodedRecords,
+    WriteOptions,
+    WriteResult,
+    WriteResultOrError,
+    single_result_or_raise,
+)
 from kvnode.topology.ids import partition_of
 from kvnode.work import run_concurrently
 
@@ -19,13 +25,15 @@ from kvnode.work import run_concurrently
 WRITES_IN_FLIGHT_MAX: Final = 20_000
 
 #: Stores records that have the same replicas, and returns the result of each.
-WriteGroupFunction = Callable[[EncodedRecords, WriteOptions, float], Awaitable[Sequence[Result]]]
+ReplicaSetWriteFunction = Callable[
+    [EncodedRecords, WriteOptions, float], Awaitable[Sequence[WriteResultOrError]]
+]
 
 
 class WriteStarter:
     """Starts the writes that this node coordinates."""
 
-    def __init__(self, context: RequestContext, each_region: EachRegion) -> None:
+    def __init__(self, context: RequestContext, each_region: EachQuorumCoordinator) -> None:
         self._context = context
         self._each_region = each_region
         self._partition_count = context.placement.ring.partitions
@@ -46,13 +54,13 @@ class WriteStarter:
         *,
         from_replica: bool = False,
         count_quarantined: bool = False,
-    ) -> "asyncio.Future[Sequence[Result]]":
+    ) -> "asyncio.Future[Sequence[WriteResultOrError]]":
         """Start writing records in this region. All records must have the same replicas."""
         context, records = self._context, EncodedRecords.of(records)
         plan = self.plan_for_document(records.flat[0], sloppy=options.sloppy)
-        rejection = self.admission_error(plan, options.quorum + plan.extra_acks)
+        rejection = self.admission_error(plan, options.quorum + plan.extra_acks_while_rebalancing)
         if rejection is not None:
-            return self.failed_results(len(records), rejection)
+            return self.future_with_failed_results(len(records), rejection)
         write = Write(
             context,
             records,
@@ -67,14 +75,16 @@ class WriteStarter:
 
     def write_per_replica_set(
         self,
-        write: WriteGroupFunction,
+        write: ReplicaSetWriteFunction,
         records: EncodedRecords,
         options: WriteOptions,
         deadline_s: float,
-    ) -> Awaitable[Sequence[Result]]:
+    ) -> Awaitable[Sequence[WriteResultOrError]]:
         """Call ``write`` once for each group of records with the same replicas."""
         context = self._context
-        if len(records.flat) == 2 or context.placement.is_fully_replicated(context.copies):
+        if len(records.flat) == 2 or context.placement.every_node_stores_all_partitions(
+            context.copies
+        ):
             return write(records, options, deadline_s)
         groups: dict[Hashable, list[int]] = {}
         for position, document_id in enumerate(records.ids):
@@ -82,22 +92,26 @@ class WriteStarter:
             groups.setdefault(plan.replica_set_key, []).append(position)
         if len(groups) == 1:
             return write(records, options, deadline_s)
-        return _write_groups(write, records, list(groups.values()), options, deadline_s)
+        return _write_record_groups_concurrently(
+            write, records, list(groups.values()), options, deadline_s
+        )
 
     async def put(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Stored:
+    ) -> WriteResult:
         """Store one record, in every region if the options require it. Raises StoreError."""
         records = [(document_id, record)]
-        if not options.each_region:
+        if not options.quorum_in_each_region:
             return single_result_or_raise(await self.start(records, options, deadline_s))
         strict = WriteOptions(options.quorum, sloppy=False)
         write_in_this_region = partial(self.start, records, strict, deadline_s)
         return await self._each_region.write(document_id, write_in_this_region, deadline_s)
 
-    def failed_results(self, count: int, error: StoreError) -> "asyncio.Future[Sequence[Result]]":
+    def future_with_failed_results(
+        self, count: int, error: StoreError
+    ) -> "asyncio.Future[Sequence[WriteResultOrError]]":
         """Return an already completed future that holds ``error`` for each of ``count`` records."""
-        results: asyncio.Future[Sequence[Result]] = self._context.loop.create_future()
+        results: asyncio.Future[Sequence[WriteResultOrError]] = self._context.loop.create_future()
         results.set_result([error] * count)
         return results
 
@@ -120,22 +134,22 @@ class WriteStarter:
         return Unavailable(detail, required=required)
 
 
-async def _write_groups(
-    write: WriteGroupFunction,
+async def _write_record_groups_concurrently(
+    write: ReplicaSetWriteFunction,
     records: EncodedRecords,
     groups: list[list[int]],
     options: WriteOptions,
     deadline_s: float,
-) -> Sequence[Result]:
+) -> Sequence[WriteResultOrError]:
     """Write each group of records concurrently, and return the results in the original order.
 
     Each group is a list of indexes into ``records``.
     """
 
-    async def write_group(positions: list[int]) -> Sequence[Result]:
+    async def write_group(positions: list[int]) -> Sequence[WriteResultOrError]:
         return await write(records.select(positions), options, deadline_s)
 
-    by_position: dict[int, Result] = {}
+    by_position: dict[int, WriteResultOrError] = {}
     for positions, results in zip(
         groups, await run_concurrently(map(write_group, groups)), strict=True
     ):

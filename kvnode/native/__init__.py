@@ -33,7 +33,7 @@ from typing import Any, Final
 _CORE_INTERFACE_VERSION: Final = 13
 
 
-def _load() -> tuple[Any, str]:
+def _load_native_core() -> tuple[Any, str]:
     """Return the core, or None and the reason why it is not available."""
     try:
         module = import_module("kvnode.native.core")
@@ -48,7 +48,7 @@ def _load() -> tuple[Any, str]:
     return module, ""
 
 
-core, _unavailable_reason = _load()
+core, _unavailable_reason = _load_native_core()
 
 #: The LevelDB binding: the core, or else plyvel, or else plyvel-next, a fork with wheels for newer
 #: Python versions. All three open the same databases.

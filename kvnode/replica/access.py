@@ -14,7 +14,7 @@ Rules
 3. Tokens are revoked by name. A revocation covers all tokens with that name that were issued up to
    a cutoff time. The cutoff is the current time plus the allowed clock skew, because a node with a
    fast clock may just have issued a token. Tokens that are issued after the cutoff are valid
-   (``next_issue_time_s``).
+   (``next_token_issue_time_s``).
 4. Active quotas and addresses are kept forever. The other entries expire:
    - A revocation expires after TOKEN_LIFETIME_MAX_S, which is why no token may live longer.
    - The entries for a removed quota and for the backup time expire after the same period.
@@ -33,7 +33,7 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from kvnode.errors import CorruptBlock, Refused, Unavailable
+from kvnode.errors import AdminRequestRefused, CorruptBlock, Unavailable
 from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.storage.commit import Engine
@@ -42,41 +42,41 @@ from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.backup import ACCESS_ENTRIES_PER_REQUEST_MAX, BACKUP_TIME_KEY
-from kvnode.views.nodes import HOST_LENGTH_MAX, Address, Quota
+from kvnode.views.nodes import HOST_LENGTH_MAX, NodeAddress, Quota
 
 #: The limit on a token or tenant name, in UTF-8 bytes.
 NAME_BYTES_MAX: Final = 128
 #: The limits on revoked names, tenant quotas and moved nodes.
 REVOKED_TOKEN_NAMES_MAX: Final = 10_000
 QUOTAS_MAX: Final = 1_000
-ADDRESSES_MAX: Final = 1_000
+NODE_ADDRESS_OVERRIDES_MAX: Final = 1_000
 #: The limit on names whose issued tokens are tracked. Untracked tokens are still valid.
 TRACKED_TOKEN_NAMES_MAX: Final = 10_000
 #: The number of entries per message, which is then at most 400 KB.
 ENTRIES_PER_PAGE: Final = ACCESS_ENTRIES_PER_REQUEST_MAX
 
 #: The first byte of a key is the entry's kind, and the name follows.
-_REVOCATION_KIND: Final = b"t"
-_QUOTA_KIND: Final = b"q"
-_ADDRESS_KIND: Final = b"n"
-_ISSUED_TOKENS_KIND: Final = b"i"
+_REVOCATION_KEY_PREFIX: Final = b"t"
+_QUOTA_KEY_PREFIX: Final = b"q"
+_NODE_ADDRESS_KEY_PREFIX: Final = b"n"
+_ISSUED_TOKENS_KEY_PREFIX: Final = b"i"
 #: The revocation cutoff: tokens with the entry's name that were issued up to this time are revoked.
 _REVOCATION_ROW: Final = RowFormat(">Q")
 #: The timestamp, requests per second and bytes per second. Positive floats sort by their bytes in
 #: numeric order.
 _QUOTA_ROW: Final = RowFormat(">Qdd")
 #: The timestamp and the three ports. The host follows as text.
-_ADDRESS_ROW: Final = RowFormat(">QHHH")
+_NODE_ADDRESS_ROW: Final = RowFormat(">QHHH")
 #: The newest token's issue time, the latest expiry, and a bit for each scope. The key is
 #: "name/tenant"; neither part can contain a slash.
 _ISSUED_TOKENS_ROW: Final = RowFormat(">QQB")
 #: The time up to which the latest complete backup covers all writes.
 _BACKUP_TIME_ROW: Final = RowFormat(">Q")
-_ROW_BY_KIND: Final = {
-    _REVOCATION_KIND: _REVOCATION_ROW,
-    _QUOTA_KIND: _QUOTA_ROW,
-    _ADDRESS_KIND: _ADDRESS_ROW,
-    _ISSUED_TOKENS_KIND: _ISSUED_TOKENS_ROW,
+_ROW_FORMAT_BY_KEY_PREFIX: Final = {
+    _REVOCATION_KEY_PREFIX: _REVOCATION_ROW,
+    _QUOTA_KEY_PREFIX: _QUOTA_ROW,
+    _NODE_ADDRESS_KEY_PREFIX: _NODE_ADDRESS_ROW,
+    _ISSUED_TOKENS_KEY_PREFIX: _ISSUED_TOKENS_ROW,
     BACKUP_TIME_KEY: _BACKUP_TIME_ROW,
 }
 #: The scopes in the order of their bits. Add new ones only at the end.
@@ -85,7 +85,7 @@ _SCOPES_IN_BIT_ORDER: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPE
 _ENTRY_TIMESTAMP_MAX_S: Final = 1 << 40
 
 #: The key and value of an entry. Both are the same on disk and on the wire.
-Entry = tuple[bytes, bytes]
+RegistryEntry = tuple[bytes, bytes]
 
 
 class AccessRegistry:
@@ -111,13 +111,13 @@ class AccessRegistry:
         #: By name and tenant, the combined scopes and the latest expiry of the issued tokens.
         self.issued_grants: dict[tuple[str, str], Grant] = {}
         #: By node id, the addresses that override those in the cluster file.
-        self.addresses: dict[str, Address] = {}
+        self.addresses: dict[str, NodeAddress] = {}
         #: The time up to which the latest complete backup covers all writes; 0 if unknown.
         self.backup_complete_until_s = 0
         #: Callbacks that run after each change, so that caches can be invalidated.
         self.change_callbacks: list[Callable[[], None]] = []
 
-    def require_synced(self) -> None:
+    def require_revocations_fetched(self) -> None:
         """Raise Unavailable if this process has not fetched the token revocations yet."""
         if not self.is_synced:
             raise Unavailable(
@@ -130,7 +130,7 @@ class AccessRegistry:
 
         Raises Unavailable if this process has not fetched the revocations yet.
         """
-        self.require_synced()
+        self.require_revocations_fetched()
         return issued_s <= self.revocation_cutoffs_s.get(name, -1)
 
     def quota(self, tenant: str) -> Quota:
@@ -140,7 +140,7 @@ class AccessRegistry:
     def rpc_addresses(self) -> dict[NodeId, tuple[str, int]]:
         return {NodeId(node): (at.host, at.rpc_port) for node, at in self.addresses.items()}
 
-    def address_if_moved(self, node: str, certificate: HostIdentity) -> Address | None:
+    def node_address_if_moved(self, node: str, certificate: HostIdentity) -> NodeAddress | None:
         """Return a node's new address if the node has moved since its certificate was issued.
 
         Returns None if no address is registered, or if the certificate already lists that host. An
@@ -150,40 +150,40 @@ class AccessRegistry:
         at = self.addresses.get(node)
         if at is None or certificate.has_host(at.host):
             return None
-        ((_, value),) = self.address_entries(node)
-        return at if _ADDRESS_ROW.unpack_from(value)[0] > certificate.issued_at_s else None
+        ((_, value),) = self.entries_for_node_address(node)
+        return at if _NODE_ADDRESS_ROW.unpack_from(value)[0] > certificate.issued_at_s else None
 
-    def address_entries(self, node: str) -> list[Entry]:
+    def entries_for_node_address(self, node: str) -> list[RegistryEntry]:
         """Return the entry with a moved node's new address as a list; empty if there is none."""
-        key = _ADDRESS_KIND + node.encode()
+        key = _NODE_ADDRESS_KEY_PREFIX + node.encode()
         return [(key, self._entries[key])] if key in self._entries else []
 
-    def with_current_address(self, node: NodeSettings) -> NodeSettings:
+    def node_with_current_address(self, node: NodeSettings) -> NodeSettings:
         """Return a node's settings with its current address."""
         at = self.addresses.get(node.id)
         return node if at is None else replace(node, **asdict(at))
 
-    def next_issue_time_s(self, name: str, now_s: int) -> int:
+    def next_token_issue_time_s(self, name: str, now_s: int) -> int:
         """Return the issue time for a new token called ``name``.
 
         That is ``now_s``, or later if a revocation of the name would otherwise cover the new token.
         """
         return max(now_s, self.revocation_cutoffs_s.get(name, -1) + 1)
 
-    def revoke(self, name: str, now_s: int, skew_s: int) -> list[Entry]:
+    def revoke(self, name: str, now_s: int, skew_s: int) -> list[RegistryEntry]:
         """Revoke all existing tokens with a name. Returns the entries to send to other nodes."""
         key = self._check_limits_and_build_key(
-            _REVOCATION_KIND, name, now_s, REVOKED_TOKEN_NAMES_MAX, "revoked tokens"
+            _REVOCATION_KEY_PREFIX, name, now_s, REVOKED_TOKEN_NAMES_MAX, "revoked tokens"
         )
         return self.merge(
             [(key, _REVOCATION_ROW.pack(self._next_timestamp_s(key, now_s + skew_s)))], now_s
         )
 
-    def record_issued_token(self, grant: Grant, now_s: int) -> list[Entry]:
+    def record_issued_token(self, grant: Grant, now_s: int) -> list[RegistryEntry]:
         """Record a newly issued token. Returns the entries to send to other nodes."""
-        key = _ISSUED_TOKENS_KIND + f"{grant.name}/{grant.tenant}".encode()
+        key = _ISSUED_TOKENS_KEY_PREFIX + f"{grant.name}/{grant.tenant}".encode()
         before = self.issued_grants.get((grant.name, grant.tenant))
-        count = sum(known.startswith(_ISSUED_TOKENS_KIND) for known in self._entries)
+        count = sum(known.startswith(_ISSUED_TOKENS_KEY_PREFIX) for known in self._entries)
         if before is None and count >= TRACKED_TOKEN_NAMES_MAX:
             return []
         expires_s, scopes = grant.expires_s, grant.scopes
@@ -193,10 +193,10 @@ class AccessRegistry:
         row = _ISSUED_TOKENS_ROW.pack(self._next_timestamp_s(key, grant.issued_s), expires_s, bits)
         return self.merge([(key, row)], now_s)
 
-    def set_quota(self, tenant: str, quota: Quota, now_s: int) -> list[Entry]:
+    def set_quota(self, tenant: str, quota: Quota, now_s: int) -> list[RegistryEntry]:
         """Set or remove a tenant's quota. Returns the entries to send to other nodes."""
         key = self._check_limits_and_build_key(
-            _QUOTA_KIND, tenant, now_s, QUOTAS_MAX, "tenant quotas"
+            _QUOTA_KEY_PREFIX, tenant, now_s, QUOTAS_MAX, "tenant quotas"
         )
         # ``abs`` only normalises -0.0.
         numbers = abs(quota.requests_per_s), abs(quota.bytes_per_s)
@@ -204,13 +204,16 @@ class AccessRegistry:
             [(key, _QUOTA_ROW.pack(self._next_timestamp_s(key, now_s), *numbers))], now_s
         )
 
-    def set_address(self, node: str, address: Address, now_s: int) -> list[Entry]:
+    def set_address(self, node: str, address: NodeAddress, now_s: int) -> list[RegistryEntry]:
         """Set a node's new address. Returns the entries to send to other nodes."""
         key = self._check_limits_and_build_key(
-            _ADDRESS_KIND, node, now_s, ADDRESSES_MAX, "node addresses"
+            _NODE_ADDRESS_KEY_PREFIX, node, now_s, NODE_ADDRESS_OVERRIDES_MAX, "node addresses"
         )
         ports = address.http_port, address.rpc_port, address.ops_port
-        row = _ADDRESS_ROW.pack(self._next_timestamp_s(key, now_s), *ports) + address.host.encode()
+        row = (
+            _NODE_ADDRESS_ROW.pack(self._next_timestamp_s(key, now_s), *ports)
+            + address.host.encode()
+        )
         return self.merge([(key, row)], now_s)
 
     def _check_limits_and_build_key(
@@ -224,7 +227,7 @@ class AccessRegistry:
             )
         count = sum(known.startswith(kind) for known in self._entries)
         if key not in self._entries and count >= limit:
-            raise Refused(
+            raise AdminRequestRefused(
                 f"the cluster already has {count} {plural_noun}, and the limit is {limit}; retry "
                 "when obsolete entries have expired (an entry expires "
                 f"{TOKEN_LIFETIME_MAX_S // 86_400} days after its last change)"
@@ -235,7 +238,7 @@ class AccessRegistry:
         before = self._entries.get(key)
         return now_s if before is None else max(now_s, int.from_bytes(before[:8], "big") + 1)
 
-    def merge(self, entries: Iterable[Sequence[bytes]], now_s: int) -> list[Entry]:
+    def merge(self, entries: Iterable[Sequence[bytes]], now_s: int) -> list[RegistryEntry]:
         """Merge registry entries, and return those that were newer than the stored ones.
 
         Raises ValueError or TypeError if any entry is malformed, in which case none is merged.
@@ -244,7 +247,7 @@ class AccessRegistry:
         self.drop_expired(now_s)
         merged = []
         for key, value in checked:
-            if key[:1] not in _ROW_BY_KIND or value <= self._entries.get(key, b""):
+            if key[:1] not in _ROW_FORMAT_BY_KEY_PREFIX or value <= self._entries.get(key, b""):
                 continue
             if _entry_expiry_time_s(key, value) <= min(now_s, self.certainly_passed_s()):
                 continue
@@ -252,19 +255,19 @@ class AccessRegistry:
             self._set_entry(key, value)
             if self._engine is not None:
                 self._engine.put(ACCESS_CONTROL_PREFIX + key, value)
-        if any(key[:1] != _ISSUED_TOKENS_KIND for key, _ in merged):
+        if any(key[:1] != _ISSUED_TOKENS_KEY_PREFIX for key, _ in merged):
             for call in self.change_callbacks:
                 call()
         return merged
 
-    def page(self, after: bytes = b"") -> list[Entry]:
+    def page_of_entries(self, after: bytes = b"") -> list[RegistryEntry]:
         """Return up to ENTRIES_PER_PAGE entries whose keys follow ``after``, in key order."""
         keys = sorted(key for key in self._entries if key > after)
         return [(key, self._entries[key]) for key in keys[:ENTRIES_PER_PAGE]]
 
-    def entries_for_restore(self) -> list[Entry]:
+    def entries_for_restore(self) -> list[RegistryEntry]:
         """Return the token and quota entries, which stay valid after a restore from backup."""
-        cluster_specific_kinds = _ADDRESS_KIND, BACKUP_TIME_KEY
+        cluster_specific_kinds = _NODE_ADDRESS_KEY_PREFIX, BACKUP_TIME_KEY
         return [
             entry
             for entry in sorted(self._entries.items())
@@ -291,7 +294,7 @@ class AccessRegistry:
                 raise CorruptBlock(
                     f"an entry of the access registry is corrupt: {error}"
                 ) from error
-            if key[:1] in _ROW_BY_KIND:
+            if key[:1] in _ROW_FORMAT_BY_KEY_PREFIX:
                 self._set_entry(key, value)
         self.drop_expired(now_s)
 
@@ -305,9 +308,9 @@ class AccessRegistry:
         known = self._entries.items()
         for key in [key for key, value in known if _entry_expiry_time_s(key, value) <= now_s]:
             del self._entries[key]
-            if key.startswith(_REVOCATION_KIND):
+            if key.startswith(_REVOCATION_KEY_PREFIX):
                 del self.revocation_cutoffs_s[key[1:].decode()]
-            if key.startswith(_ISSUED_TOKENS_KIND):
+            if key.startswith(_ISSUED_TOKENS_KEY_PREFIX):
                 self.issued_grants.pop(_split_name_and_tenant(key[1:].decode()), None)
             if self._engine is not None:
                 self._engine.delete(ACCESS_CONTROL_PREFIX + key)
@@ -321,14 +324,14 @@ class AccessRegistry:
         self._digest = None
         self._next_expiry_s = min(self._next_expiry_s, _entry_expiry_time_s(key, value))
         kind, name = key[:1], key[1:].decode()
-        time_s, *numbers = _ROW_BY_KIND[kind].unpack_from(value)
-        if kind == _REVOCATION_KIND:
+        time_s, *numbers = _ROW_FORMAT_BY_KEY_PREFIX[kind].unpack_from(value)
+        if kind == _REVOCATION_KEY_PREFIX:
             self.revocation_cutoffs_s[name] = time_s
         elif kind == BACKUP_TIME_KEY:
             self.backup_complete_until_s = time_s
-        elif kind == _ADDRESS_KIND:
-            self.addresses[name] = Address(value[_ADDRESS_ROW.size :].decode(), *numbers)
-        elif kind == _ISSUED_TOKENS_KIND:
+        elif kind == _NODE_ADDRESS_KEY_PREFIX:
+            self.addresses[name] = NodeAddress(value[_NODE_ADDRESS_ROW.size :].decode(), *numbers)
+        elif kind == _ISSUED_TOKENS_KEY_PREFIX:
             expires_s, bits = numbers
             scopes = frozenset(
                 scope for bit, scope in enumerate(_SCOPES_IN_BIT_ORDER) if bits >> bit & 1
@@ -350,23 +353,23 @@ def _split_name_and_tenant(text: str) -> tuple[str, str]:
 
 
 def _entry_expiry_time_s(key: bytes, value: bytes) -> float:
-    time_s, *numbers = _ROW_BY_KIND[key[:1]].unpack_from(value)
-    if key[:1] == _ISSUED_TOKENS_KIND:
+    time_s, *numbers = _ROW_FORMAT_BY_KEY_PREFIX[key[:1]].unpack_from(value)
+    if key[:1] == _ISSUED_TOKENS_KEY_PREFIX:
         return float(numbers[0])
     return inf if any(numbers) else time_s + TOKEN_LIFETIME_MAX_S
 
 
-def _validate_entry(key: bytes, value: bytes) -> Entry:
+def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
     """Return a registry entry unchanged, or raise ValueError or TypeError if it is malformed.
 
     An entry of an unknown kind is accepted, because it may come from a later release.
     """
     if not (isinstance(key, bytes) and isinstance(value, bytes)):
         raise TypeError("the key and the value of an access registry entry must be bytes")
-    row = _ROW_BY_KIND.get(key[:1])
+    row = _ROW_FORMAT_BY_KEY_PREFIX.get(key[:1])
     if row is None:
         return key, value
-    text_max = HOST_LENGTH_MAX if row is _ADDRESS_ROW else 0
+    text_max = HOST_LENGTH_MAX if row is _NODE_ADDRESS_ROW else 0
     names = 2 if row is _ISSUED_TOKENS_ROW else 1
     if len(key) > 1 + names * NAME_BYTES_MAX or not row.size <= len(value) <= row.size + text_max:
         raise ValueError(

@@ -49,32 +49,32 @@ from typing import Final, NamedTuple
 from kvnode.codec import version_of
 from kvnode.errors import CorruptBlock, UpgradeNotFinalized
 from kvnode.storage.commit import Engine
-from kvnode.storage.identity import store_format, stored_format
+from kvnode.storage.identity import read_format_version, write_format_version
 from kvnode.storage.keys import (
-    COPY_DETECTION_KEY,
+    DATABASE_COPY_DETECTION_KEY,
     LAYOUT_PREFIX,
     PEER_INCARNATION_PREFIX,
     REGION_STATE_PREFIX,
-    name_in_key,
+    node_or_region_in_key,
     own_incarnation_key,
     peer_incarnation_key,
     region_state_key,
     scan_prefix,
 )
-from kvnode.storage.notes import Note
+from kvnode.storage.notes import DiskFullNote
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.formats import RECORD_V2_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
 INCARNATION_ID_BYTES: Final = 8
-#: The start of the row at ``COPY_DETECTION_KEY``: ``Incarnations.copy_detected_ms`` and
+#: The start of the row at ``DATABASE_COPY_DETECTION_KEY``: ``Incarnations.copy_detected_ms`` and
 #: ``Incarnations._incarnation_at_copy_detection``.
-_COPY_DETECTION_ROW: Final = RowFormat(">QQ")
+_DISK_COPY_DETECTION_ROW: Final = RowFormat(">QQ")
 _INCARNATION_ROW: Final = RowFormat(f">Q{INCARNATION_ID_BYTES}s")
 #: The kind of note that records a peer's newest incarnation on a full disk: a ``_INCARNATION_ROW``
 #: and the peer's name.
-_PEER_INCARNATION_NOTE_KIND: Final = "peer"
+_PEER_INCARNATION_FULL_DISK_NOTE: Final = "peer"
 
 
 class Incarnation(NamedTuple):
@@ -114,18 +114,18 @@ class Incarnations:
         #: knew the files before they were copied.
         self._incarnation_at_copy_detection = 0
 
-    def detect_copy(self, file_identity: bytes, now_ms: int, incarnation: int) -> None:
+    def detect_copied_disk(self, file_identity: bytes, now_ms: int, incarnation: int) -> None:
         """Mark this disk as possibly stale if its files were copied since the last start.
 
         ``file_identity`` is a value that changes when the files are copied (see
         ``kvnode.storage.disk``). Call this once, at start-up.
         """
-        row = self._engine.latest(COPY_DETECTION_KEY)
+        row = self._engine.get_including_uncommitted(DATABASE_COPY_DETECTION_KEY)
         if row is not None:
             self.copy_detected_ms, self._incarnation_at_copy_detection = (
-                _COPY_DETECTION_ROW.unpack_from(row)
+                _DISK_COPY_DETECTION_ROW.unpack_from(row)
             )
-            if row[_COPY_DETECTION_ROW.size :] == file_identity:
+            if row[_DISK_COPY_DETECTION_ROW.size :] == file_identity:
                 return
             if not self.copy_detected_ms:
                 self._incarnation_at_copy_detection = incarnation
@@ -133,12 +133,14 @@ class Incarnations:
         elif not file_identity:
             return
         self._engine.put(
-            COPY_DETECTION_KEY,
-            _COPY_DETECTION_ROW.pack(self.copy_detected_ms, self._incarnation_at_copy_detection)
+            DATABASE_COPY_DETECTION_KEY,
+            _DISK_COPY_DETECTION_ROW.pack(
+                self.copy_detected_ms, self._incarnation_at_copy_detection
+            )
             + file_identity,
         )
 
-    def verify_disk_from_peer(self, stored_starts: Sequence[Incarnation]) -> None:
+    def verify_own_disk_from_peer_report(self, stored_starts: Sequence[Incarnation]) -> None:
         """Clear the "possibly stale" flag of this disk, if a peer's report settles the question.
 
         ``stored_starts`` lists the starts of this node that the peer has stored. The report settles
@@ -161,15 +163,15 @@ class Incarnations:
 
         Call this once the disk is known to be current, or its missing data has been identified.
         """
-        row = self._engine.latest(COPY_DETECTION_KEY)
+        row = self._engine.get_including_uncommitted(DATABASE_COPY_DETECTION_KEY)
         if self.copy_detected_ms and row is not None:
             self.copy_detected_ms = 0
             self._engine.put(
-                COPY_DETECTION_KEY,
-                bytes(_COPY_DETECTION_ROW.size) + row[_COPY_DETECTION_ROW.size :],
+                DATABASE_COPY_DETECTION_KEY,
+                bytes(_DISK_COPY_DETECTION_ROW.size) + row[_DISK_COPY_DETECTION_ROW.size :],
             )
 
-    def check_in(
+    def record_peer_start_unless_stale(
         self, peer: NodeId, incarnation: Incarnation, known: Sequence[Incarnation]
     ) -> list[Incarnation]:
         """Record that a peer has started, unless its disk turns out to be stale (rule 2).
@@ -187,13 +189,13 @@ class Incarnations:
     def when_peer_start_is_durable(self, peer: NodeId, done: Callable[[], None]) -> None:
         """Call ``done`` when a peer's newest incarnation is durable, even on a full disk."""
         key = peer_incarnation_key(peer)
-        row, note = self._engine.latest(key), None
+        row, note = self._engine.get_including_uncommitted(key), None
         if row is not None and row != self._engine.get(key):
-            note = Note(
-                _PEER_INCARNATION_NOTE_KIND,
+            note = DiskFullNote(
+                _PEER_INCARNATION_FULL_DISK_NOTE,
                 _INCARNATION_ROW.pack(*decode_incarnations(row)[-1]) + peer.encode(),
             )
-        self._engine.barrier_or_note(note, done)
+        self._engine.call_when_durable_even_if_disk_full(note, done)
 
     def restore(self) -> None:
         """Load the peer incarnations saved outside the database while the disk was full."""
@@ -204,7 +206,9 @@ class Incarnations:
                 Incarnation(*_INCARNATION_ROW.unpack_from(note_content)),
             )
 
-        self._engine.replay_notes(_PEER_INCARNATION_NOTE_KIND, store_incarnation_from_note)
+        self._engine.replay_disk_full_notes(
+            _PEER_INCARNATION_FULL_DISK_NOTE, store_incarnation_from_note
+        )
 
     def store_gossiped_incarnation(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Store a peer's start (incarnation) that was learned through gossip, if it is the newest.
@@ -227,14 +231,15 @@ class Incarnations:
         """
         if peers is None:
             peers = [
-                name_in_key(key) for key, _ in scan_prefix(self._engine, PEER_INCARNATION_PREFIX)
+                node_or_region_in_key(key)
+                for key, _ in scan_prefix(self._engine, PEER_INCARNATION_PREFIX)
             ]
         stored = [(node, self._stored_incarnations(node)) for node in sorted(peers)]
         found = [(node, incarnations[-1]) for node, incarnations in stored if incarnations]
         return [entry for entry in found if entry[0] != listener or not self.copy_detected_ms]
 
     def has_own_incarnation(self, incarnation: Incarnation) -> bool:
-        return self._engine.latest(own_incarnation_key(*incarnation)) is not None
+        return self._engine.get_including_uncommitted(own_incarnation_key(*incarnation)) is not None
 
     def record_own_incarnation(self, incarnation: Incarnation) -> None:
         """Record a start (incarnation) of this node.
@@ -250,7 +255,7 @@ class Incarnations:
         The first is normally the last start that the peer reported itself. A newer one that was
         learned through gossip may follow.
         """
-        row = self._engine.latest(peer_incarnation_key(peer))
+        row = self._engine.get_including_uncommitted(peer_incarnation_key(peer))
         return decode_incarnations(row) if row is not None else []
 
     def _store_peer_incarnations(self, peer: NodeId, incarnations: Sequence[Incarnation]) -> None:
@@ -271,11 +276,11 @@ def decode_incarnations(row: bytes) -> list[Incarnation]:
 
 #: The limit on a region's state counter, which grows each time the region is declared gone or
 #: returns.
-REGION_STATE_MAX: Final = (1 << 32) - 1
+REGION_STATE_COUNTER_MAX: Final = (1 << 32) - 1
 _REGION_STATE_ROW: Final = RowFormat(">Q")
 
 
-def is_gone(declared: int) -> bool:
+def is_region_declared_gone(declared: int) -> bool:
     """Return whether a region's state counter means that an operator has declared it gone."""
     return declared % 2 == 1
 
@@ -296,7 +301,7 @@ class RegionStates:
         return self.state_counters.get(region, 0)
 
     def is_gone(self, region: str) -> bool:
-        return is_gone(self.state_counter_of(region))
+        return is_region_declared_gone(self.state_counter_of(region))
 
     @property
     def is_own_region_gone(self) -> bool:
@@ -329,7 +334,7 @@ class RegionStates:
     def restore(self) -> None:
         """Load the regions' state counters from the database."""
         for key, value in scan_prefix(self._engine, REGION_STATE_PREFIX):
-            (self.state_counters[name_in_key(key)],) = _REGION_STATE_ROW.unpack(value)
+            (self.state_counters[node_or_region_in_key(key)],) = _REGION_STATE_ROW.unpack(value)
 
 
 class ClusterFormat:
@@ -337,11 +342,11 @@ class ClusterFormat:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self.number = stored_format(engine)
+        self.number = read_format_version(engine)
         #: Whether records of version 2 may be written, and TAKE may be sent.
         self.allows_v2 = self.number >= RECORD_V2_FORMAT
 
-    def require_v2(self, feature: str) -> None:
+    def require_record_v2_allowed(self, feature: str) -> None:
         """Raise UpgradeNotFinalized unless the cluster's format allows version 2 records.
 
         ``feature`` names the feature that needs them, such as "erasure", for the error message.
@@ -355,13 +360,15 @@ class ClusterFormat:
     def require_supported(self, encoded: bytes) -> None:
         """Raise UpgradeNotFinalized if an encoded record needs a newer cluster format."""
         if not self.allows_v2 and version_of(encoded) > 1:
-            self.require_v2("an erased, binary or large document, or one with attributes,")
+            self.require_record_v2_allowed(
+                "an erased, binary or large document, or one with attributes,"
+            )
 
     def upgrade_to(self, number: int) -> bool:
         """Increase the stored format to ``number``. Returns False if it is already that high."""
         if number <= self.number:
             return False
-        store_format(self._engine, number)
+        write_format_version(self._engine, number)
         self.number, self.allows_v2 = number, number >= RECORD_V2_FORMAT
         return True
 
@@ -374,6 +381,6 @@ def restore_layouts(engine: Engine, rings: Rings) -> None:
     for _, encoded in scan_prefix(engine, LAYOUT_PREFIX):
         try:
             if layout := rings.decode_if_newer(encoded):
-                rings.adopt(layout)
+                rings.install_layout(layout)
         except ValueError as error:
             raise CorruptBlock(f"a stored layout is corrupt: {error}") from error

@@ -17,13 +17,13 @@ import msgspec
 
 from kvnode.ports import Clock
 from kvnode.record import Create
-from kvnode.replica.residue import Residue
+from kvnode.replica.residue import PendingErasureRanges
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     IDEMPOTENCY_CONFLICT_PREFIX,
     idempotency_conflict_key,
-    number_in_key,
-    salvage_prefix,
+    number_after_key_prefix,
+    scan_prefix_skipping_corruption,
 )
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId, format_document_id
@@ -52,7 +52,7 @@ class Conflict(msgspec.Struct, frozen=True):
         return self.document_id, self.kept_created_at_ms, self.lost_created_at_ms
 
 
-def conflict_fields(conflict: Conflict) -> dict[str, str | int]:
+def conflict_to_dict(conflict: Conflict) -> dict[str, str | int]:
     """Return a conflict as a dict for JSON and the log, with the id and the hashes as text."""
     fields = msgspec.structs.asdict(conflict)
     document = format_document_id(fields.pop("document_id"))
@@ -66,11 +66,15 @@ def without_fingerprints(conflict: Conflict) -> Conflict:
     return msgspec.structs.replace(conflict, kept_fingerprint=b"", lost_fingerprint=b"")
 
 
-class Conflicts:
+class IdempotencyConflictLog:
     """The durable log of recent cases in which one idempotency key was used with two bodies."""
 
     def __init__(
-        self, engine: Engine, residue: Residue, clock: Clock, rows_max: int = STORED_CONFLICTS_MAX
+        self,
+        engine: Engine,
+        residue: PendingErasureRanges,
+        clock: Clock,
+        rows_max: int = STORED_CONFLICTS_MAX,
     ) -> None:
         self._engine = engine
         self._residue = residue
@@ -84,8 +88,10 @@ class Conflicts:
 
     def restore(self) -> None:
         """Load the recorded conflicts from the database, skipping corrupt blocks."""
-        for key, value in salvage_prefix(self._engine, IDEMPOTENCY_CONFLICT_PREFIX):
-            number, conflict = number_in_key(key), Conflict(*_CONFLICT_ROW.unpack(value))
+        for key, value in scan_prefix_skipping_corruption(
+            self._engine, IDEMPOTENCY_CONFLICT_PREFIX
+        ):
+            number, conflict = number_after_key_prefix(key), Conflict(*_CONFLICT_ROW.unpack(value))
             is_erased = value == _encode_conflict_row(number, without_fingerprints(conflict))
             self._add(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next_row_number = number + 1
@@ -118,7 +124,7 @@ class Conflicts:
                 self._conflicts_by_row_number.pop(oldest).deduplication_key, None
             )
             self._engine.delete(idempotency_conflict_key(oldest))
-            self._residue.mark(IDEMPOTENCY_CONFLICT_PREFIX)
+            self._residue.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX)
         return conflict
 
     def erase_fingerprints(self, is_due: Callable[[Conflict], bool]) -> int:
@@ -133,7 +139,7 @@ class Conflicts:
             self._engine.put(
                 idempotency_conflict_key(number), _encode_conflict_row(number, conflict)
             )
-            self._residue.mark(IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms)
+            self._residue.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms)
         return len(due)
 
     def newest(self, limit: int) -> list[Conflict]:

@@ -22,26 +22,26 @@ _COPIES_PER_PAGE: Final = 64
 CopyLocation = Literal["hint", "outbox", "quarantine"]
 #: For each kind of copy, the key range that must be rewritten to erase such a copy from the
 #: database files (``kvnode.replica.residue``).
-RESIDUE_SLOT_BY_LOCATION: Final[dict[CopyLocation, bytes]] = {
+KEY_PREFIX_BY_COPY_LOCATION: Final[dict[CopyLocation, bytes]] = {
     "hint": HINT_PREFIX,
     "outbox": OUTBOX_PREFIX,
     "quarantine": QUARANTINE_PREFIX,
 }
 
 
-class Copy(NamedTuple):
+class PendingDocumentCopy(NamedTuple):
     """A document's copy in a hint, an outbox entry or the quarantine."""
 
     location: CopyLocation
     document_id: DocumentId
     #: The encoded record, which has not been verified.
-    encoded: bytes
+    encoded_record: bytes
     #: Drops the content. Its argument is an erasing tombstone, which is delivered in place of the
     #: copy, or None if the document has expired.
-    drop: Callable[[Tombstone | None], None]
+    drop_content: Callable[[Tombstone | None], None]
 
 
-def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
+def pages_of_pending_document_copies(replica: Replica) -> Iterator[list[PendingDocumentCopy]]:
     """Yield pages of all document copies in the hints, the outbox and the quarantine.
 
     The replica may change between two pages.
@@ -51,7 +51,7 @@ def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
         while hints := replica.hints.page_for_target(target, after, _COPIES_PER_PAGE):
             after = hints[-1][0]
             yield [_copy_in_hint(replica, target, *hint) for hint in hints]
-    for entries in replica.outbox.pages_with_records():
+    for entries in replica.outbox.pages_of_entries_with_records():
         yield [_copy_in_outbox(replica, entry) for entry in entries]
     after = b""
     while held := replica.quarantine.copies(after, _COPIES_PER_PAGE):
@@ -59,7 +59,9 @@ def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
         yield [_copy_in_quarantine(replica, copy) for copy in held]
 
 
-def _copy_in_hint(replica: Replica, target: NodeId, document_id: DocumentId, value: bytes) -> Copy:
+def _copy_in_hint(
+    replica: Replica, target: NodeId, document_id: DocumentId, value: bytes
+) -> PendingDocumentCopy:
     def drop(tombstone: Tombstone | None) -> None:
         if tombstone is None:
             replica.hints.remove_hint(target, document_id, value, "superseded")
@@ -67,21 +69,21 @@ def _copy_in_hint(replica: Replica, target: NodeId, document_id: DocumentId, val
             erased = encode(document_id, Record(tombstone=tombstone))
             replica.hints.store_hint(target, document_id, erased, lambda _: None, capped=False)
 
-    return Copy("hint", document_id, decode_hint(value)[1], drop)
+    return PendingDocumentCopy("hint", document_id, decode_hint(value)[1], drop)
 
 
-def _copy_in_outbox(replica: Replica, entry: OutboxEntry) -> Copy:
+def _copy_in_outbox(replica: Replica, entry: OutboxEntry) -> PendingDocumentCopy:
     def drop(tombstone: Tombstone | None) -> None:
         record = Record(tombstone=tombstone)
         erased = None if tombstone is None else encode(entry.document_id, record)
         replica.outbox.replace_record(entry, erased)
 
     assert entry.record is not None
-    return Copy("outbox", entry.document_id, entry.record, drop)
+    return PendingDocumentCopy("outbox", entry.document_id, entry.record, drop)
 
 
-def _copy_in_quarantine(replica: Replica, copy: QuarantinedCopy) -> Copy:
+def _copy_in_quarantine(replica: Replica, copy: QuarantinedCopy) -> PendingDocumentCopy:
     def drop(_: Tombstone | None) -> None:
         replica.quarantine.remove(copy)
 
-    return Copy("quarantine", copy.document_id, copy.encoded, drop)
+    return PendingDocumentCopy("quarantine", copy.document_id, copy.encoded_record, drop)

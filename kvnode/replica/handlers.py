@@ -12,7 +12,7 @@ import msgspec
 
 from kvnode.codec import decode, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
-from kvnode.record import FINGERPRINT_BYTES, NEVER_MS, Record
+from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Record
 from kvnode.replica.replica import MergeDiscrepancies, Replica
 from kvnode.rpc.batches import check_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
@@ -31,7 +31,7 @@ class ReplicaHandlers:
             Op.MERGE: self._handle_merge,
             Op.FETCH: self._handle_fetch,
             Op.VOTE: self._handle_vote,
-            Op.VOTE_MERGE: self._handle_vote_merge,
+            Op.VOTE_MERGE: self._handle_vote_and_merge,
             Op.INSPECT: self._handle_inspect,
         }
 
@@ -108,9 +108,9 @@ class ReplicaHandlers:
                 f"{FINGERPRINT_BYTES} bytes"
             )
         voted = partial(_reply_with_vote, connection, request_id)
-        self._replica.vote(document_id, fingerprint, voted)
+        self._replica.vote_on_idempotency_key(document_id, fingerprint, voted)
 
-    def _handle_vote_merge(
+    def _handle_vote_and_merge(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         hint_for, _deferrable, sender_purged, flat = fields
@@ -178,23 +178,23 @@ class RecordMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     purge_or_expire_at_ms: int | None
 
 
-class Inspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class DocumentInspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The response to INSPECT: what a node stores for a document, and whether it serves it."""
 
     #: Whether the node is one of the document's owners.
-    owner: bool
+    is_owner: bool
     #: Why the node does not serve the partition; None if it does.
     not_serving_reason: Literal["fenced", "joining"] | None
     record: RecordMetadata | None
     #: Whether the stored record is unreadable.
     is_record_unreadable: bool
     #: The nodes for which this node holds a hint of the document.
-    hints_for: tuple[NodeId, ...]
+    hint_target_nodes: tuple[NodeId, ...]
     #: The state of the document's quarantined copy, if there is one.
-    quarantined: Literal["asked", "orphan"] | None
+    quarantine_state: Literal["asked", "orphan"] | None
 
 
-def inspect_document(replica: Replica, document_id: bytes, partition: int) -> Inspection:
+def inspect_document(replica: Replica, document_id: bytes, partition: int) -> DocumentInspection:
     is_record_unreadable = False
     record: Record | None = None
     try:
@@ -208,29 +208,31 @@ def inspect_document(replica: Replica, document_id: bytes, partition: int) -> In
         not_serving_reason = "fenced"
     elif not replica.is_readable(partition):
         not_serving_reason = "joining"
-    return Inspection(
-        owner=replica.owns(partition),
+    return DocumentInspection(
+        is_owner=replica.owns(partition),
         not_serving_reason=not_serving_reason,
         record=_metadata_of(record) if record is not None else None,
         is_record_unreadable=is_record_unreadable,
-        hints_for=tuple(replica.hints.targets_with_hint(document_id)),
-        quarantined=replica.quarantine.state_of(document_id),
+        hint_target_nodes=tuple(replica.hints.targets_with_hint(document_id)),
+        quarantine_state=replica.quarantine.state_of(document_id),
     )
 
 
-def inspection_to_wire(inspection: Inspection) -> Fields:
+def inspection_to_wire(inspection: DocumentInspection) -> Fields:
     plain: Fields = list(msgspec.to_builtins(inspection, builtin_types=(bytes,)))
     return plain
 
 
-def inspection_from_wire(raw: object) -> Inspection:
+def inspection_from_wire(raw: object) -> DocumentInspection:
     """Decode the fields of a response to INSPECT. Raises ValueError."""
-    return msgspec.convert(raw, Inspection)
+    return msgspec.convert(raw, DocumentInspection)
 
 
 def _metadata_of(record: Record) -> RecordMetadata:
     create, tombstone = record.create, record.tombstone
-    expires_at_ms = create.expires_at_ms if create and create.expires_at_ms != NEVER_MS else None
+    expires_at_ms = (
+        create.expires_at_ms if create and create.expires_at_ms != NEVER_EXPIRES_MS else None
+    )
     return RecordMetadata(
         created_at_ms=create.created_at_ms if create else None,
         expires_at_ms=expires_at_ms,

@@ -1,7 +1,7 @@
 """Merkle trees, which anti-entropy uses to find where two replicas differ.
 
-Each partition has one tree. ``HashForest`` holds a node's trees in memory, and ``LeafLog`` stores
-their leaves on disk.
+Each partition has one tree. ``HashForest`` holds a node's trees in memory, and ``MerkleLeafStore``
+stores their leaves on disk.
 
 Rules for the trees
 -------------------
@@ -22,8 +22,8 @@ Rules for storing the leaves
 5. Each batch writes all its changed leaves as one row of a circular log. Records in one batch
    rarely share a leaf, so one row per leaf would double the rows written, and cost a tenth of a
    create's CPU time. Batches that change leaves are numbered, and batch n writes the row (*slot*) n
-   modulo CHANGE_LOG_SLOTS. Slots are normally overwritten. They are deleted only when their digests
-   could reveal erased content.
+   modulo LEAF_CHANGE_LOG_SLOTS. Slots are normally overwritten. They are deleted only when their
+   digests could reveal erased content.
 6. A batch writes a snapshot of all leaves instead of a log row in two cases: its slot holds changes
    that the last snapshot lacks, or the log holds as many changes as there are leaves. The snapshot
    is split into chunks, and each chunk carries the batch's number.
@@ -47,7 +47,12 @@ import msgspec
 from kvnode.codec import DELETED, EXPIRING, HEADER_BYTES, LASTING, Family, Lifetime
 from kvnode.native import core
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, leaf_change_key, leaf_snapshot_key
+from kvnode.storage.keys import (
+    MERKLE_LEAF_COUNT,
+    TimeBucket,
+    merkle_leaf_change_key,
+    merkle_leaf_snapshot_key,
+)
 from kvnode.storage.rows import RowFormat
 
 #: The number of children of an inner node.
@@ -55,21 +60,24 @@ FANOUT: Final = 16
 DIGEST_BYTES: Final = 8
 
 
-class Span(msgspec.Struct, frozen=True, order=True):
+class LeafRange(msgspec.Struct, frozen=True, order=True):
     """A Merkle tree node, which covers ``width`` consecutive leaves starting at ``first``."""
 
-    first: int
-    width: int
+    first_leaf: int
+    leaf_count: int
 
-    def children(self) -> "list[Span]":
+    def children(self) -> "list[LeafRange]":
         """Return the child nodes: at most FANOUT, and none for a leaf."""
-        if self.width == 1:
+        if self.leaf_count == 1:
             return []
-        width = max(1, self.width // FANOUT)
-        return [Span(first, width) for first in range(self.first, self.first + self.width, width)]
+        width = max(1, self.leaf_count // FANOUT)
+        return [
+            LeafRange(first, width)
+            for first in range(self.first_leaf, self.first_leaf + self.leaf_count, width)
+        ]
 
 
-def tail_of(document_id: bytes) -> int:
+def leaf_number_of(document_id: bytes) -> int:
     """Return the last 16 bits of a document id, which are the number of its Merkle tree leaf."""
     return document_id[14] << 8 | document_id[15]
 
@@ -87,7 +95,7 @@ def digest_of(document_id: bytes, encoded: bytes) -> int:
     return int.from_bytes(hashed.digest(), "big")
 
 
-def _add_leaves(
+def _xor_records_into_leaves(
     rows: Sequence[bytes], leaves: "array[int]", roots: "array[int]", changed: dict[int, None]
 ) -> int:
     """Add records to the Merkle trees, by XORing each record's digest into its leaf and root.
@@ -112,7 +120,7 @@ def _add_leaves(
     return total
 
 
-add_leaves: Final = _add_leaves if core is None else core.add_leaves
+add_leaves: Final = _xor_records_into_leaves if core is None else core.add_leaves
 
 
 class HashForest:
@@ -130,11 +138,11 @@ class HashForest:
         self._leaves = array("Q", [0]) * MERKLE_LEAF_COUNT
         #: The XOR of each partition's leaves.
         self._roots = array("Q", [0]) * partitions
-        self._bucket_digests: dict[Bucket, int] = {}
+        self._bucket_digests: dict[TimeBucket, int] = {}
         #: The numbers of the non-empty buckets, by family and partition.
         self._bucket_numbers: dict[tuple[Family, int], dict[int, None]] = {}
         self._changed_leaves: dict[int, None] = {}
-        self._changed_buckets: dict[Bucket, None] = {}
+        self._changed_buckets: dict[TimeBucket, None] = {}
         self._total_digest = 0
         #: The id and header of each LASTING record that was added or removed since the leaves were
         #: last updated.
@@ -145,18 +153,18 @@ class HashForest:
     def add_or_remove_record(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
         """Add a record to the trees, or remove it if it is already in them."""
         if lifetime.family is LASTING:
-            self.toggle_records_without_expiry([document_id + encoded[:HEADER_BYTES]])
+            self.add_or_remove_non_expiring_records([document_id + encoded[:HEADER_BYTES]])
             return
         self.xor_into_bucket_digest(
             self.bucket_of(document_id, lifetime), digest_of(document_id, encoded)
         )
 
-    def xor_into_bucket_digest(self, bucket: Bucket, digest: int) -> None:
+    def xor_into_bucket_digest(self, bucket: TimeBucket, digest: int) -> None:
         """XOR a record's digest into a time bucket. That adds the record, or removes it again."""
         self.restore_bucket(bucket, digest)
         self._changed_buckets[bucket] = None
 
-    def restore_bucket(self, bucket: Bucket, digest: int) -> None:
+    def restore_bucket(self, bucket: TimeBucket, digest: int) -> None:
         """XOR ``digest`` into a time bucket's digest, without scheduling a write to disk."""
         self._total_digest ^= digest
         digest ^= self._bucket_digests.get(bucket, 0)
@@ -168,7 +176,7 @@ class HashForest:
             self._bucket_digests.pop(bucket, None)
             numbers.pop(bucket.number, None)
 
-    def toggle_records_without_expiry(self, rows: Sequence[bytes]) -> None:
+    def add_or_remove_non_expiring_records(self, rows: Sequence[bytes]) -> None:
         """Add records to the Merkle trees, or remove them if they are already present.
 
         The records must have no TTL and no tombstone. Each item of ``rows`` is a record's id
@@ -192,9 +200,11 @@ class HashForest:
         self._update_leaf_digests()
         return self._total_digest
 
-    def bucket_of(self, document_id: bytes, lifetime: Lifetime) -> Bucket:
-        partition = tail_of(document_id) // self._leaves_per_partition
-        return Bucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // self.bucket_ms)
+    def bucket_of(self, document_id: bytes, lifetime: Lifetime) -> TimeBucket:
+        partition = leaf_number_of(document_id) // self._leaves_per_partition
+        return TimeBucket(
+            lifetime.family, partition, lifetime.expires_or_purge_at_ms // self.bucket_ms
+        )
 
     def mark_leaf_changed(self, tail: int) -> None:
         """Mark a leaf as changed, so that the next batch stores it."""
@@ -208,7 +218,7 @@ class HashForest:
         self._roots[tail // self._leaves_per_partition] ^= change
         self._leaves[tail] = digest
 
-    def pop_changed_digests(self) -> tuple[list[tuple[int, int]], list[tuple[Bucket, int]]]:
+    def pop_changed_digests(self) -> tuple[list[tuple[int, int]], list[tuple[TimeBucket, int]]]:
         """Return the new digests of the leaves and buckets that changed since the last call."""
         self._update_leaf_digests()
         # This runs for every commit, so it loops in C, and skips buckets if none have changed.
@@ -240,25 +250,27 @@ class HashForest:
 
     # Comparing ----------------------------------------------------------------------------
 
-    def span_of(self, partition: int) -> Span:
+    def leaf_range_of_partition(self, partition: int) -> LeafRange:
         """Return the range of leaves that belongs to a partition, as the root node of its tree."""
-        return Span(partition * self._leaves_per_partition, self._leaves_per_partition)
+        return LeafRange(partition * self._leaves_per_partition, self._leaves_per_partition)
 
-    def digest_of_span(self, span: Span) -> int:
+    def digest_of_leaf_range(self, span: LeafRange) -> int:
         self._update_leaf_digests()
-        return reduce(xor, self._leaves[span.first : span.first + span.width], 0)
+        return reduce(xor, self._leaves[span.first_leaf : span.first_leaf + span.leaf_count], 0)
 
-    def digest_of_bucket(self, bucket: Bucket) -> int:
+    def digest_of_bucket(self, bucket: TimeBucket) -> int:
         """Return a bucket's digest, which is 0 for an empty bucket."""
         return self._bucket_digests.get(bucket, 0)
 
-    def buckets(self, family: Family, partition: int, first: int) -> Iterator[tuple[int, int]]:
+    def bucket_numbers_and_digests(
+        self, family: Family, partition: int, first: int
+    ) -> Iterator[tuple[int, int]]:
         """Yield (number, digest) for a partition's non-empty buckets, starting at ``first``."""
         for number in sorted(self._bucket_numbers.get((family, partition), ())):
             if number >= first:
-                yield number, self._bucket_digests[Bucket(family, partition, number)]
+                yield number, self._bucket_digests[TimeBucket(family, partition, number)]
 
-    def all_buckets(self) -> Iterator[Bucket]:
+    def all_buckets(self) -> Iterator[TimeBucket]:
         return iter(list(self._bucket_digests))
 
     def root(self, partition: int, first_expiring: int, first_deleted: int) -> int:
@@ -271,7 +283,7 @@ class HashForest:
         self._update_leaf_digests()
         digest = self._roots[partition]
         for family, first in ((EXPIRING, first_expiring), (DELETED, first_deleted)):
-            for _, bucket_digest in self.buckets(family, partition, first):
+            for _, bucket_digest in self.bucket_numbers_and_digests(family, partition, first):
                 digest ^= bucket_digest
         return digest
 
@@ -303,15 +315,15 @@ def digests_from_bytes(packed: bytes) -> list[int]:
 
 
 #: The number of slots in the circular log of leaf changes (rule 5).
-CHANGE_LOG_SLOTS: Final = 4096
+LEAF_CHANGE_LOG_SLOTS: Final = 4096
 #: The number of leaves in each row of a snapshot.
-_LEAVES_PER_CHUNK: Final = 4096
+_LEAVES_PER_SNAPSHOT_CHUNK: Final = 4096
 _BATCH_NUMBER_ROW: Final = RowFormat(">Q")
-_SNAPSHOT_CHUNK_ROW: Final = RowFormat(f">{1 + _LEAVES_PER_CHUNK}Q")
+_SNAPSHOT_CHUNK_ROW: Final = RowFormat(f">{1 + _LEAVES_PER_SNAPSHOT_CHUNK}Q")
 _LEAF_CHANGE_ROW: Final = RowFormat(">HQ")
 
 
-class LeafLog:
+class MerkleLeafStore:
     """Persists the leaves of a node's Merkle trees as a snapshot plus a log of later changes."""
 
     def __init__(self, engine: Engine) -> None:
@@ -331,8 +343,8 @@ class LeafLog:
         """Load the stored leaves into an empty forest.
 
         Args:
-            chunks: The values under LEAF_SNAPSHOT_PREFIX, in key order.
-            changes: The values under LEAF_CHANGES_PREFIX.
+            chunks: The values under MERKLE_LEAF_SNAPSHOT_PREFIX, in key order.
+            changes: The values under MERKLE_LEAF_CHANGES_PREFIX.
 
         Raises:
             CorruptBlock: A value is malformed.
@@ -348,7 +360,7 @@ class LeafLog:
         for number, change in sorted(
             (_BATCH_NUMBER_ROW.unpack_from(row)[0], row) for row in changes
         ):
-            self._used_log_slots[number % CHANGE_LOG_SLOTS] = None
+            self._used_log_slots[number % LEAF_CHANGE_LOG_SLOTS] = None
             if number <= self._snapshot_batch_number:
                 continue
             for tail, digest in _LEAF_CHANGE_ROW.iter_unpack(change[_BATCH_NUMBER_ROW.size :]):
@@ -363,25 +375,26 @@ class LeafLog:
         if self.must_delete_history:
             self._write_snapshot(forest)
             for slot in self._used_log_slots:
-                self._engine.delete(leaf_change_key(slot))
+                self._engine.delete(merkle_leaf_change_key(slot))
             self._used_log_slots, self.must_delete_history = {}, False
             return
         if (
-            self._last_batch_number - self._snapshot_batch_number >= CHANGE_LOG_SLOTS
+            self._last_batch_number - self._snapshot_batch_number >= LEAF_CHANGE_LOG_SLOTS
             or self._changes_since_snapshot >= MERKLE_LEAF_COUNT
         ):
             self._write_snapshot(forest)
             return
         number = self._last_batch_number
         packed = b"".join(starmap(_LEAF_CHANGE_ROW.pack, changed))
-        self._used_log_slots[number % CHANGE_LOG_SLOTS] = None
+        self._used_log_slots[number % LEAF_CHANGE_LOG_SLOTS] = None
         self._engine.put(
-            leaf_change_key(number % CHANGE_LOG_SLOTS), _BATCH_NUMBER_ROW.pack(number) + packed
+            merkle_leaf_change_key(number % LEAF_CHANGE_LOG_SLOTS),
+            _BATCH_NUMBER_ROW.pack(number) + packed,
         )
 
     def _write_snapshot(self, forest: HashForest) -> None:
         self._snapshot_batch_number, self._changes_since_snapshot = self._last_batch_number, 0
         number = _BATCH_NUMBER_ROW.pack(self._last_batch_number)
-        for chunk, first in enumerate(range(0, MERKLE_LEAF_COUNT, _LEAVES_PER_CHUNK)):
-            packed = forest.pack_leaves(first, _LEAVES_PER_CHUNK)
-            self._engine.put(leaf_snapshot_key(chunk), number + packed)
+        for chunk, first in enumerate(range(0, MERKLE_LEAF_COUNT, _LEAVES_PER_SNAPSHOT_CHUNK)):
+            packed = forest.pack_leaves(first, _LEAVES_PER_SNAPSHOT_CHUNK)
+            self._engine.put(merkle_leaf_snapshot_key(chunk), number + packed)

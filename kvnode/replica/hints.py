@@ -37,9 +37,9 @@ import msgspec
 
 from kvnode.codec import decode, encode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
-from kvnode.ports import PAGE_BYTES, Clock, is_last_page
+from kvnode.ports import SCAN_PAGE_BYTES, Clock, is_last_page
 from kvnode.record import merge
-from kvnode.replica.residue import Residue
+from kvnode.replica.residue import PendingErasureRanges
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     HINT_PREFIX,
@@ -54,7 +54,7 @@ from kvnode.storage.keys import (
     partition_range,
     pending_repair_key,
     prefix_end_key,
-    salvage_prefix,
+    scan_prefix_skipping_corruption,
 )
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import HintSettings
@@ -62,7 +62,7 @@ from kvnode.topology.settings import HintSettings
 HINT_TIMESTAMP_BYTES: Final = 8
 #: How many times per ``hints.window_s`` (the maximum age of a hint) the hints may be scanned for
 #: expired ones. A hint may outlive that age by the time between two scans.
-_AGE_CHECKS_PER_WINDOW: Final = 16
+_EXPIRY_SCANS_PER_HINT_LIFETIME: Final = 16
 
 #: Why a hint was lost.
 HintLossReason = Literal["overflow", "expired", "corrupt"]
@@ -105,7 +105,7 @@ class Hints:
     def __init__(
         self,
         engine: Engine,
-        residue: Residue,
+        residue: PendingErasureRanges,
         clock: Clock,
         settings: HintSettings,
         partitions: int,
@@ -143,12 +143,12 @@ class Hints:
 
     def restore(self) -> None:
         """Load the pending repairs and the hint statistics from the database."""
-        for key, _ in salvage_prefix(self._engine, PENDING_REPAIR_PREFIX):
+        for key, _ in scan_prefix_skipping_corruption(self._engine, PENDING_REPAIR_PREFIX):
             self._pending_repairs[parse_pending_repair_key(key)] = PendingRepair(
                 *parse_pending_repair_key(key)
             )
         gaps: list[tuple[bytes, bytes]] = []
-        for key, value in salvage_prefix(self._engine, HINT_PREFIX, gaps):
+        for key, value in scan_prefix_skipping_corruption(self._engine, HINT_PREFIX, gaps):
             self._count_stored_hint(hint_target_of(key), None, value)
         for gap in gaps:
             for target, _ in self.targets():
@@ -172,7 +172,7 @@ class Hints:
         """
         key, partition = hint_key(target, document_id), partition_of(document_id, self._partitions)
         try:
-            held = self._engine.latest(key)
+            held = self._engine.get_including_uncommitted(key)
         except CorruptRecord:
             self._record_lost_hint(target, partition, "corrupt")
             done(False)
@@ -194,11 +194,11 @@ class Hints:
             else:
                 merged = merge(ours, decode(document_id, encoded))
                 if merged is ours:
-                    self._engine.barrier(partial(done, True))
+                    self._engine.call_when_durable(partial(done, True))
                     return True
                 stored_at_ms, record = earlier_at_ms, encode(document_id, merged)
                 if ours.create is not None and merged.create is not ours.create:
-                    self._residue.mark(HINT_PREFIX)
+                    self._residue.mark_range_for_rewrite(HINT_PREFIX)
                     capped = capped and merged.create is not None
         value = encode_hint(stored_at_ms, record)
         target_bytes = self._stats_by_target.get(target, TargetHintStats()).size_bytes
@@ -212,7 +212,7 @@ class Hints:
             return False
         self._count_stored_hint(target, held, value)
         self._engine.put(key, value)
-        self._engine.barrier(partial(done, True))
+        self._engine.call_when_durable(partial(done, True))
         return True
 
     def remove_hint(
@@ -221,13 +221,13 @@ class Hints:
         """Delete a delivered or abandoned hint. Returns False if it has changed meanwhile."""
         key = hint_key(target, document_id)
         try:
-            if self._engine.latest(key) != value:
+            if self._engine.get_including_uncommitted(key) != value:
                 return False
         except CorruptRecord:
             # The current value is unreadable. ``page_for_target`` will count it as lost.
             return False
         self._engine.delete(key)
-        self._residue.mark(HINT_PREFIX)
+        self._residue.mark_range_for_rewrite(HINT_PREFIX)
         self._adjust_target_stats(target, -1, -len(value))
         if reason == "delivered":
             self.delivered_count += 1
@@ -264,12 +264,14 @@ class Hints:
         """Return a page of a target's durable hints as (id, value), after the id ``after``."""
         prefix = hint_prefix(target)
         start = hint_key(target, after) + b"\x00" if after else prefix
-        found = self._engine.salvage(start, prefix_end_key(prefix), limit, PAGE_BYTES)
-        for gap in found.gaps:
+        found = self._engine.scan_skipping_corruption(
+            start, prefix_end_key(prefix), limit, SCAN_PAGE_BYTES
+        )
+        for gap in found.lost_key_ranges:
             self._record_unreadable_hints(target, *gap)
-        return [(document_id_of(key), value) for key, value in found.pairs]
+        return [(document_id_of(key), value) for key, value in found.key_value_pairs]
 
-    def merged_record(self, document_id: bytes, held_after_ms: int) -> bytes | None:
+    def merge_hints_for_document(self, document_id: bytes, held_after_ms: int) -> bytes | None:
         """Merge all hints for a document into one encoded record. Returns None if there are none.
 
         Hints that were stored before ``held_after_ms`` are ignored. Raises CorruptRecord.
@@ -295,10 +297,10 @@ class Hints:
     def has_hints_in_partition(self, partition: int) -> bool:
         """Return whether any target has a durable hint in a partition."""
         found = (
-            self._engine.salvage(*self._hint_key_range(target, partition), 1)
+            self._engine.scan_skipping_corruption(*self._hint_key_range(target, partition), 1)
             for target, _ in self.targets()
         )
-        return any(page.pairs or page.gaps for page in found)
+        return any(page.key_value_pairs or page.lost_key_ranges for page in found)
 
     def ids_in_partition(
         self, target: NodeId, partition: int, after: bytes, limit: int
@@ -309,7 +311,9 @@ class Hints:
             start = hint_key(target, after) + b"\x00"
         ids: list[DocumentId] = []
         while left := limit - len(ids):
-            page = self._engine.salvage(start, stop, left, PAGE_BYTES).pairs
+            page = self._engine.scan_skipping_corruption(
+                start, stop, left, SCAN_PAGE_BYTES
+            ).key_value_pairs
             ids += [document_id_of(key) for key, _ in page]
             if is_last_page(page, left):
                 break
@@ -333,15 +337,15 @@ class Hints:
     def is_expired(self, stored_at_ms: int, now_ms: int) -> bool:
         return now_ms - stored_at_ms > self._window_ms
 
-    def is_age_check_due(self, target: NodeId, now_ms: int) -> bool:
+    def is_expiry_scan_due(self, target: NodeId, now_ms: int) -> bool:
         """Return whether a target node's hints should now be scanned for expired ones."""
         oldest_hint_time_ms = self._stats_by_target[target].oldest_hint_time_ms
-        slack_ms = self._window_ms // _AGE_CHECKS_PER_WINDOW
+        slack_ms = self._window_ms // _EXPIRY_SCANS_PER_HINT_LIFETIME
         return oldest_hint_time_ms is not None and self.is_expired(
             oldest_hint_time_ms, now_ms - slack_ms
         )
 
-    def start_age_check(self, target: NodeId, now_ms: int) -> None:
+    def start_expiry_scan(self, target: NodeId, now_ms: int) -> None:
         """Prepare to scan a target node's hints for expired ones.
 
         This resets the stored time of the target's oldest hint. The scan must recompute that time,
@@ -356,7 +360,7 @@ class Hints:
             stored_at_ms if held.oldest_hint_time_ms is None else held.oldest_hint_time_ms,
         )
 
-    def schedule_age_check(self, target: NodeId, now_ms: int) -> None:
+    def schedule_expiry_scan(self, target: NodeId, now_ms: int) -> None:
         """Schedule another expiry check for ``target``, because an expired hint had to be kept."""
         self.update_oldest_hint_time(target, now_ms - self._window_ms)
 

@@ -58,7 +58,7 @@ import msgspec
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import DELETED, EXPIRING, Lifetime, time_bucket_of
-from kvnode.record import NEVER_MS, Create, Record, Tombstone
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.settings import LifecycleSettings
 
@@ -72,29 +72,34 @@ class PurgeState(msgspec.Struct, frozen=True):
     """
 
     #: The purge mark: the first bucket that is not purged.
-    purged_up_to: int = 0
+    purged_up_to_bucket: int = 0
     #: The bucket up to which this node has promised to purge.
-    promised_up_to: int = 0
+    purge_agreed_up_to_bucket: int = 0
     #: The deletion time of the newest tombstone that has been purged.
-    newest_deleted_ms: int = 0
+    newest_purged_deletion_ms: int = 0
     #: Whether this node's replica of the partition is out of service until it is rebuilt.
     fenced: bool = False
 
     def encode(self) -> bytes:
         return _PURGE_STATE_ROW.pack(
-            self.purged_up_to, self.promised_up_to, self.newest_deleted_ms, self.fenced
+            self.purged_up_to_bucket,
+            self.purge_agreed_up_to_bucket,
+            self.newest_purged_deletion_ms,
+            self.fenced,
         )
 
-    def promise(self, bucket: int) -> "PurgeState":
+    def with_purge_agreed_up_to(self, bucket: int) -> "PurgeState":
         """Return the state after this node has agreed to purge tombstones up to ``bucket``."""
-        return msgspec.structs.replace(self, promised_up_to=max(self.promised_up_to, bucket))
+        return msgspec.structs.replace(
+            self, purge_agreed_up_to_bucket=max(self.purge_agreed_up_to_bucket, bucket)
+        )
 
-    def advance(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
+    def with_purged_up_to(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
         """Return the state after all replicas have agreed to purge tombstones up to ``bucket``."""
         return PurgeState(
-            max(self.purged_up_to, bucket),
-            max(self.promised_up_to, bucket),
-            max(self.newest_deleted_ms, newest_deleted_ms),
+            max(self.purged_up_to_bucket, bucket),
+            max(self.purge_agreed_up_to_bucket, bucket),
+            max(self.newest_purged_deletion_ms, newest_deleted_ms),
             self.fenced,
         )
 
@@ -104,10 +109,12 @@ class PurgeState(msgspec.Struct, frozen=True):
         If this node never agreed to that purge, it may have missed deletes. The returned state is
         then fenced (out of service until the partition is rebuilt).
         """
-        if bucket <= self.purged_up_to:
+        if bucket <= self.purged_up_to_bucket:
             return self
-        learned = self.advance(bucket, newest_deleted_ms)
-        return msgspec.structs.replace(learned, fenced=self.fenced or bucket > self.promised_up_to)
+        learned = self.with_purged_up_to(bucket, newest_deleted_ms)
+        return msgspec.structs.replace(
+            learned, fenced=self.fenced or bucket > self.purge_agreed_up_to_bucket
+        )
 
 
 def decode_purge_state(encoded: bytes) -> PurgeState:
@@ -115,7 +122,7 @@ def decode_purge_state(encoded: bytes) -> PurgeState:
     return PurgeState(bucket, promised, newest_deleted_ms, bool(fenced))
 
 
-class Admission(Enum):
+class IncomingRecordDecision(Enum):
     """What to do with an incoming record of a document that this replica does not have."""
 
     STORE = auto()
@@ -125,7 +132,7 @@ class Admission(Enum):
     MAYBE_PURGED = auto()
 
 
-class Lifecycle:
+class ExpiryAndPurgePolicy:
     """Decides when records expire and tombstones are purged, and tracks each partition's purges."""
 
     def __init__(self, guard: ClockGuard, settings: LifecycleSettings, partitions: int) -> None:
@@ -143,7 +150,9 @@ class Lifecycle:
         #: partitions.
         self.max_agreed_purge_bucket = 0
 
-    def admit(self, partition: int, lifetime: Lifetime, *, vouched: bool) -> Admission:
+    def classify_incoming_record(
+        self, partition: int, lifetime: Lifetime, *, vouched: bool
+    ) -> IncomingRecordDecision:
         """Decide what to do with an incoming record of a document that this replica lacks.
 
         Args:
@@ -153,39 +162,42 @@ class Lifecycle:
         if lifetime.family is DELETED:
             is_in_purged_bucket = (
                 lifetime.expires_or_purge_at_ms // self.bucket_ms
-                < self._purge_states[partition].purged_up_to
+                < self._purge_states[partition].purged_up_to_bucket
             )
             is_obsolete = (
                 is_in_purged_bucket
                 and lifetime.expires_or_purge_at_ms
-                <= self._clock_guard.latest_possible_ms() + self.clock_skew_max_ms
+                <= self._clock_guard.latest_possible_now_ms() + self.clock_skew_max_ms
             )
-            return Admission.OBSOLETE if is_obsolete else Admission.STORE
+            return IncomingRecordDecision.OBSOLETE if is_obsolete else IncomingRecordDecision.STORE
         if lifetime.family is EXPIRING and (
             lifetime.expires_or_purge_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
         ):
-            return Admission.OBSOLETE
+            return IncomingRecordDecision.OBSOLETE
         if (
             not vouched
             and lifetime.created_at_ms <= self.maybe_purged_before_ms
             and lifetime.created_at_ms
-            <= self._purge_states[partition].newest_deleted_ms + self.clock_skew_max_ms
+            <= self._purge_states[partition].newest_purged_deletion_ms + self.clock_skew_max_ms
         ):
             # If this node has just timestamped the document, this is the first sign of a backward
             # clock jump.
             self._clock_guard.wall_ms()
-            return Admission.MAYBE_PURGED
-        return Admission.STORE
+            return IncomingRecordDecision.MAYBE_PURGED
+        return IncomingRecordDecision.STORE
 
     def may_be_purged(self, partition: int, lifetime: Lifetime) -> bool:
         """Return whether a document may have been deleted and purged on the other replicas.
 
         Call this for a document that the other replicas do not have.
         """
-        if self.admit(partition, lifetime, vouched=False) is Admission.MAYBE_PURGED:
+        if (
+            self.classify_incoming_record(partition, lifetime, vouched=False)
+            is IncomingRecordDecision.MAYBE_PURGED
+        ):
             return True
         # A document that was timestamped by a fast clock can be deleted before its creation time.
-        has_purged = bool(self._purge_states[partition].purged_up_to)
+        has_purged = bool(self._purge_states[partition].purged_up_to_bucket)
         is_live = lifetime.family is not DELETED
         return has_purged and is_live and self._clock_guard.is_future(lifetime.created_at_ms)
 
@@ -198,7 +210,7 @@ class Lifecycle:
         if earlier.create is None or earlier.tombstone is not None or later.create is None:
             return False
         expires_at_ms = earlier.create.expires_at_ms
-        if expires_at_ms == NEVER_MS or later.create.created_at_ms < expires_at_ms:
+        if expires_at_ms == NEVER_EXPIRES_MS or later.create.created_at_ms < expires_at_ms:
             return False
         return expires_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
 
@@ -208,7 +220,7 @@ class Lifecycle:
         That is the end of its TTL or of its recovery window, whichever comes first (rule 10).
         """
         ends = []
-        if record.create is not None and record.create.expires_at_ms != NEVER_MS:
+        if record.create is not None and record.create.expires_at_ms != NEVER_EXPIRES_MS:
             ends.append(record.create.expires_at_ms)
         if record.tombstone is not None and self.recovery_window_ms is not None:
             ends.append(record.tombstone.deleted_at_ms + self.recovery_window_ms)
@@ -224,11 +236,11 @@ class Lifecycle:
         time of the delete.
         """
         ends_ms = self.content_expiry_ms(Record(create, tombstone))
-        if ends_ms is not None and ends_ms <= self._clock_guard.latest_possible_ms():
+        if ends_ms is not None and ends_ms <= self._clock_guard.latest_possible_now_ms():
             return max(ends_ms, tombstone.deleted_at_ms)
         return tombstone.deleted_at_ms
 
-    def vote_cutoff_ms(self, lifetime: Lifetime) -> int:
+    def earliest_key_reuse_time_ms(self, lifetime: Lifetime) -> int:
         """Return the earliest time at which a document's idempotency key can have been reused.
 
         Replicas vote on which request body wins a key. When the document that ``lifetime``
@@ -249,12 +261,15 @@ class Lifecycle:
         that document is either still live, or was deleted and still has its tombstone.
         """
         state = self._purge_states[partition]
-        return not state.purged_up_to or state.newest_deleted_ms + self.clock_skew_max_ms < alive_ms
+        return (
+            not state.purged_up_to_bucket
+            or state.newest_purged_deletion_ms + self.clock_skew_max_ms < alive_ms
+        )
 
     def is_tombstone_in_purged_bucket(self, partition: int, deleted: Record) -> bool:
         assert deleted.tombstone is not None
         bucket = deleted.tombstone.purge_at_ms // self.bucket_ms
-        return bucket < self._purge_states[partition].purged_up_to
+        return bucket < self._purge_states[partition].purged_up_to_bucket
 
     def resolve_late_tombstone(self, partition: int, alive: Record, merged: Record) -> Record:
         """Return the record to store when a tombstone arrives for the live record ``alive``.
@@ -266,10 +281,10 @@ class Lifecycle:
         assert alive.create is not None
         assert merged.tombstone is not None
         tombstone = merged.tombstone
-        promised = self._purge_states[partition].promised_up_to
+        promised = self._purge_states[partition].purge_agreed_up_to_bucket
         if tombstone.purge_at_ms // self.bucket_ms >= promised:
             return merged
-        now_ms = self._clock_guard.latest_possible_ms()
+        now_ms = self._clock_guard.latest_possible_now_ms()
         if tombstone.deleted_at_ms + self.clock_skew_max_ms < alive.create.created_at_ms:
             return alive
         if self._clock_guard.is_wrong:
@@ -283,18 +298,18 @@ class Lifecycle:
 
         Anti-entropy compares this bucket and later ones.
         """
-        return time_bucket_of(self._clock_guard.certainly_passed_ms(), self.bucket_ms)
+        return time_bucket_of(self._clock_guard.earliest_possible_now_ms(), self.bucket_ms)
 
     def first_retained_ttl_bucket(self) -> int:
         """Return the oldest time bucket of records with a TTL that must still be kept on disk.
 
         Earlier buckets have expired on every node's clock, so their records may be removed.
         """
-        return time_bucket_of(self.passed_on_all_clocks_ms(), self.bucket_ms)
+        return time_bucket_of(self.time_passed_on_all_clocks_ms(), self.bucket_ms)
 
-    def passed_on_all_clocks_ms(self) -> int:
+    def time_passed_on_all_clocks_ms(self) -> int:
         """Return a time that every node's clock has passed."""
-        return self._clock_guard.certainly_passed_ms() - self.clock_skew_max_ms
+        return self._clock_guard.earliest_possible_now_ms() - self.clock_skew_max_ms
 
     def is_future_bucket(self, bucket: int) -> bool:
         """Return whether a time bucket is so far ahead that no correct clock has reached it."""
@@ -305,10 +320,12 @@ class Lifecycle:
 
         Such times are left behind by clocks that were ahead.
         """
-        if not self.is_future_bucket(max(state.purged_up_to, state.promised_up_to)):
+        if not self.is_future_bucket(
+            max(state.purged_up_to_bucket, state.purge_agreed_up_to_bucket)
+        ):
             return state
         now_ms = self._clock_guard.wall_ms()
-        bucket, newest_deleted_ms = state.purged_up_to, state.newest_deleted_ms
+        bucket, newest_deleted_ms = state.purged_up_to_bucket, state.newest_purged_deletion_ms
         if newest_deleted_ms > now_ms and self.is_future_bucket(bucket):
             # The delete itself has a future timestamp, so the replicas share no past time. New
             # documents must not count as possibly purged.
@@ -323,12 +340,12 @@ class Lifecycle:
 
     def purged_partitions(self) -> list[tuple[int, PurgeState]]:
         """Return (partition, state) for each partition that has had a tombstone purge."""
-        return [entry for entry in enumerate(self._purge_states) if entry[1].purged_up_to]
+        return [entry for entry in enumerate(self._purge_states) if entry[1].purged_up_to_bucket]
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
         before, self._purge_states[partition] = self._purge_states[partition], state
         changed = [state]
-        if state.promised_up_to < before.promised_up_to:
+        if state.purge_agreed_up_to_bucket < before.purge_agreed_up_to_bucket:
             # The state was rewound, so recompute the maxima.
             changed, self.max_agreed_purge_bucket, self.maybe_purged_before_ms = (
                 self._purge_states,
@@ -336,9 +353,11 @@ class Lifecycle:
                 -1,
             )
         for current in changed:
-            self.max_agreed_purge_bucket = max(self.max_agreed_purge_bucket, current.promised_up_to)
-            if current.purged_up_to:
-                maybe_purged_before_ms = current.newest_deleted_ms + self.clock_skew_max_ms
+            self.max_agreed_purge_bucket = max(
+                self.max_agreed_purge_bucket, current.purge_agreed_up_to_bucket
+            )
+            if current.purged_up_to_bucket:
+                maybe_purged_before_ms = current.newest_purged_deletion_ms + self.clock_skew_max_ms
                 self.maybe_purged_before_ms = max(
                     self.maybe_purged_before_ms, maybe_purged_before_ms
                 )

@@ -36,14 +36,14 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import CorruptRecord
-from kvnode.ports import PAGE_BYTES, Clock, SalvageResult
-from kvnode.replica.residue import Residue
+from kvnode.ports import SCAN_PAGE_BYTES, Clock, CorruptionTolerantScanResult
+from kvnode.replica.residue import PendingErasureRanges
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     OUTBOX_CURSOR_PREFIX,
     OUTBOX_PREFIX,
     REGION_REPAIR_PREFIX,
-    number_in_key,
+    number_after_key_prefix,
     outbox_cursor_key,
     outbox_key,
     parse_pending_repair_key,
@@ -59,12 +59,12 @@ ENTRY_ROW: Final = RowFormat(">QQ16s")
 #: A cursor: sequence, cumulative_bytes, sent_watermark_ms.
 CURSOR_ROW: Final = RowFormat(">QQQ")
 #: A pending repair: since_ms.
-_REPAIR_ROW: Final = RowFormat(">Q")
+_PENDING_REPAIR_ROW: Final = RowFormat(">Q")
 _ENTRY_KEY_BYTES: Final = 9
 #: The limit on entries that one call of ``Outbox.trim`` deletes.
 _DELETES_PER_TRIM_MAX: Final = 4096
 #: The limit on entries that one call of ``Outbox.read`` returns.
-_READ_ROWS_MAX: Final = 1024
+_ENTRIES_PER_READ_MAX: Final = 1024
 _ENTRIES_PER_SCAN_PAGE: Final = 256
 _SEQUENCE_MAX: Final = 1 << 62
 
@@ -99,11 +99,11 @@ class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
 
     region: str
     #: The epoch of the layout whose members are covered.
-    epoch: int
+    layout_epoch: int
     #: When it was computed, by the clock of one of the members.
     computed_at_ms: int
     #: All writes that the members coordinated before this time have been replicated.
-    until_ms: int
+    replicated_until_ms: int
     #: The member with the lowest watermark.
     slowest_node: NodeId
 
@@ -114,9 +114,9 @@ class PendingRegionRepair(msgspec.Struct, frozen=True):
     region: str
     partition: int
     #: The region may lack writes from this time on.
-    since_ms: int
+    writes_missing_since_ms: int
     #: A per-process serial number. It changes if more entries are lost before the repair completes.
-    number: int
+    serial_number: int
 
 
 class Outbox:
@@ -128,7 +128,7 @@ class Outbox:
     def __init__(
         self,
         engine: Engine,
-        residue: Residue,
+        residue: PendingErasureRanges,
         clock: Clock,
         regions: Sequence[str],
         partitions: int,
@@ -186,15 +186,15 @@ class Outbox:
 
     def read(self, after: int, size_bytes: int) -> list[OutboxEntry]:
         """Return roughly ``size_bytes`` of durable entries after the sequence number ``after``."""
-        limit = max(1, min(_READ_ROWS_MAX, size_bytes // ENTRY_ROW.size))
+        limit = max(1, min(_ENTRIES_PER_READ_MAX, size_bytes // ENTRY_ROW.size))
         start, stop = outbox_key(after + 1), prefix_end_key(OUTBOX_PREFIX)
-        found = self._engine.salvage(start, stop, limit, PAGE_BYTES)
-        if found.gaps:
-            self.abandon_log()
+        found = self._engine.scan_skipping_corruption(start, stop, limit, SCAN_PAGE_BYTES)
+        if found.lost_key_ranges:
+            self.skip_all_entries_and_repair()
             return []
-        return [_decode_entry(key, value) for key, value in found.pairs]
+        return [_decode_entry(key, value) for key, value in found.key_value_pairs]
 
-    def pages_with_records(self) -> Iterator[list[OutboxEntry]]:
+    def pages_of_entries_with_records(self) -> Iterator[list[OutboxEntry]]:
         """Yield pages of the entries that contain a record, not just an id. A page may be empty."""
         after, last = self._last_deleted_sequence, self._last_sequence_with_record
         while after < last and (
@@ -211,7 +211,7 @@ class Outbox:
         if entry.sequence > self._last_deleted_sequence:
             head = ENTRY_ROW.pack(entry.cumulative_bytes, entry.appended_at_ms, entry.document_id)
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
-            self._residue.mark(OUTBOX_PREFIX)
+            self._residue.mark_range_for_rewrite(OUTBOX_PREFIX)
 
     def oldest_entries(self, size_bytes: int) -> list[OutboxEntry]:
         return self.read(self._last_deleted_sequence, size_bytes)
@@ -232,7 +232,7 @@ class Outbox:
             self._last_deleted_sequence + _DELETES_PER_TRIM_MAX,
         )
         if self._last_deleted_sequence < min(last, self._last_sequence_with_record):
-            self._residue.mark(OUTBOX_PREFIX)
+            self._residue.mark_range_for_rewrite(OUTBOX_PREFIX)
         while self._last_deleted_sequence < last:
             self._last_deleted_sequence += 1
             self._engine.delete(outbox_key(self._last_deleted_sequence))
@@ -248,15 +248,15 @@ class Outbox:
         return self.backlog_bytes(region) / max(self._bytes_max, 1)
 
     @property
-    def held_bytes(self) -> int:
+    def largest_backlog_bytes(self) -> int:
         """The size of the entries that the slowest region has yet to receive."""
         return max(map(self.backlog_bytes, self.regions), default=0)
 
     @property
     def exceeds_size_limit(self) -> bool:
-        return self.held_bytes > self._bytes_max
+        return self.largest_backlog_bytes > self._bytes_max
 
-    def drop(self, entries: Sequence[OutboxEntry]) -> None:
+    def drop_entries_and_schedule_repair(self, entries: Sequence[OutboxEntry]) -> None:
         """Discard the oldest entries, and schedule repairs for the regions that lack them."""
         for region in self.regions:
             for entry in entries:
@@ -273,13 +273,13 @@ class Outbox:
         """
         self._last_repair_number += 1
         before = self._pending_repairs[region].get(partition)
-        since_ms = min(since_ms, before.since_ms) if before is not None else since_ms
+        since_ms = min(since_ms, before.writes_missing_since_ms) if before is not None else since_ms
         repair = PendingRegionRepair(region, partition, since_ms, self._last_repair_number)
         self._pending_repairs[region][partition] = repair
-        if before is None or since_ms != before.since_ms:
+        if before is None or since_ms != before.writes_missing_since_ms:
             self._engine.put(
                 pending_repair_key(region, partition, REGION_REPAIR_PREFIX),
-                _REPAIR_ROW.pack(since_ms),
+                _PENDING_REPAIR_ROW.pack(since_ms),
             )
 
     def schedule_full_repair(self) -> None:
@@ -291,7 +291,7 @@ class Outbox:
         for partition in range(self._partitions):
             self.schedule_repair(region, partition, since_ms)
 
-    def abandon_log(self) -> None:
+    def skip_all_entries_and_repair(self) -> None:
         """Skip all entries of an unreadable outbox, and schedule a repair of all partitions."""
         self.schedule_full_repair()
         for region in self.regions:
@@ -333,7 +333,7 @@ class Outbox:
         """Return the time up to which a region has received all of this node's writes."""
         oldest_ms = self._oldest_unsent_ms(region)
         repairs = self._pending_repairs[region].values()
-        return min([oldest_ms, *(repair.since_ms for repair in repairs)])
+        return min([oldest_ms, *(repair.writes_missing_since_ms for repair in repairs)])
 
     def publish_watermark(self, region: str) -> int:
         """Store and return the time up to which a region has received all of this node's writes.
@@ -355,7 +355,7 @@ class Outbox:
         sequence = self.cursors[region].sequence + 1
         if sequence <= self.last_sequence:
             try:
-                value = self._engine.latest(outbox_key(sequence))
+                value = self._engine.get_including_uncommitted(outbox_key(sequence))
             except CorruptRecord:
                 value = None
             if value is not None:
@@ -365,7 +365,7 @@ class Outbox:
                     and oldest_ms <= self._last_timestamp_ms
                 )
                 return oldest_ms if is_reliable else 0
-            self.abandon_log()
+            self.skip_all_entries_and_repair()
         return self._now_ms()
 
     def reset_future_timestamps(self, limit_ms: int) -> None:
@@ -411,7 +411,7 @@ class Outbox:
         for key, value in scan_prefix(self._engine, REGION_REPAIR_PREFIX):
             region, partition = parse_pending_repair_key(key)
             if region in self._pending_repairs:
-                self.schedule_repair(region, partition, *_REPAIR_ROW.unpack(value))
+                self.schedule_repair(region, partition, *_PENDING_REPAIR_ROW.unpack(value))
         for region in self.regions:
             if region not in known:
                 self._move_cursor_to_end(region)
@@ -430,25 +430,32 @@ class Outbox:
         while high - low > 1:
             middle = (low + high) // 2
             found = self._first_entry_at_or_after(middle)
-            low, high = (middle, high) if found.pairs or found.gaps else (low, middle)
+            low, high = (
+                (middle, high) if found.key_value_pairs or found.lost_key_ranges else (low, middle)
+            )
         self.last_sequence, self._cumulative_bytes = low, newest.cumulative_bytes
         self._last_sequence_with_record = low
-        held = [number_in_key(key) - 1 for key, _ in self._first_entry_at_or_after(0).pairs]
+        held = [
+            number_after_key_prefix(key) - 1
+            for key, _ in self._first_entry_at_or_after(0).key_value_pairs
+        ]
         self._last_deleted_sequence = min([low, *held, *(cursor.sequence for cursor in known)])
         found = self._first_entry_at_or_after(low)
-        if found.pairs:
-            entry = _decode_entry(*found.pairs[0])
+        if found.key_value_pairs:
+            entry = _decode_entry(*found.key_value_pairs[0])
             self._cumulative_bytes = entry.cumulative_bytes
             self._last_timestamp_ms = max(self._last_timestamp_ms, entry.appended_at_ms)
-        elif found.gaps:
-            self.abandon_log()
+        elif found.lost_key_ranges:
+            self.skip_all_entries_and_repair()
 
-    def _first_entry_at_or_after(self, sequence: int) -> SalvageResult:
+    def _first_entry_at_or_after(self, sequence: int) -> CorruptionTolerantScanResult:
         """Scan the disk for the first entry at or after a sequence number.
 
         The result has at most one row, and lists any unreadable key ranges that were skipped.
         """
-        return self._engine.salvage(outbox_key(sequence), prefix_end_key(OUTBOX_PREFIX), 1)
+        return self._engine.scan_skipping_corruption(
+            outbox_key(sequence), prefix_end_key(OUTBOX_PREFIX), 1
+        )
 
     def _put_cursor(self, region: str) -> None:
         cursor = self.cursors[region]
@@ -460,5 +467,9 @@ def _decode_entry(key: bytes, value: bytes) -> OutboxEntry:
     cumulative_bytes, appended_at_ms, document_id = ENTRY_ROW.unpack_from(value)
     record = value[ENTRY_ROW.size :] or None
     return OutboxEntry(
-        number_in_key(key), cumulative_bytes, appended_at_ms, DocumentId(document_id), record
+        number_after_key_prefix(key),
+        cumulative_bytes,
+        appended_at_ms,
+        DocumentId(document_id),
+        record,
     )

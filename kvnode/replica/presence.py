@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Final
 from kvnode.native import core
 
 #: The number of ids in a generation. At full speed that lasts several seconds, and takes 5 MiB.
-IDS_PER_GENERATION: Final = 65_536
+RECENT_IDS_PER_SET_MAX: Final = 65_536
 #: The capacity of the first Bloom filter. Each further filter is twice as large.
 FIRST_BLOOM_FILTER_CAPACITY: Final = 65_536
 _TIME_ORDERED_UUID_VERSION: Final = 7
@@ -45,19 +45,20 @@ _MAX_ID_SUFFIX: Final = b"\xff" * 10
 #: This gives a full filter a false positive rate of 1 in 200.
 _BITS_PER_ID: Final = 16
 _WORD_BITS: Final = 64
-_BITS_PER_PATTERN: Final = 5
+_BLOOM_BITS_SET_PER_ID: Final = 5
 #: The precomputed bit patterns that an id can set in its word. Part of the id selects one.
 _BLOOM_BIT_PATTERNS: Final = tuple(
     sum({1 << byte % _WORD_BITS for byte in bits})
     for bits in zip(
-        *[iter(shake_128(b"").digest(4096 * _BITS_PER_PATTERN))] * _BITS_PER_PATTERN, strict=True
+        *[iter(shake_128(b"").digest(4096 * _BLOOM_BITS_SET_PER_ID))] * _BLOOM_BITS_SET_PER_ID,
+        strict=True,
     )
 )
 #: The position of the id's bits that select the pattern, above those that select the word.
-_PATTERN_BIT_OFFSET: Final = 40
+_BLOOM_PATTERN_INDEX_SHIFT: Final = 40
 
 
-class _Presence:
+class _StoredIdFilter:
     """An in-memory filter that can prove that a document id is not in the database.
 
     Args:
@@ -68,7 +69,7 @@ class _Presence:
         self,
         newest_ms: int,
         *,
-        generation_ids: int = IDS_PER_GENERATION,
+        generation_ids: int = RECENT_IDS_PER_SET_MAX,
         filter_ids: int = FIRST_BLOOM_FILTER_CAPACITY,
     ) -> None:
         self._ids_per_generation = generation_ids
@@ -136,9 +137,9 @@ class _Presence:
         self._newest_id = max(self._newest_id, document_id)
         self._new_generation.add(document_id)
         if len(self._new_generation) >= self._ids_per_generation:
-            self._rotate_id_generations()
+            self._rotate_recent_id_sets()
 
-    def _rotate_id_generations(self) -> None:
+    def _rotate_recent_id_sets(self) -> None:
         newest = max(self._old_generation, default=self._max_id_needing_lookup)
         if newest > self._last_plausible_id:
             for document_id in sorted(self._old_generation):
@@ -192,17 +193,17 @@ class _BloomFilter:
     def add(self, document_id: bytes) -> None:
         hashed = int.from_bytes(document_id[9:], "big")
         self._words[hashed & self._word_index_mask] |= _BLOOM_BIT_PATTERNS[
-            hashed >> _PATTERN_BIT_OFFSET & 4095
+            hashed >> _BLOOM_PATTERN_INDEX_SHIFT & 4095
         ]
         self.free_capacity -= 1
 
     def may_contain(self, document_id: bytes) -> bool:
         hashed = int.from_bytes(document_id[9:], "big")
-        pattern = _BLOOM_BIT_PATTERNS[hashed >> _PATTERN_BIT_OFFSET & 4095]
+        pattern = _BLOOM_BIT_PATTERNS[hashed >> _BLOOM_PATTERN_INDEX_SHIFT & 4095]
         return self._words[hashed & self._word_index_mask] & pattern == pattern
 
 
 if TYPE_CHECKING:
-    Presence = _Presence
+    Presence = _StoredIdFilter
 else:
-    Presence = _Presence if core is None else core.Presence
+    Presence = _StoredIdFilter if core is None else core.Presence

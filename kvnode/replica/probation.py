@@ -12,10 +12,15 @@ no vote in takes until ``kvnode.services.repair.probation`` ends it.
 
 from kvnode.ports import Clock
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import PROBATION_PREFIX, number_in_key, probation_key, scan_prefix
+from kvnode.storage.keys import (
+    TAKE_VOTING_PROBATION_PREFIX,
+    number_after_key_prefix,
+    scan_prefix,
+    take_voting_probation_key,
+)
 
 
-class Probation:
+class TakeVotingProbation:
     """The partitions in which this replica may not vote on takes (read-once requests).
 
     The set is stored on disk.
@@ -25,7 +30,7 @@ class Probation:
         self._engine = engine
         self._clock = clock
         #: The start of each partition's probation, or of this process if that is later, as a
-        #: reading of ``Clock.elapsed_s``.
+        #: reading of ``Clock.monotonic_with_suspend_s``.
         self.started_at_s: dict[int, float] = {}
 
     def __contains__(self, partition: int) -> bool:
@@ -37,15 +42,15 @@ class Probation:
         If the partition is already on probation, its probation restarts.
         """
         if partition not in self.started_at_s:
-            self._engine.put(probation_key(partition), b"")
-        self.started_at_s[partition] = self._clock.elapsed_s()
+            self._engine.put(take_voting_probation_key(partition), b"")
+        self.started_at_s[partition] = self._clock.monotonic_with_suspend_s()
 
     def end(self, partition: int) -> None:
         """Allow this replica to vote on takes (read-once requests) in a partition again."""
         del self.started_at_s[partition]
-        self._engine.delete(probation_key(partition))
+        self._engine.delete(take_voting_probation_key(partition))
 
     def restore(self) -> None:
         """Load the partitions that are on probation from the database."""
-        for key, _ in scan_prefix(self._engine, PROBATION_PREFIX):
-            self.started_at_s[number_in_key(key)] = self._clock.elapsed_s()
+        for key, _ in scan_prefix(self._engine, TAKE_VOTING_PROBATION_PREFIX):
+            self.started_at_s[number_after_key_prefix(key)] = self._clock.monotonic_with_suspend_s()

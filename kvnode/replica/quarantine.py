@@ -14,8 +14,8 @@ from typing import Final, Literal
 import msgspec
 
 from kvnode.errors import CorruptBlock
-from kvnode.ports import PAGE_BYTES, Clock
-from kvnode.replica.residue import Residue
+from kvnode.ports import SCAN_PAGE_BYTES, Clock
+from kvnode.replica.residue import PendingErasureRanges
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_key, quarantine_key
 from kvnode.storage.rows import RowFormat
@@ -44,13 +44,13 @@ class QuarantinedCopy(msgspec.Struct, frozen=True):
     document_id: DocumentId
     quarantined_at_ms: int
     state: QuarantineState
-    encoded: bytes
+    encoded_record: bytes
 
 
 class Quarantine:
     """The durable store of quarantined copies."""
 
-    def __init__(self, engine: Engine, residue: Residue, clock: Clock) -> None:
+    def __init__(self, engine: Engine, residue: PendingErasureRanges, clock: Clock) -> None:
         self._engine = engine
         self._residue = residue
         self._clock = clock
@@ -70,20 +70,22 @@ class Quarantine:
 
         The write joins the current batch.
         """
-        if self._engine.latest(quarantine_key(document_id)) is None:
+        if self._engine.get_including_uncommitted(quarantine_key(document_id)) is None:
             self._put(document_id, self._clock.wall_ms(), QuarantineState.AWAITING_CHECK, encoded)
             self.counts[QuarantineState.AWAITING_CHECK] += 1
 
     def copies(self, after: bytes, limit: int) -> list[QuarantinedCopy]:
         """Return a page of quarantined copies after the id ``after``; empty at the end."""
         start = quarantine_key(after) + b"\x00" if after else QUARANTINE_PREFIX
-        found, _ = self._engine.salvage(start, prefix_end_key(QUARANTINE_PREFIX), limit, PAGE_BYTES)
+        found, _ = self._engine.scan_skipping_corruption(
+            start, prefix_end_key(QUARANTINE_PREFIX), limit, SCAN_PAGE_BYTES
+        )
         return [QuarantinedCopy(document_id_of(key), *_decode_copy(value)) for key, value in found]
 
     def state_of(self, document_id: bytes) -> Literal["asked", "orphan"] | None:
         """Return the state of a document's quarantined copy, or None if none can be read."""
         key = quarantine_key(document_id)
-        found, _ = self._engine.salvage(key, key + b"\x00", 1)
+        found, _ = self._engine.scan_skipping_corruption(key, key + b"\x00", 1)
         if not found:
             return None
         _, state, _ = _decode_copy(found[0][1])
@@ -92,19 +94,22 @@ class Quarantine:
     def mark_orphan(self, copy: QuarantinedCopy) -> None:
         if self.remove(copy):
             self._put(
-                copy.document_id, copy.quarantined_at_ms, QuarantineState.ORPHAN, copy.encoded
+                copy.document_id,
+                copy.quarantined_at_ms,
+                QuarantineState.ORPHAN,
+                copy.encoded_record,
             )
             self.counts[QuarantineState.ORPHAN] += 1
 
     def remove(self, copy: QuarantinedCopy) -> bool:
         """Delete a copy from the quarantine. Returns False if it was already gone."""
         key = quarantine_key(copy.document_id)
-        value = self._engine.latest(key)
+        value = self._engine.get_including_uncommitted(key)
         if value is None:
             return False
         _, state, _ = _decode_copy(value)
         self._engine.delete(key)
-        self._residue.mark(QUARANTINE_PREFIX)
+        self._residue.mark_range_for_rewrite(QUARANTINE_PREFIX)
         self.counts[state] -= 1
         return True
 

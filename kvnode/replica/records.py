@@ -21,38 +21,38 @@ from typing import Final, cast
 from kvnode.codec import DELETED, EXPIRING, LASTING, Lifetime, decode_verified, lifetime_of, verify
 from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.native import core
-from kvnode.ports import PAGE_BYTES, is_last_page
-from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of
+from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
+from kvnode.replica.hashtree import HashForest, LeafRange, MerkleLeafStore, digest_of
 from kvnode.replica.presence import Presence
-from kvnode.replica.residue import Residue
+from kvnode.replica.residue import PendingErasureRanges
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
     EXPIRY_INDEX_PREFIX,
-    LEAF_CHANGES_PREFIX,
-    LEAF_SNAPSHOT_PREFIX,
+    MERKLE_LEAF_CHANGES_PREFIX,
+    MERKLE_LEAF_SNAPSHOT_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
-    Bucket,
+    TimeBucket,
     bucket_digest_key,
     document_id_of,
     expiry_index_key,
     expiry_index_prefix,
-    first_key_of_leaf,
+    first_key_of_merkle_leaf,
     parse_bucket_digest_key,
     partition_range,
     prefix_end_key,
     record_key,
-    salvage_prefix,
+    scan_prefix_skipping_corruption,
 )
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import DocumentId, partition_of
 
 #: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
 #: and bucket_ms.
-_TOTALS_ROW: Final = RowFormat(">QQQQQ")
+_RECORD_TOTALS_ROW: Final = RowFormat(">QQQQQ")
 #: The value of an expiry index entry: the record's ``deleted_at_ms``.
-_EXPIRY_INDEX_VALUE: Final = struct.Struct(">Q")
+_EXPIRY_INDEX_VALUE_FORMAT: Final = struct.Struct(">Q")
 
 
 class RecordStore:
@@ -62,7 +62,9 @@ class RecordStore:
         bucket_ms: The duration of a time bucket (``kvnode.codec``).
     """
 
-    def __init__(self, engine: Engine, residue: Residue, partitions: int, bucket_ms: int) -> None:
+    def __init__(
+        self, engine: Engine, residue: PendingErasureRanges, partitions: int, bucket_ms: int
+    ) -> None:
         self._engine = engine
         self._residue = residue
         self.forest = HashForest(partitions, bucket_ms)
@@ -78,7 +80,7 @@ class RecordStore:
         #: Whether the stored ids are being scanned again, because an id with a future timestamp
         #: makes ``_id_filter`` require a disk lookup for every new id.
         self._is_rescanning_future_ids = False
-        self._leaf_log = LeafLog(engine)
+        self._leaf_log = MerkleLeafStore(engine)
         #: The number of records that the current batch changes.
         self._changed_record_count = 0
         engine.set_before_commit_hook(self._write_batch_metadata)
@@ -94,14 +96,14 @@ class RecordStore:
             return None
         return self._engine.get(record_key(document_id))
 
-    def get_latest(self, document_id: bytes) -> bytes | None:
+    def get_including_uncommitted(self, document_id: bytes) -> bytes | None:
         """Return a document's record, including uncommitted changes, or None if there is none.
 
         Raises CorruptRecord if the record is unreadable.
         """
         if self._id_filter.surely_absent(document_id):
             return None
-        return self._engine.latest(record_key(document_id))
+        return self._engine.get_including_uncommitted(record_key(document_id))
 
     def merge_fast_path(
         self,
@@ -139,7 +141,7 @@ class RecordStore:
             created_after_ms,
             self._id_filter,
             is_verified,
-            self.get_latest,
+            self.get_including_uncommitted,
             self.forest.bucket_ms,
             first_bucket,
             first_retained_ttl_bucket,
@@ -148,20 +150,23 @@ class RecordStore:
             self._changed_record_count += len(rows)
             self.count += len(rows) - len(deleted)
             self.deleted_count += len(deleted)
-            self.forest.toggle_records_without_expiry(rows)
+            self.forest.add_or_remove_non_expiring_records(rows)
             for partition, number, digest in deleted:
-                self.forest.xor_into_bucket_digest(Bucket(DELETED, partition, number), digest)
+                self.forest.xor_into_bucket_digest(TimeBucket(DELETED, partition, number), digest)
             for partition, number, digest, count in expiring:
                 self._changed_record_count += count
                 self.count += count
-                self.forest.xor_into_bucket_digest(Bucket(EXPIRING, partition, number), digest)
+                self.forest.xor_into_bucket_digest(TimeBucket(EXPIRING, partition, number), digest)
             self._engine.put_all(changes)
         return cast("Sequence[int]", others)
 
     def put(
         self, document_id: bytes, encoded: bytes, lifetime: Lifetime, before: bytes | None
     ) -> None:
-        """Store a record. ``before`` must be the record that it replaces, from ``get_latest``."""
+        """Store a record.
+
+        ``before`` must be the record that it replaces, from ``get_including_uncommitted``.
+        """
         self._changed_record_count += 1
         if before is None:
             self._id_filter.add(document_id)
@@ -179,11 +184,11 @@ class RecordStore:
         are still correct. Otherwise the background scrub corrects them later.
         """
         self._changed_record_count += 1
-        self._residue.mark_record(document_id)
+        self._residue.mark_record_for_rewrite(document_id)
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
         bucket = None if lasting else self.forest.bucket_of(document_id, lifetime)
-        previous = self.find_bucket_in_index(document_id)
+        previous = self.find_bucket_in_expiry_index(document_id)
         if previous != bucket:
             if previous is not None:
                 self._remove_corrupt_from_index(document_id, previous)
@@ -202,7 +207,10 @@ class RecordStore:
         Args:
             digest: The XOR of the digests of the leaf's durable records.
         """
-        if not self._engine.is_all_durable() or self.forest.digest_of_span(Span(tail, 1)) == digest:
+        if (
+            not self._engine.is_all_durable()
+            or self.forest.digest_of_leaf_range(LeafRange(tail, 1)) == digest
+        ):
             return False
         self.forest.restore_leaf(tail, digest)
         self.forest.mark_leaf_changed(tail)
@@ -211,7 +219,7 @@ class RecordStore:
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return True
 
-    def correct_bucket_digest(self, bucket: Bucket, digest: int) -> bool:
+    def correct_bucket_digest(self, bucket: TimeBucket, digest: int) -> bool:
         """Set a time bucket's Merkle digest to ``digest``, and return whether that changed it.
 
         Nothing is changed while writes are in flight.
@@ -232,16 +240,16 @@ class RecordStore:
         self._engine.delete(record_key(document_id))
         lifetime = lifetime_of(encoded)
         if lifetime.family is LASTING:
-            self._residue.mark_record(document_id)
+            self._residue.mark_record_for_rewrite(document_id)
         elif decode_verified(encoded).create is not None:
             # Using the start of the bucket for all its records saves rewriting the mark.
             ended_ms = (
                 lifetime.expires_or_purge_at_ms
                 - lifetime.expires_or_purge_at_ms % self.forest.bucket_ms
             )
-            self._residue.mark_record(document_id, ended_ms)
+            self._residue.mark_record_for_rewrite(document_id, ended_ms)
 
-    def remove_corrupt(self, document_id: bytes, bucket: Bucket | None) -> None:
+    def remove_corrupt(self, document_id: bytes, bucket: TimeBucket | None) -> None:
         """Delete a corrupt record.
 
         The record's digest is unknown, so it stays in the Merkle tree. For a record without a TTL
@@ -256,9 +264,9 @@ class RecordStore:
         if bucket is not None:
             self._remove_corrupt_from_index(document_id, bucket)
         self._engine.delete(record_key(document_id))
-        self._residue.mark_record(document_id)
+        self._residue.mark_record_for_rewrite(document_id)
 
-    def drop_digest_history(self) -> None:
+    def delete_old_merkle_digests(self) -> None:
         """Delete the old Merkle leaf digests from disk, as they could reveal erased content.
 
         See ``kvnode.replica.residue``, rule 3.
@@ -268,11 +276,11 @@ class RecordStore:
         # A batch is committed only if it contains a change.
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
 
-    def delete_expiry_entry(self, document_id: bytes, bucket: Bucket) -> None:
+    def delete_expiry_entry(self, document_id: bytes, bucket: TimeBucket) -> None:
         """Delete an expiry index entry whose record has moved to another bucket or is gone."""
         self._engine.delete(expiry_index_key(bucket, document_id))
 
-    def _remove_corrupt_from_index(self, document_id: bytes, bucket: Bucket) -> None:
+    def _remove_corrupt_from_index(self, document_id: bytes, bucket: TimeBucket) -> None:
         """Remove a corrupt record from the expiry index.
 
         The record's digest is unknown, so it remains in the time bucket's XOR digest. If the same
@@ -290,7 +298,7 @@ class RecordStore:
             self._add_expiry_entry(document_id, lifetime)
 
     def _add_expiry_entry(self, document_id: bytes, lifetime: Lifetime) -> None:
-        deleted_at = _EXPIRY_INDEX_VALUE.pack(lifetime.deleted_at_ms)
+        deleted_at = _EXPIRY_INDEX_VALUE_FORMAT.pack(lifetime.deleted_at_ms)
         self._engine.put(self._expiry_index_key(document_id, lifetime), deleted_at)
 
     def _remove_from_indexes(self, document_id: bytes, encoded: bytes) -> None:
@@ -305,8 +313,8 @@ class RecordStore:
 
     # Many records -------------------------------------------------------------------------
 
-    def records_in_span(
-        self, span: Span, after: bytes, limit: int
+    def records_in_leaf_range(
+        self, span: LeafRange, after: bytes, limit: int
     ) -> list[tuple[DocumentId, bytes]]:
         """Return a page of the durable records under a Merkle tree node, after the id ``after``.
 
@@ -314,46 +322,58 @@ class RecordStore:
         so a short page need not be the last: check with ``is_last_page``, or read until a page is
         empty.
         """
-        start = first_key_of_leaf(span.first) if not after else record_key(after) + b"\x00"
-        stop = first_key_of_leaf(span.first + span.width)
-        page, _ = self._engine.salvage(start, stop, limit, PAGE_BYTES)
+        start = (
+            first_key_of_merkle_leaf(span.first_leaf) if not after else record_key(after) + b"\x00"
+        )
+        stop = first_key_of_merkle_leaf(span.first_leaf + span.leaf_count)
+        page, _ = self._engine.scan_skipping_corruption(start, stop, limit, SCAN_PAGE_BYTES)
         return [(document_id_of(key), encoded) for key, encoded in page]
 
-    def entries_in_bucket(
-        self, bucket: Bucket, after: bytes, limit: int
+    def expiry_entries_in_bucket(
+        self, bucket: TimeBucket, after: bytes, limit: int
     ) -> list[tuple[DocumentId, int]]:
         """Return a page of (id, deleted_at_ms) for a bucket's records, after the id ``after``."""
         prefix = expiry_index_prefix(bucket)
         start = expiry_index_key(bucket, after) + b"\x00" if after else prefix
-        page, _ = self._engine.salvage(start, prefix_end_key(prefix), limit)
-        return [(document_id_of(key), _EXPIRY_INDEX_VALUE.unpack(value)[0]) for key, value in page]
+        page, _ = self._engine.scan_skipping_corruption(start, prefix_end_key(prefix), limit)
+        return [
+            (document_id_of(key), _EXPIRY_INDEX_VALUE_FORMAT.unpack(value)[0])
+            for key, value in page
+        ]
 
-    def find_bucket_in_index(self, document_id: bytes) -> Bucket | None:
+    def find_bucket_in_expiry_index(self, document_id: bytes) -> TimeBucket | None:
         """Look up a record's bucket in the expiry index. This works for corrupt records too."""
         partition = partition_of(document_id, self.forest.partitions)
         for family in (EXPIRING, DELETED):
-            for number, _ in self.forest.buckets(family, partition, 0):
-                bucket = Bucket(family, partition, number)
+            for number, _ in self.forest.bucket_numbers_and_digests(family, partition, 0):
+                bucket = TimeBucket(family, partition, number)
                 # An unreadable entry counts as missing.
                 with contextlib.suppress(CorruptRecord):
-                    if self._engine.latest(expiry_index_key(bucket, document_id)) is not None:
+                    if (
+                        self._engine.get_including_uncommitted(
+                            expiry_index_key(bucket, document_id)
+                        )
+                        is not None
+                    ):
                         return bucket
         return None
 
     def first_page_of_partition(self, partition: int, limit: int) -> list[tuple[DocumentId, bytes]]:
         """Return some of a partition's durable records, in no particular order."""
-        return self.records_in_span(self.forest.span_of(partition), b"", limit)
+        return self.records_in_leaf_range(
+            self.forest.leaf_range_of_partition(partition), b"", limit
+        )
 
     def remove_transferred_records(self, ids: Iterable[DocumentId]) -> None:
         """Delete records that have been handed over to other nodes."""
         for document_id in ids:
-            stored = self.get_latest(document_id)
+            stored = self.get_including_uncommitted(document_id)
             if stored is None:
                 continue
             try:
                 verify(document_id, stored)
             except CorruptRecord:
-                self.remove_corrupt(document_id, self.find_bucket_in_index(document_id))
+                self.remove_corrupt(document_id, self.find_bucket_in_expiry_index(document_id))
             except UnsupportedFormat:
                 # Anti-entropy skips records of a later release, so this may be the only copy.
                 continue
@@ -385,7 +405,9 @@ class RecordStore:
         stored = self._engine.get(RECORD_TOTALS_KEY)
         if stored is None:
             return True
-        self.count, self.deleted_count, newest_ms, total, bucket_ms = _TOTALS_ROW.unpack(stored)
+        self.count, self.deleted_count, newest_ms, total, bucket_ms = _RECORD_TOTALS_ROW.unpack(
+            stored
+        )
         if bucket_ms != self.forest.bucket_ms:
             raise CannotStart(
                 f"lifecycle.purge_bucket_s is {self.forest.bucket_ms / 1000:g}, but this database "
@@ -393,10 +415,20 @@ class RecordStore:
                 "the old value"
             )
         self._id_filter = Presence(newest_ms)
-        for key, value in salvage_prefix(self._engine, BUCKET_DIGEST_PREFIX):
+        for key, value in scan_prefix_skipping_corruption(self._engine, BUCKET_DIGEST_PREFIX):
             self.forest.restore_bucket(parse_bucket_digest_key(key), int.from_bytes(value, "big"))
-        chunks = [value for _, value in salvage_prefix(self._engine, LEAF_SNAPSHOT_PREFIX)]
-        changes = [value for _, value in salvage_prefix(self._engine, LEAF_CHANGES_PREFIX)]
+        chunks = [
+            value
+            for _, value in scan_prefix_skipping_corruption(
+                self._engine, MERKLE_LEAF_SNAPSHOT_PREFIX
+            )
+        ]
+        changes = [
+            value
+            for _, value in scan_prefix_skipping_corruption(
+                self._engine, MERKLE_LEAF_CHANGES_PREFIX
+            )
+        ]
         try:
             self._leaf_log.restore(self.forest, chunks, changes)
         except CorruptBlock:
@@ -411,18 +443,18 @@ class RecordStore:
         rebuild is detected and repeated.
         """
         self.forest = HashForest(self.forest.partitions, self.forest.bucket_ms)
-        self._leaf_log = LeafLog(self._engine)
+        self._leaf_log = MerkleLeafStore(self._engine)
         self.count = self.deleted_count = 0
         for prefix in (
             BUCKET_DIGEST_PREFIX,
-            LEAF_SNAPSHOT_PREFIX,
-            LEAF_CHANGES_PREFIX,
+            MERKLE_LEAF_SNAPSHOT_PREFIX,
+            MERKLE_LEAF_CHANGES_PREFIX,
             EXPIRY_INDEX_PREFIX,
         ):
-            for key, _ in salvage_prefix(self._engine, prefix):
+            for key, _ in scan_prefix_skipping_corruption(self._engine, prefix):
                 self._engine.delete(key)
                 yield
-        for key, encoded in salvage_prefix(self._engine, RECORD_PREFIX):
+        for key, encoded in scan_prefix_skipping_corruption(self._engine, RECORD_PREFIX):
             self.count += 1
             document_id = document_id_of(key)
             # The scrub replaces corrupt records later. Records of a later release are kept.
@@ -442,7 +474,7 @@ class RecordStore:
         it. In that case this method starts a rescan of all ids to fix the filter.
 
         Returns whether a rescan was started. If so, the caller must wait until all writes are
-        durable, and then call ``scan_next_id_page``.
+        durable, and then call ``load_next_page_into_id_filter``.
         """
         if self._is_rescanning_future_ids:
             return False
@@ -454,7 +486,7 @@ class RecordStore:
             self._id_scan_position = RECORD_PREFIX
         return self._is_rescanning_future_ids
 
-    def scan_next_id_page(self, limit: int) -> bool:
+    def load_next_page_into_id_filter(self, limit: int) -> bool:
         """Add the next page of stored ids to the in-memory id filter. Returns whether more remain.
 
         If part of the disk is unreadable, its ids stay unknown, and the filter (``Presence``) is
@@ -463,7 +495,9 @@ class RecordStore:
         if self._id_scan_position is None:
             return False
         stop = prefix_end_key(RECORD_PREFIX)
-        page, gaps = self._engine.salvage(self._id_scan_position, stop, limit, PAGE_BYTES)
+        page, gaps = self._engine.scan_skipping_corruption(
+            self._id_scan_position, stop, limit, SCAN_PAGE_BYTES
+        )
         self._has_unreadable_ids = self._has_unreadable_ids or bool(gaps)
         for key, _ in page:
             self._id_filter.add_stored(document_id_of(key))
@@ -494,6 +528,6 @@ class RecordStore:
 
     def _encode_totals(self) -> bytes:
         forest, newest_ms = self.forest, self._id_filter.newest_ms
-        return _TOTALS_ROW.pack(
+        return _RECORD_TOTALS_ROW.pack(
             self.count, self.deleted_count, newest_ms, forest.total_digest, forest.bucket_ms
         )

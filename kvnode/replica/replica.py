@@ -32,7 +32,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.clocks.guard import Checkpoint, ClockGuard
+from kvnode.clocks.guard import ClockGuard, SavedClockState
 from kvnode.codec import (
     DELETED,
     EXPIRING,
@@ -50,36 +50,41 @@ from kvnode.codec import (
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
-    Fenced,
+    IdempotencyVoteNotGranted,
     NotOwner,
     Overloaded,
+    ReplicaFenced,
     StaleCopy,
     StoreError,
     UnsupportedFormat,
-    VoteNotGranted,
 )
 from kvnode.ports import Clock
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Tombstone, merge
 from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
-from kvnode.replica.conflicts import Conflict, Conflicts, without_fingerprints
+from kvnode.replica.conflicts import Conflict, IdempotencyConflictLog, without_fingerprints
 from kvnode.replica.hints import Hints
-from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState, decode_purge_state
+from kvnode.replica.lifecycle import (
+    ExpiryAndPurgePolicy,
+    IncomingRecordDecision,
+    PurgeState,
+    decode_purge_state,
+)
 from kvnode.replica.outbox import Outbox
-from kvnode.replica.probation import Probation
+from kvnode.replica.probation import TakeVotingProbation
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
-from kvnode.replica.residue import Residue
-from kvnode.replica.votes import Votes
-from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_bucket, check_time
+from kvnode.replica.residue import PendingErasureRanges
+from kvnode.replica.votes import IdempotencyKeyVotes
+from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_time, check_time_bucket_number
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     CLOCK_CHECKPOINT_KEY,
-    LEAF_SNAPSHOT_PREFIX,
+    MERKLE_LEAF_SNAPSHOT_PREFIX,
     PURGE_STATE_PREFIX,
-    Bucket,
+    TimeBucket,
     layout_key,
-    number_in_key,
+    number_after_key_prefix,
     purge_state_key,
     scan_prefix,
 )
@@ -88,7 +93,7 @@ from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
 
-#: The state that detects clock jumps across restarts (``ClockGuard.checkpoint``).
+#: The state that detects clock jumps across restarts (``ClockGuard.state_to_save``).
 _CLOCK_CHECKPOINT_ROW: Final = RowFormat(">qqQ")
 #: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
 #: small batch can write hundreds of megabytes.
@@ -107,13 +112,13 @@ class _MergeBatch(msgspec.Struct):
     id_record_pairs: list[tuple[bytes, bytes]]
     discrepancies: MergeDiscrepancies
     on_durable: MergeDoneCallback
-    sender_purged_up_to: int | None
-    deferrable: bool
+    sender_purged_up_to_bucket: int | None
+    is_commit_deferrable: bool
     is_verified: bool
     #: The total size of the records in ``discrepancies``, which must fit in one reply.
     reply_bytes: int = 0
 
-    def fit_in_reply(self, document_id: bytes, held: bytes) -> bytes | StoreError:
+    def shrink_record_to_fit_reply(self, document_id: bytes, held: bytes) -> bytes | StoreError:
         """Return what the reply to a merge should contain for the stored record ``held``.
 
         That is the whole record if it still fits, and its size is then added to ``reply_bytes``.
@@ -156,15 +161,15 @@ class Replica:
         self._owns_partition = owned
         self._partitions = partitions = settings.replication.partitions
         deadline_s = settings.lifecycle.erasure_deadline_s
-        self.residue = residue = Residue(engine, clock, partitions, deadline_s)
+        self.residue = residue = PendingErasureRanges(engine, clock, partitions, deadline_s)
         self.hints = Hints(engine, residue, clock, settings.hints, partitions, owned)
         self.clock_guard = ClockGuard(clock, settings.lifecycle)
-        self.lifecycle = Lifecycle(self.clock_guard, settings.lifecycle, partitions)
+        self.lifecycle = ExpiryAndPurgePolicy(self.clock_guard, settings.lifecycle, partitions)
         self.records = RecordStore(engine, residue, partitions, self.lifecycle.bucket_ms)
-        self._votes = Votes(engine, residue, self.clock_guard)
+        self._votes = IdempotencyKeyVotes(engine, residue, self.clock_guard)
         self.quarantine = Quarantine(engine, residue, clock)
-        self.conflicts = Conflicts(engine, residue, clock)
-        self.probation = Probation(engine, clock)
+        self.conflicts = IdempotencyConflictLog(engine, residue, clock)
+        self.probation = TakeVotingProbation(engine, clock)
         self._on_conflict = on_conflict
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
@@ -173,8 +178,8 @@ class Replica:
         self.outbox = Outbox(engine, residue, clock, regions, partitions, outbox_bytes_max)
         #: For each partition, whether it is out of service until it is rebuilt.
         self.fenced = [False] * partitions
-        #: For each partition, when its lease expires, as a reading of ``Clock.elapsed_s``
-        #: (``kvnode.services.membership.checkin``).
+        #: For each partition, when its lease expires, as a reading of
+        #: ``Clock.monotonic_with_suspend_s`` (``kvnode.services.membership.checkin``).
         self.leased_until_s = [inf] * partitions
         #: Whether the disk is too full for new documents. The node sets this.
         self.disk_low = False
@@ -184,13 +189,13 @@ class Replica:
     def owns(self, partition: int) -> bool:
         return self._owns_partition(partition)
 
-    def serves(self, partition: int) -> bool:
+    def serves_reads_for(self, partition: int) -> bool:
         """Return whether this node is a replica of a partition and may serve reads from it."""
         return self._owns_partition(partition) and self.is_readable(partition)
 
     def is_readable(self, partition: int) -> bool:
         """Return whether a partition may serve reads: its lease is valid and it is not fenced."""
-        leased = self._clock.elapsed_s() < self.leased_until_s[partition]
+        leased = self._clock.monotonic_with_suspend_s() < self.leased_until_s[partition]
         return leased and not self.fenced[partition]
 
     def get(self, document_id: bytes) -> tuple[Record, bytes] | None:
@@ -241,13 +246,15 @@ class Replica:
 
         Raises CorruptRecord.
         """
-        held_after_ms = self.clock_guard.latest_possible_ms() - self.lifecycle.retention_ms
-        hint = self.hints.merged_record(document_id, held_after_ms)
+        held_after_ms = self.clock_guard.latest_possible_now_ms() - self.lifecycle.retention_ms
+        hint = self.hints.merge_hints_for_document(document_id, held_after_ms)
         if hint is None:
             return None
         verify(document_id, hint)
-        admission = self.lifecycle.admit(partition, lifetime_of(hint), vouched=False)
-        return None if admission is Admission.MAYBE_PURGED else hint
+        admission = self.lifecycle.classify_incoming_record(
+            partition, lifetime_of(hint), vouched=False
+        )
+        return None if admission is IncomingRecordDecision.MAYBE_PURGED else hint
 
     def require_write_capacity(self) -> None:
         """Raise Overloaded if too many writes are waiting for the disk."""
@@ -290,12 +297,12 @@ class Replica:
         )
         if others:
             batch = _MergeBatch(pairs, discrepancies, done, sender_purged, deferrable, checked)
-            self._merge_step(batch, others)
+            self._merge_until_commit_is_full(batch, others)
         else:
-            self._engine.barrier(partial(done, discrepancies), deferrable=deferrable)
+            self._engine.call_when_durable(partial(done, discrepancies), deferrable=deferrable)
         return discrepancies
 
-    def _merge_step(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
+    def _merge_until_commit_is_full(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
         """Merge as much of a batch as fits in one commit, and the rest after that commit."""
         engine, discrepancies = self._engine, batch.discrepancies
         stop_bytes = engine.pending_bytes + MERGE_BYTES_PER_COMMIT_MAX
@@ -305,20 +312,22 @@ class Replica:
                 discrepancies |= dict.fromkeys(
                     rest, Overloaded("the record is waiting for a later commit")
                 )
-                engine.barrier(partial(self._resume_merge, batch, rest))
+                engine.call_when_durable(partial(self._resume_merge, batch, rest))
                 return
             document_id, encoded = batch.id_record_pairs[index]
             try:
                 if not batch.is_verified:
                     verify(document_id, encoded)
-                vouched = batch.sender_purged_up_to == self.purged_up_to(document_id)
+                vouched = batch.sender_purged_up_to_bucket == self.purged_up_to_bucket(document_id)
                 held = self.merge_verified(document_id, encoded, vouched=vouched)
             except StoreError as error:
                 discrepancies[index] = error
             else:
                 if held is not None:
-                    discrepancies[index] = batch.fit_in_reply(document_id, held)
-        engine.barrier(partial(batch.on_durable, discrepancies), deferrable=batch.deferrable)
+                    discrepancies[index] = batch.shrink_record_to_fit_reply(document_id, held)
+        engine.call_when_durable(
+            partial(batch.on_durable, discrepancies), deferrable=batch.is_commit_deferrable
+        )
 
     def _resume_merge(self, batch: _MergeBatch, positions: Sequence[int]) -> None:
         if self._engine.is_overloaded() or self._engine.is_closed:
@@ -326,7 +335,7 @@ class Replica:
             return
         for index in positions:
             del batch.discrepancies[index]
-        self._merge_step(batch, positions)
+        self._merge_until_commit_is_full(batch, positions)
 
     def _merge_fast_path(
         self, pairs: list[tuple[bytes, bytes]], *, is_verified: bool, vouched: bool
@@ -372,7 +381,7 @@ class Replica:
             NotOwner: This node does not own the document's partition.
             CorruptRecord: The stored record is corrupt, and nothing was changed. (A ``vouched``
                 record replaces the corrupt one instead.)
-            Fenced: The partition is fenced, and nothing was changed.
+            ReplicaFenced: The partition is fenced, and nothing was changed.
             DiskLow: There is no space for another document. Deletes and repairs are accepted.
             StaleCopy: The record was quarantined.
             UpgradeNotFinalized: The record needs a later format than this database has.
@@ -382,9 +391,9 @@ class Replica:
         if not self._owns_partition(partition):
             raise NotOwner("this node is not a replica of the partition")
         if self.fenced[partition] and not vouched:
-            raise Fenced("this replica is being rebuilt")
+            raise ReplicaFenced("this replica is being rebuilt")
         try:
-            stored = self.records.get_latest(document_id)
+            stored = self.records.get_including_uncommitted(document_id)
             if stored is None:
                 self._store_new_record(partition, document_id, encoded, vouched=vouched)
                 return None
@@ -395,7 +404,7 @@ class Replica:
             if not vouched:
                 raise
             self.records.replace_corrupt(document_id, encoded)
-            self._delete_vote_if_erased(document_id, encoded)
+            self._delete_key_vote_if_erased(document_id, encoded)
             self.probation.start(partition)
             return None
         theirs = decode_verified(encoded)
@@ -403,7 +412,7 @@ class Replica:
             if self.lifecycle.reuses_id_of_expired_record(theirs, ours):
                 self.records.remove(document_id, stored)
                 self._votes.delete_vote(
-                    document_id, self.lifecycle.vote_cutoff_ms(lifetime_of(stored))
+                    document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(stored))
                 )
                 self._store_new_record(partition, document_id, encoded, vouched=vouched)
                 return None
@@ -425,14 +434,14 @@ class Replica:
             dropped_ms = None
             if merged.create is None and merged.tombstone is not None:
                 dropped_ms = self.lifecycle.estimate_erasure_time_ms(ours.create, merged.tombstone)
-            self.residue.mark_record(document_id, dropped_ms)
-        self._delete_vote_if_erased(document_id, held)
+            self.residue.mark_record_for_rewrite(document_id, dropped_ms)
+        self._delete_key_vote_if_erased(document_id, held)
         return held
 
-    def _delete_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
+    def _delete_key_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
         if is_erased(encoded):
             self._votes.delete_vote(
-                document_id, self.lifecycle.vote_cutoff_ms(lifetime_of(encoded))
+                document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
             )
 
     def _merge_records(
@@ -470,11 +479,11 @@ class Replica:
         lifetime = lifetime_of(encoded)
         if self.disk_low and not vouched and lifetime.family is not DELETED:
             raise DiskLow("this replica's free space is below storage.disk_low_bytes")
-        admission = self.lifecycle.admit(partition, lifetime, vouched=vouched)
-        if admission is Admission.STORE:
+        admission = self.lifecycle.classify_incoming_record(partition, lifetime, vouched=vouched)
+        if admission is IncomingRecordDecision.STORE:
             self.records.put(document_id, encoded, lifetime, None)
-            self._delete_vote_if_erased(document_id, encoded)
-        elif admission is Admission.MAYBE_PURGED:
+            self._delete_key_vote_if_erased(document_id, encoded)
+        elif admission is IncomingRecordDecision.MAYBE_PURGED:
             self.quarantine.add(document_id, encoded)
             raise StaleCopy(
                 "this copy of the document is so old that the document may have been deleted and "
@@ -482,7 +491,9 @@ class Replica:
             )
         else:
             # This replica may have voted on the document and then missed the write.
-            self._votes.delete_vote(document_id, self.lifecycle.vote_cutoff_ms(lifetime))
+            self._votes.delete_vote(
+                document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime)
+            )
 
     def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
         """Erase a document for an operator, even if this node does not serve its partition.
@@ -494,7 +505,7 @@ class Replica:
         encoded = encode(document_id, Record(tombstone=tombstone))
         is_owner = self._owns_partition(partition_of(document_id, self._partitions))
         had_vote = self._votes.delete_vote(
-            document_id, self.lifecycle.vote_cutoff_ms(lifetime_of(encoded))
+            document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
         )
         try:
             had_content = self.erase_stored_record(document_id, tombstone)
@@ -502,7 +513,7 @@ class Replica:
             had_content = True
             if not is_owner:
                 self.records.remove_corrupt(
-                    document_id, self.records.find_bucket_in_index(document_id)
+                    document_id, self.records.find_bucket_in_expiry_index(document_id)
                 )
         if is_owner:
             self.merge_verified(document_id, encoded, vouched=True)
@@ -517,7 +528,7 @@ class Replica:
 
         Returns whether the record had content. Raises CorruptRecord or UnsupportedFormat.
         """
-        stored = self.records.get_latest(document_id)
+        stored = self.records.get_including_uncommitted(document_id)
         if stored is None:
             return False
         ours = self._decode_stored(document_id, stored)
@@ -533,17 +544,17 @@ class Replica:
         """
         return self._votes.drop_for_unowned_partitions(self._partitions, self._owns_partition)
 
-    async def expunge(self, slots: Sequence[bytes], stop: bytes) -> int:
+    async def rewrite_files_to_erase_content(self, slots: Sequence[bytes], stop: bytes) -> int:
         """Rewrite the database files of a key range, so that deleted content leaves the disk.
 
         The range runs from ``slots[0]`` to ``stop``. ``slots`` lists the first key of each subrange
         that is marked for rewriting (``kvnode.replica.residue``). Returns the number of bytes
-        written. Raises NotExpunged, in which case the subranges stay marked.
+        written. Raises DiskErasureFailed, in which case the subranges stay marked.
         """
-        if LEAF_SNAPSHOT_PREFIX in slots:
-            self.records.drop_digest_history()
+        if MERKLE_LEAF_SNAPSHOT_PREFIX in slots:
+            self.records.delete_old_merkle_digests()
         self.residue.start_rewrite(slots)
-        size_bytes = await self._engine.expunge(slots[0], stop)
+        size_bytes = await self._engine.erase_deleted_from_disk(slots[0], stop)
         self.residue.finish_rewrite(slots)
         return size_bytes
 
@@ -555,7 +566,7 @@ class Replica:
         return self._engine.old_database_directories()
 
     def remove_obsolete(
-        self, document_id: bytes, bucket: Bucket, *, expiring: int, deleted: int
+        self, document_id: bytes, bucket: TimeBucket, *, expiring: int, deleted: int
     ) -> bool:
         """Delete an expired or purged record that the expiry index lists in ``bucket``.
 
@@ -573,7 +584,7 @@ class Replica:
             Whether a record was removed.
         """
         try:
-            stored = self.records.get_latest(document_id)
+            stored = self.records.get_including_uncommitted(document_id)
             if stored is not None:
                 verify(document_id, stored)
         except CorruptRecord:
@@ -592,7 +603,9 @@ class Replica:
         )
         if is_obsolete:
             self.records.remove(document_id, stored)
-            self._votes.delete_vote(document_id, self.lifecycle.vote_cutoff_ms(lifetime))
+            self._votes.delete_vote(
+                document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime)
+            )
         return is_obsolete
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
@@ -607,9 +620,11 @@ class Replica:
         """Store a region's layout in the current batch."""
         self._engine.put(layout_key(layout.region), layout.encoded)
 
-    def purged_up_to(self, document_id: bytes) -> int:
+    def purged_up_to_bucket(self, document_id: bytes) -> int:
         """Return the time bucket up to which tombstones are purged in a document's partition."""
-        return self.lifecycle.purge_state(partition_of(document_id, self._partitions)).purged_up_to
+        return self.lifecycle.purge_state(
+            partition_of(document_id, self._partitions)
+        ).purged_up_to_bucket
 
     def set_fenced(self, partition: int, fenced: bool) -> None:
         """Take a partition out of service (fence it), or return it to service.
@@ -626,25 +641,28 @@ class Replica:
         Purges that have only been agreed to, but not carried out, do not count.
         """
         return [
-            [partition, state.purged_up_to, state.newest_deleted_ms]
+            [partition, state.purged_up_to_bucket, state.newest_purged_deletion_ms]
             for partition, state in self.lifecycle.purged_partitions()
         ]
 
-    def merge_peer_purge_mark(self, partition: int, bucket: int, newest_deleted_ms: int) -> None:
+    def merge_peer_purge_progress(
+        self, partition: int, bucket: int, newest_deleted_ms: int
+    ) -> None:
         """Record that another replica has purged a partition's tombstones up to ``bucket``.
 
         Raises ValueError if a number is out of range.
         """
-        check_bucket(bucket)
+        check_time_bucket_number(bucket)
         check_time(newest_deleted_ms)
         lifecycle = self.lifecycle
         theirs = lifecycle.rewind_future_purge_state(PurgeState(bucket, bucket, newest_deleted_ms))
         ours = lifecycle.purge_state(partition)
         self.set_purge_state(
-            partition, ours.merge_peer_purge(theirs.purged_up_to, theirs.newest_deleted_ms)
+            partition,
+            ours.merge_peer_purge(theirs.purged_up_to_bucket, theirs.newest_purged_deletion_ms),
         )
 
-    def reset_future_purge_marks(self) -> int:
+    def reset_future_purge_progress(self) -> int:
         """Reset any purge progress that lies in the future because clocks were ahead.
 
         Returns how many partitions were changed.
@@ -660,7 +678,7 @@ class Replica:
 
     def store_clock_checkpoint(self) -> bool:
         """Save the state that detects clock jumps across restarts. Returns False if skipped."""
-        checkpoint = self.clock_guard.checkpoint()
+        checkpoint = self.clock_guard.state_to_save()
         # The remaining space is reserved for deletes. An older checkpoint only delays removals.
         if checkpoint is None or self.disk_low:
             return False
@@ -679,7 +697,7 @@ class Replica:
             CorruptRecord: The stored record is corrupt, and nothing was changed.
         """
         partition = partition_of(document_id, self._partitions)
-        stored = self.records.get_latest(document_id)
+        stored = self.records.get_including_uncommitted(document_id)
         if stored is None:
             return False
         verify(document_id, stored)
@@ -695,9 +713,9 @@ class Replica:
 
     def when_durable(self, done: Callable[[], None], *, deferrable: bool) -> None:
         """Call ``done`` when all changes so far are durable. It is never called synchronously."""
-        self._engine.barrier(done, deferrable=deferrable)
+        self._engine.call_when_durable(done, deferrable=deferrable)
 
-    def vote(
+    def vote_on_idempotency_key(
         self, document_id: bytes, fingerprint: bytes, done: Callable[[bytes, bytes | None], None]
     ) -> None:
         """Vote on which request body wins an idempotency key (``kvnode.replica.votes``).
@@ -714,11 +732,11 @@ class Replica:
         if not self._owns_partition(partition):
             raise NotOwner("this node is not a replica of the partition")
         if not self.is_readable(partition):
-            raise Fenced(
+            raise ReplicaFenced(
                 "this replica is being rebuilt, or the other replicas have not yet confirmed that "
                 "its data is up to date"
             )
-        stored = self.records.get_latest(document_id)
+        stored = self.records.get_including_uncommitted(document_id)
         if stored is not None:
             self._decode_stored(document_id, stored)
         if stored is not None and is_erased(stored):
@@ -726,7 +744,7 @@ class Replica:
             voted = bytes(FINGERPRINT_BYTES)
         else:
             voted = self._votes.cast(document_id, fingerprint, counts=stored is None)
-        self._engine.barrier(partial(done, voted, stored))
+        self._engine.call_when_durable(partial(done, voted, stored))
 
     def vote_for_new_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
         """Cast this replica's votes in the idempotency key elections of several new documents.
@@ -743,8 +761,8 @@ class Replica:
             fingerprint = fingerprint_of(encoded)
             try:
                 has_vote = (
-                    self.serves(partition_of(document_id, self._partitions))
-                    and self.records.get_latest(document_id) is None
+                    self.serves_reads_for(partition_of(document_id, self._partitions))
+                    and self.records.get_including_uncommitted(document_id) is None
                     and self._votes.cast(document_id, fingerprint, counts=True) == fingerprint
                 )
             except CorruptRecord:
@@ -769,7 +787,7 @@ class Replica:
         if not contested:
             self.merge_all(pairs, done, checked=True)
             return
-        error = VoteNotGranted(
+        error = IdempotencyVoteNotGranted(
             "this replica did not vote for the record: it already has a record or another vote "
             "for the idempotency key, or cannot vote now"
         )
@@ -799,9 +817,9 @@ class Replica:
         """The recent average duration of a commit; 0 if there was none."""
         return self._engine.average_commit_duration_s()
 
-    async def durable(self) -> None:
+    async def wait_until_durable(self) -> None:
         """Wait until all changes so far are durable."""
-        await self._engine.durable()
+        await self._engine.wait_until_durable()
 
     def restore(self) -> bool:
         """Load the replica's state from the database. Call this once, at start-up.
@@ -811,9 +829,11 @@ class Replica:
         """
         checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
         if checkpoint is not None:
-            self.clock_guard.restore(Checkpoint(*_CLOCK_CHECKPOINT_ROW.unpack(checkpoint)))
+            self.clock_guard.restore_saved_state(
+                SavedClockState(*_CLOCK_CHECKPOINT_ROW.unpack(checkpoint))
+            )
         for key, value in scan_prefix(self._engine, PURGE_STATE_PREFIX):
-            self._apply_purge_state(number_in_key(key), decode_purge_state(value))
+            self._apply_purge_state(number_after_key_prefix(key), decode_purge_state(value))
         self.residue.restore()
         self.hints.restore()
         self.incarnations.restore()
@@ -827,8 +847,8 @@ class Replica:
         """Rebuild the counts, Merkle trees and expiry index. Call this before serving."""
         for _ in self.records.rebuild():
             if self._engine.is_overloaded():
-                await self.durable()
-        await self.durable()
+                await self.wait_until_durable()
+        await self.wait_until_durable()
 
     def _decode_stored(self, document_id: bytes, stored: bytes) -> Record:
         try:

@@ -13,8 +13,9 @@ Rules
    than CONSUME.
 3. Reservations are kept in memory and expire with their request. If a reservation is lost, a take
    may miss this replica's vote, but the replica never votes twice.
-4. A replica reserves or votes only if it may serve reads from the partition (``Replica.serves``),
-   and the partition is not on probation after a data loss (``kvnode.replica.probation``).
+4. A replica reserves or votes only if it may serve reads from the partition
+   (``Replica.serves_reads_for``), and the partition is not on probation after a data loss
+   (``kvnode.replica.probation``).
 5. A replica rejects a reservation if the coordinator's layout is older than its own. This check is
    needed because a layout change waits only for requests from its own region, and a take's
    coordinator may be in another region. Each phase of a layout change also lasts until the
@@ -28,7 +29,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvnode.codec import has_tombstone, verify
-from kvnode.errors import CorruptRecord, Fenced, NotOwner, Overloaded, UnsupportedFormat
+from kvnode.errors import CorruptRecord, NotOwner, Overloaded, ReplicaFenced, UnsupportedFormat
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_id
@@ -44,11 +45,11 @@ RESERVATIONS_MAX: Final = 65_536
 
 class _Reservation(NamedTuple):
     token: bytes
-    #: A reading of ``Clock.elapsed_s``.
+    #: A reading of ``Clock.monotonic_with_suspend_s``.
     expires_at_s: float
 
 
-class Reservations:
+class TakeReservations:
     """The documents that this replica has reserved for takes (read-once requests).
 
     Args:
@@ -57,7 +58,7 @@ class Reservations:
 
     def __init__(self, replica: Replica, clock: Clock, epoch: Callable[[], int]) -> None:
         self._replica = replica
-        self._now_s = clock.elapsed_s
+        self._now_s = clock.monotonic_with_suspend_s
         self._get_layout_epoch = epoch
         #: The reservations by document id, oldest first.
         self._reservations: dict[bytes, _Reservation] = {}
@@ -80,7 +81,7 @@ class Reservations:
             raise NotOwner("this node is not a replica of the partition")
         result, encoded = replica.fetch(document_id, header)
         if result is FetchResult.UNKNOWN:
-            raise Fenced(
+            raise ReplicaFenced(
                 "this replica cannot read the document reliably: the replica is being rebuilt, "
                 "its data is not yet confirmed to be up to date, or the record is unreadable"
             )
@@ -97,7 +98,7 @@ class Reservations:
         )
         return ReserveResult.GRANTED, encoded
 
-    def consume(
+    def store_tombstone_and_vote(
         self, document_id: bytes, token: bytes, tombstone: bytes, done: Callable[[bool], None]
     ) -> None:
         """Store the tombstone of a take (read-once request), and call ``done`` when it is durable.
@@ -135,7 +136,9 @@ class Reservations:
         return held is not None and held[0].tombstone is not None
 
     def _may_vote(self, partition: int) -> bool:
-        return self._replica.serves(partition) and partition not in self._replica.probation
+        return (
+            self._replica.serves_reads_for(partition) and partition not in self._replica.probation
+        )
 
     def _partition_of(self, document_id: bytes) -> int:
         return partition_of(document_id, self._replica.records.forest.partitions)
@@ -193,7 +196,7 @@ class Reservations:
         def reply_with_vote(vote: bool) -> None:
             connection.reply(request_id, [vote], 1)
 
-        self.consume(document_id, _check_token(token), tombstone, reply_with_vote)
+        self.store_tombstone_and_vote(document_id, _check_token(token), tombstone, reply_with_vote)
 
     def _handle_release(
         self, connection: Responder, request_id: int, _: float, fields: Fields

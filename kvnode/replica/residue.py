@@ -1,4 +1,4 @@
-"""``Residue`` tracks the key ranges whose deleted content may still be in the database's files.
+"""``PendingErasureRanges`` tracks the key ranges whose deleted content may still be on disk.
 
 LevelDB never overwrites: a deleted or replaced value stays in its log or table until that file is
 rewritten. So each deletion *marks* its key range, and ``kvnode.services.removal.erasure`` rewrites
@@ -30,44 +30,44 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
-    ERASURE_MARK_PREFIX,
     HINT_PREFIX,
     IDEMPOTENCY_CONFLICT_PREFIX,
+    IDEMPOTENCY_VOTE_PREFIX,
     IDENTITY_KEY,
-    LEAF_SNAPSHOT_PREFIX,
     MERKLE_LEAF_COUNT,
+    MERKLE_LEAF_SNAPSHOT_PREFIX,
     OUTBOX_PREFIX,
+    PENDING_ERASURE_PREFIX,
     QUARANTINE_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
-    VOTE_PREFIX,
-    first_key_of_leaf,
+    first_key_of_merkle_leaf,
     prefix_end_key,
-    salvage_prefix,
+    scan_prefix_skipping_corruption,
 )
 
 #: The key ranges (slots) other than records that can hold content or a hash of it. Each is
 #: identified by its first key.
-NON_RECORD_SLOTS: Final = (
+NON_RECORD_KEY_RANGES: Final = (
     IDEMPOTENCY_CONFLICT_PREFIX,
     HINT_PREFIX,
-    LEAF_SNAPSHOT_PREFIX,
+    MERKLE_LEAF_SNAPSHOT_PREFIX,
     QUARANTINE_PREFIX,
     BUCKET_DIGEST_PREFIX,
-    VOTE_PREFIX,
+    IDEMPOTENCY_VOTE_PREFIX,
     OUTBOX_PREFIX,
 )
-_SLOTS_PER_PARTITION: Final = 16
+_KEY_RANGES_PER_PARTITION: Final = 16
 _UINT64_BYTES: Final = 8
 
 
-class Residue:
+class PendingErasureRanges:
     """The durable set of key ranges (slots) that must be rewritten to erase deleted content."""
 
     def __init__(self, engine: Engine, clock: Clock, partitions: int, deadline_s: float) -> None:
         self._engine = engine
         self._clock = clock
-        self._leaves_per_slot = max(1, MERKLE_LEAF_COUNT // partitions // _SLOTS_PER_PARTITION)
+        self._leaves_per_slot = max(1, MERKLE_LEAF_COUNT // partitions // _KEY_RANGES_PER_PARTITION)
         self._backdating_max_ms = round(deadline_s * 500)
         #: For each key range (slot), the time of its oldest deletion that no running rewrite
         #: covers.
@@ -75,7 +75,7 @@ class Residue:
         #: The marks of the slots that are being rewritten.
         self._rewriting_since_ms: dict[bytes, int] = {}
 
-    def mark(self, slot: bytes, dropped_ms: int | None = None) -> None:
+    def mark_range_for_rewrite(self, slot: bytes, dropped_ms: int | None = None) -> None:
         """Record that content was deleted from the key range ``slot``, which must be rewritten.
 
         ``dropped_ms`` is the time of the deletion; None means now.
@@ -88,20 +88,22 @@ class Residue:
             since_ms = max(now_ms - self._backdating_max_ms, min(dropped_ms, now_ms), 0)
         if marked_ms is None or since_ms < marked_ms:
             self._dirty_since_ms[slot] = since_ms
-            self._store_mark(slot)
+            self._persist_rewrite_mark(slot)
 
-    def mark_record(self, document_id: bytes, dropped_ms: int | None = None) -> None:
+    def mark_record_for_rewrite(self, document_id: bytes, dropped_ms: int | None = None) -> None:
         """Record that a document's content was deleted, so that its key range gets rewritten.
 
         The key ranges of the Merkle trees are marked too, because an old digest could reveal the
         content (rule 3).
         """
         tail = int.from_bytes(document_id[14:], "big")
-        self.mark(first_key_of_leaf(tail - tail % self._leaves_per_slot), dropped_ms)
-        self.mark(LEAF_SNAPSHOT_PREFIX, dropped_ms)
-        self.mark(BUCKET_DIGEST_PREFIX, dropped_ms)
+        self.mark_range_for_rewrite(
+            first_key_of_merkle_leaf(tail - tail % self._leaves_per_slot), dropped_ms
+        )
+        self.mark_range_for_rewrite(MERKLE_LEAF_SNAPSHOT_PREFIX, dropped_ms)
+        self.mark_range_for_rewrite(BUCKET_DIGEST_PREFIX, dropped_ms)
 
-    def is_marked(self, slot: bytes) -> bool:
+    def needs_rewrite(self, slot: bytes) -> bool:
         return slot in self._dirty_since_ms or slot in self._rewriting_since_ms
 
     def ranges_to_rewrite(self) -> list[bytes]:
@@ -114,12 +116,12 @@ class Residue:
             (*self._dirty_since_ms.values(), *self._rewriting_since_ms.values()), default=None
         )
 
-    def slot_end_key(self, slot: bytes) -> bytes:
+    def range_end_key(self, slot: bytes) -> bytes:
         """Return the exclusive end of a slot's key range."""
         if slot.startswith(RECORD_PREFIX):
-            return first_key_of_leaf(int.from_bytes(slot[1:], "big") + self._leaves_per_slot)
+            return first_key_of_merkle_leaf(int.from_bytes(slot[1:], "big") + self._leaves_per_slot)
         # The leaves, their changes and their total are under neighbouring prefixes.
-        return prefix_end_key(RECORD_TOTALS_KEY if slot == LEAF_SNAPSHOT_PREFIX else slot)
+        return prefix_end_key(RECORD_TOTALS_KEY if slot == MERKLE_LEAF_SNAPSHOT_PREFIX else slot)
 
     def start_rewrite(self, slots: Iterable[bytes]) -> None:
         """Record that a rewrite of these key ranges is starting. It may be a retry."""
@@ -133,7 +135,7 @@ class Residue:
         """Unmark key ranges after their rewrite, unless more was deleted from them meanwhile."""
         for slot in slots:
             if self._rewriting_since_ms.pop(slot, None) is not None:
-                self._store_mark(slot)
+                self._persist_rewrite_mark(slot)
 
     def restore(self) -> None:
         """Load the key ranges that must be rewritten. Call this once, at start-up.
@@ -143,22 +145,24 @@ class Residue:
         """
         gaps: list[tuple[bytes, bytes]] = []
         rows = {
-            key.removeprefix(ERASURE_MARK_PREFIX): int.from_bytes(value, "big")
-            for key, value in salvage_prefix(self._engine, ERASURE_MARK_PREFIX, gaps)
+            key.removeprefix(PENDING_ERASURE_PREFIX): int.from_bytes(value, "big")
+            for key, value in scan_prefix_skipping_corruption(
+                self._engine, PENDING_ERASURE_PREFIX, gaps
+            )
         }
         previous = rows.pop(b"", None)
         self._dirty_since_ms = rows | self._dirty_since_ms
-        identity = self._engine.latest(IDENTITY_KEY)
+        identity = self._engine.get_including_uncommitted(IDENTITY_KEY)
         if identity is None:
             return
         incarnation = decode_identity(identity).incarnation
         if gaps or (incarnation > 1 and previous != incarnation - 1):
             for slot in (
-                *NON_RECORD_SLOTS,
-                *map(first_key_of_leaf, range(0, MERKLE_LEAF_COUNT, self._leaves_per_slot)),
+                *NON_RECORD_KEY_RANGES,
+                *map(first_key_of_merkle_leaf, range(0, MERKLE_LEAF_COUNT, self._leaves_per_slot)),
             ):
-                self.mark(slot)
-        self._engine.put(ERASURE_MARK_PREFIX, incarnation.to_bytes(_UINT64_BYTES, "big"))
+                self.mark_range_for_rewrite(slot)
+        self._engine.put(PENDING_ERASURE_PREFIX, incarnation.to_bytes(_UINT64_BYTES, "big"))
 
     def _oldest_deletion_ms(self, slot: bytes) -> int | None:
         times = [
@@ -168,9 +172,9 @@ class Residue:
         ]
         return min(times, default=None)
 
-    def _store_mark(self, slot: bytes) -> None:
+    def _persist_rewrite_mark(self, slot: bytes) -> None:
         since_ms = self._oldest_deletion_ms(slot)
         if since_ms is None:
-            self._engine.delete(ERASURE_MARK_PREFIX + slot)
+            self._engine.delete(PENDING_ERASURE_PREFIX + slot)
         else:
-            self._engine.put(ERASURE_MARK_PREFIX + slot, since_ms.to_bytes(_UINT64_BYTES, "big"))
+            self._engine.put(PENDING_ERASURE_PREFIX + slot, since_ms.to_bytes(_UINT64_BYTES, "big"))

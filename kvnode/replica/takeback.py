@@ -47,14 +47,14 @@ from kvnode.storage.identity import Identity, decode_identity
 from kvnode.storage.keys import (
     ACCESS_CONTROL_PREFIX,
     HINT_PREFIX,
+    IDEMPOTENCY_VOTE_PREFIX,
     IDENTITY_KEY,
     OWN_INCARNATION_PREFIX,
     PEER_INCARNATION_PREFIX,
     PENDING_REPAIR_PREFIX,
     QUARANTINE_PREFIX,
     REGION_STATE_PREFIX,
-    REPLACEMENT_MARKER_KEY,
-    VOTE_PREFIX,
+    REPLACED_DATABASE_MARKER_KEY,
     document_id_of,
     hint_target_of,
     partition_range,
@@ -64,7 +64,7 @@ from kvnode.storage.keys import (
     scan_range,
 )
 from kvnode.storage.leveldb import LevelDBEngine
-from kvnode.storage.recovery.powercut import inspect_files, truncate_torn_batches
+from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes, truncate_torn_batches
 from kvnode.storage.recovery.replacement import (
     OLD_DATABASE_DIRECTORY_PREFIX,
     RECOVERED_MARKER_NAME,
@@ -78,7 +78,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 #: row wins. Access entries and region states start with an increasing number, so the greater row
 #: wins.
 _ROW_CONFLICT_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
-    VOTE_PREFIX: lambda _, old: old,
+    IDEMPOTENCY_VOTE_PREFIX: lambda _, old: old,
     ACCESS_CONTROL_PREFIX: max,
     REGION_STATE_PREFIX: max,
     **dict.fromkeys(
@@ -96,8 +96,8 @@ def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Pat
     found = []
     for aside in sorted(directory.glob(f"{OLD_DATABASE_DIRECTORY_PREFIX}*")):
         if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
-            inspection = inspect_files(aside, synced=synced)
-            if inspection.corruption is None and inspection.truncations:
+            inspection = find_corruption_and_torn_writes(aside, synced=synced)
+            if inspection.corruption_message is None and inspection.truncations:
                 found.append(aside)
     return found
 
@@ -120,7 +120,7 @@ def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeS
             ignored = shutil.ignore_patterns("LOCK", "LOG*")
             shutil.copytree(aside, copy, copy_function=_link_or_copy, ignore=ignored)
             truncate_torn_batches(copy, synced=synced)
-            asyncio.run(_open_and_merge(copy, directory, settings, own))
+            asyncio.run(_open_and_merge_databases(copy, directory, settings, own))
             (aside / RECOVERED_MARKER_NAME).touch()
             sync_directory(aside)
     except (OSError, CorruptRecord) as error:
@@ -138,7 +138,7 @@ def _link_or_copy(source: str, target: str) -> None:
     shutil.copyfile(source, target)
 
 
-async def _open_and_merge(
+async def _open_and_merge_databases(
     old: Path, directory: Path, settings: ClusterSettings, own: NodeSettings
 ) -> None:
     loop, merging = asyncio.get_running_loop(), asyncio.current_task()
@@ -172,29 +172,36 @@ async def merge_databases(
         stored.check(Identity(settings.cluster_id, own.id, settings.replication.partitions))
     rings = build_initial_rings(settings)
     restore_layouts(old, rings)
-    versions = rings.versions
+    versions = rings.layout_versions
     restore_layouts(new, rings)
     state_key = region_state_key(own.region)
-    changed = rings.versions != versions or new.get(state_key) != old.get(state_key)
+    changed = rings.layout_versions != versions or new.get(state_key) != old.get(state_key)
     regions = rings.other_regions(own.node_id)
     replica = Replica(new, clock, settings, lambda _: True, region=own.region, regions=regions)
     # Otherwise the old database's version 2 records would be rejected.
     replica.format.upgrade_to(known.format)
     if not replica.restore():
         await replica.rebuild_trees()
-    is_empty, owned = new.get(REPLACEMENT_MARKER_KEY) is not None, rings.partitions_of(own.node_id)
+    is_empty, owned = (
+        new.get(REPLACED_DATABASE_MARKER_KEY) is not None,
+        rings.partitions_of(own.node_id),
+    )
     states = []
     for partition in range(rings.partitions):
         current = replica.lifecycle.purge_state(partition)
         before = decode_purge_state(old.get(purge_state_key(partition)) or PurgeState().encode())
         purged = await _merge_records(old, new, replica, partition, before)
         stays_fenced = (current.fenced or is_empty) and (before.fenced or purged or changed)
-        state = current.advance(before.purged_up_to, before.newest_deleted_ms)
+        state = current.with_purged_up_to(
+            before.purged_up_to_bucket, before.newest_purged_deletion_ms
+        )
         fenced = stays_fenced or partition not in owned
-        states.append(replace(state.promise(before.promised_up_to), fenced=fenced))
+        states.append(
+            replace(state.with_purge_agreed_up_to(before.purge_agreed_up_to_bucket), fenced=fenced)
+        )
     _merge_non_record_rows(old, new, replica.hints)
     # Delete the replacement marker in the same batch as the fencing flags that supersede it.
-    new.delete(REPLACEMENT_MARKER_KEY)
+    new.delete(REPLACED_DATABASE_MARKER_KEY)
     for partition, state in enumerate(states):
         replica.set_purge_state(partition, state)
     for layout in rings.layouts.values():
@@ -205,7 +212,7 @@ async def merge_databases(
     incarnation = max(known.incarnation, identity.incarnation)
     identity = replace(identity, incarnation=incarnation, format=replica.format.number)
     new.put(IDENTITY_KEY, identity.encode())
-    await replica.durable()
+    await replica.wait_until_durable()
 
 
 async def _merge_records(
@@ -217,10 +224,12 @@ async def _merge_records(
     """
     current = replica.lifecycle.purge_state(partition)
     # A fenced replica may have learned of a purge that it never promised.
-    purged = current.purged_up_to > (0 if before.fenced else before.promised_up_to)
+    purged = current.purged_up_to_bucket > (
+        0 if before.fenced else before.purge_agreed_up_to_bucket
+    )
     if purged:
         # This state applies only during the merge, and is not stored.
-        kept = PurgeState(0, current.promised_up_to, current.newest_deleted_ms)
+        kept = PurgeState(0, current.purge_agreed_up_to_bucket, current.newest_purged_deletion_ms)
         replica.lifecycle.set_purge_state(partition, kept)
         replica.fenced[partition] = False
     for key, encoded in scan_range(old, *partition_range(partition, len(replica.fenced))):
@@ -228,7 +237,7 @@ async def _merge_records(
         try:
             verify(document_id, encoded)
             while new.is_overloaded():
-                await replica.durable()
+                await replica.wait_until_durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
         except UnsupportedFormat as error:
             raise CannotStart(f"cannot recover the old database: {error}") from error
@@ -240,7 +249,7 @@ async def _merge_records(
 
 def _merge_non_record_rows(old: Engine, new: Engine, hints: Hints) -> None:
     for key, row in scan_prefix(old, HINT_PREFIX):
-        if new.latest(key) is None:
+        if new.get_including_uncommitted(key) is None:
             new.put(key, row)
         else:
             hint = hint_target_of(key), document_id_of(key), decode_hint(row)[1]
@@ -249,4 +258,4 @@ def _merge_non_record_rows(old: Engine, new: Engine, hints: Hints) -> None:
                 hints.store_hint(*hint, lambda _: None, capped=False)
     for prefix, resolve in _ROW_CONFLICT_RESOLVERS.items():
         for key, row in scan_prefix(old, prefix):
-            new.put(key, resolve(new.latest(key) or row, row))
+            new.put(key, resolve(new.get_including_uncommitted(key) or row, row))

@@ -25,14 +25,14 @@ from typing import Final
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import CorruptRecord
-from kvnode.replica.residue import Residue
+from kvnode.replica.residue import PendingErasureRanges
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
+    IDEMPOTENCY_VOTE_PREFIX,
     MERKLE_LEAF_COUNT,
-    VOTE_PREFIX,
+    idempotency_vote_key,
+    idempotency_vote_time_key,
     prefix_end_key,
-    vote_key,
-    vote_time_key,
 )
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import creation_time_ms
@@ -41,10 +41,10 @@ _VOTE_TIME_ROW: Final = RowFormat(">Q")
 _DELETES_PER_BATCH_MAX: Final = 500
 
 
-class Votes:
+class IdempotencyKeyVotes:
     """The durable store of this replica's votes on which body wins an idempotency key."""
 
-    def __init__(self, engine: Engine, residue: Residue, guard: ClockGuard) -> None:
+    def __init__(self, engine: Engine, residue: PendingErasureRanges, guard: ClockGuard) -> None:
         self._engine = engine
         self._residue = residue
         self._clock_guard = guard
@@ -56,15 +56,15 @@ class Votes:
         the coordinator will count this vote. The current time is then stored with the vote
         (rule 3).
         """
-        key = vote_key(document_id)
-        voted = self._engine.latest(key)
+        key = idempotency_vote_key(document_id)
+        voted = self._engine.get_including_uncommitted(key)
         if voted is None:
             voted = fingerprint
             self._engine.put(key, voted)
         if counts:
             self._engine.put(
-                vote_time_key(document_id),
-                _VOTE_TIME_ROW.pack(self._clock_guard.latest_possible_ms()),
+                idempotency_vote_time_key(document_id),
+                _VOTE_TIME_ROW.pack(self._clock_guard.latest_possible_now_ms()),
             )
         return voted
 
@@ -73,19 +73,21 @@ class Votes:
 
         Returns whether any were deleted.
         """
-        start, stop = VOTE_PREFIX, prefix_end_key(VOTE_PREFIX)
-        while first := self._engine.salvage(start, stop, 1).pairs:
+        start, stop = IDEMPOTENCY_VOTE_PREFIX, prefix_end_key(IDEMPOTENCY_VOTE_PREFIX)
+        while first := self._engine.scan_skipping_corruption(start, stop, 1).key_value_pairs:
             partition = int.from_bytes(first[0][0][1:3], "big") * partitions // MERKLE_LEAF_COUNT
             tail = (partition + 1) * MERKLE_LEAF_COUNT // partitions
             partition_stop = (
-                VOTE_PREFIX + tail.to_bytes(2, "big") if tail < MERKLE_LEAF_COUNT else stop
+                IDEMPOTENCY_VOTE_PREFIX + tail.to_bytes(2, "big")
+                if tail < MERKLE_LEAF_COUNT
+                else stop
             )
             if not owned(partition):
-                for key, _ in self._engine.salvage(
+                for key, _ in self._engine.scan_skipping_corruption(
                     start, partition_stop, _DELETES_PER_BATCH_MAX
-                ).pairs:
+                ).key_value_pairs:
                     self._engine.delete(key)
-                self._residue.mark(VOTE_PREFIX)
+                self._residue.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
                 return True
             start = partition_stop
         return False
@@ -100,16 +102,16 @@ class Votes:
             # The id is not derived from a key, so it has no vote.
             return False
         try:
-            if self._engine.latest(vote_key(document_id)) is None:
+            if self._engine.get_including_uncommitted(idempotency_vote_key(document_id)) is None:
                 return False
-            row = self._engine.latest(vote_time_key(document_id))
+            row = self._engine.get_including_uncommitted(idempotency_vote_time_key(document_id))
             (counted_ms,) = _VOTE_TIME_ROW.unpack(row) if row is not None else (0,)
         except CorruptRecord:
             # Keeping a vote is always safe, and the document must still be removed.
             return False
         if counted_ms > until_ms and not self._clock_guard.is_future(counted_ms):
             return False
-        self._engine.delete(vote_key(document_id))
-        self._engine.delete(vote_time_key(document_id))
-        self._residue.mark(VOTE_PREFIX)
+        self._engine.delete(idempotency_vote_key(document_id))
+        self._engine.delete(idempotency_vote_time_key(document_id))
+        self._residue.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
         return True

@@ -68,7 +68,7 @@ class Watermarks:
         if (
             reported.region not in self._node_watermarks_ms
             or layout is None
-            or reported.epoch < layout.epoch
+            or reported.layout_epoch < layout.epoch
         ):
             return
         known = self._region_watermarks.get(reported.region)
@@ -76,11 +76,13 @@ class Watermarks:
         if (
             known is None
             or reported.computed_at_ms > known.computed_at_ms
-            or reported.until_ms > known.until_ms
+            or reported.replicated_until_ms > known.replicated_until_ms
         ):
-            until_ms = max(reported.until_ms, known.until_ms if known is not None else 0)
+            until_ms = max(
+                reported.replicated_until_ms, known.replicated_until_ms if known is not None else 0
+            )
             self._region_watermarks[reported.region] = msgspec.structs.replace(
-                reported, until_ms=until_ms
+                reported, replicated_until_ms=until_ms
             )
 
     def reset_future_timestamps(self, limit_ms: int) -> None:
@@ -90,7 +92,7 @@ class Watermarks:
         self._region_watermarks = {
             name: combined
             for name, combined in self._region_watermarks.items()
-            if combined.until_ms <= limit_ms
+            if combined.replicated_until_ms <= limit_ms
         }
 
     def region_watermarks(self) -> Sequence[RegionWatermark]:
@@ -99,24 +101,27 @@ class Watermarks:
     def region_watermark_ms(self, region: str) -> int:
         """Return the time (Unix ms) up to which a region's writes have arrived here."""
         return max(
-            min(self._node_watermarks_ms[region].values()), self._combined_watermark_ms(region)
+            min(self._node_watermarks_ms[region].values()),
+            self._watermark_reported_by_region_ms(region),
         )
 
-    def _combined_watermark_ms(self, region: str) -> int:
+    def _watermark_reported_by_region_ms(self, region: str) -> int:
         known = self._region_watermarks.get(region)
-        return known.until_ms if known is not None else 0
+        return known.replicated_until_ms if known is not None else 0
 
     def node_watermark_ms(self, node: NodeId) -> int:
         """Return a remote node's watermark in Unix milliseconds; 0 if it has reported none."""
         region = self._region_of[node]
         reported_ms = self._node_watermarks_ms[region].get(node)
         return (
-            max(reported_ms, self._combined_watermark_ms(region)) if reported_ms is not None else 0
+            max(reported_ms, self._watermark_reported_by_region_ms(region))
+            if reported_ms is not None
+            else 0
         )
 
     def slowest_node(self, region: str) -> NodeId:
         reported_ms, known = self._node_watermarks_ms[region], self._region_watermarks.get(region)
         slowest = min(reported_ms, key=reported_ms.__getitem__)
-        if known is not None and known.until_ms > reported_ms[slowest]:
+        if known is not None and known.replicated_until_ms > reported_ms[slowest]:
             return known.slowest_node
         return slowest

@@ -29,7 +29,7 @@ _TIMESTAMP_LIMIT: Final = 1 << 64
 #: Compression is worthwhile only if a batch shrinks to at most this fraction of its size.
 _COMPRESSED_RATIO_MAX: Final = 0.8
 #: The number of batches that are sent uncompressed after one that did not shrink enough.
-_COMPRESSION_PAUSE_BATCHES: Final = 64
+_BATCHES_TO_SKIP_COMPRESSION: Final = 64
 #: zlib's fastest level. Higher levels cost more than the bytes that they save.
 _ZLIB_LEVEL: Final = 1
 
@@ -48,7 +48,7 @@ class BatchPacker:
             return CODEC_UNCOMPRESSED, plain
         packed = zlib.compress(plain, _ZLIB_LEVEL)
         if len(packed) > _COMPRESSED_RATIO_MAX * len(plain):
-            self._uncompressed_batches_left = _COMPRESSION_PAUSE_BATCHES
+            self._uncompressed_batches_left = _BATCHES_TO_SKIP_COMPRESSION
             return CODEC_UNCOMPRESSED, plain
         return CODEC_ZLIB, packed
 
@@ -102,7 +102,7 @@ def check_partition(partition: object, partitions: int) -> None:
         raise ValueError(f"the partition number must be an integer from 0 to {partitions - 1}")
 
 
-def check_bucket(number: object) -> None:
+def check_time_bucket_number(number: object) -> None:
     if not (isinstance(number, int) and 0 <= number < BUCKET_NUMBER_LIMIT):
         raise ValueError(
             f"the time bucket number must be an integer from 0 to {BUCKET_NUMBER_LIMIT - 1}"

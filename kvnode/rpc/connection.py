@@ -29,7 +29,7 @@ from kvnode.rpc.frames import (
     ProtocolError,
     encode_frame,
 )
-from kvnode.rpc.handshake import NODE_FEATURES, Handshake, HandshakeError
+from kvnode.rpc.handshake import NODE_ONLY_PROTOCOL_FEATURES, Handshake, HandshakeError
 from kvnode.rpc.liveness import (
     HEARTBEAT_INTERVAL_S,
     HeartbeatMonitor,
@@ -37,32 +37,33 @@ from kvnode.rpc.liveness import (
     ProbeMonitor,
 )
 from kvnode.rpc.operations import (
-    MALFORMED_RESPONSE,
+    MALFORMED_RESPONSE_CODE,
     PENDING_REQUESTS_MAX,
     Fields,
     Op,
     validate_response,
 )
 from kvnode.rpc.rejections import Refusal
-from kvnode.rpc.timers import DeadlineSweep, TimerCoalescer
-from kvnode.security.listener import TLS_FIRST_BYTE, TLS_MISMATCH_REASON
-from kvnode.views.rejections import Rejection, classify_rejection
+from kvnode.rpc.timers import DeadlineTracker, TimerCoalescer
+from kvnode.security.listener import TLS_FIRST_BYTE, TLS_PLAINTEXT_MISMATCH_REASON
+from kvnode.views.rejections import HandshakeRejection, classify_rejection
 
 #: Once this many bytes are queued, they are sent without waiting for the end of the event loop
 #: iteration. This is well below the frame size limit.
 FLUSH_THRESHOLD_BYTES: Final = 256 * 1024
 #: New requests are rejected while more bytes than this are unsent.
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
-#: Replies larger than _SMALL_REPLY_BYTES are dropped while more bytes than this are unsent.
+#: Replies larger than _NEVER_DROPPED_REPLY_BYTES_MAX are dropped while more bytes than this are
+#: unsent.
 UNSENT_REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
-_SMALL_REPLY_BYTES: Final = 4096
+_NEVER_DROPPED_REPLY_BYTES_MAX: Final = 4096
 #: The error code for a request that does not fit in a frame.
 TOO_LARGE_CODE: Final = "too-large"
 #: The error code that is sent instead of a reply that is too large to send or to queue.
 REPLY_DROPPED_CODE: Final = "reply-dropped"
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 #: The minimum interval between checks of the deadlines of requests in flight.
-_SWEEP_TICK_S: Final = 0.05
+_DEADLINE_CHECK_INTERVAL_S: Final = 0.05
 _MESSAGE_OVERHEAD_BYTES: Final = 64
 #: A peer's rejection message is truncated to this many characters.
 _REASON_LENGTH_MAX: Final = 200
@@ -75,9 +76,9 @@ class RpcFailure(msgspec.Struct):
 
     code: str
     detail: str
-    sent: bool
+    may_have_executed: bool
     #: Further fields of the peer's error response: the acknowledgements received and required.
-    extra: Fields = []
+    acked_and_required_counts: Fields = []
 
 
 #: A request's response fields, or the reason why it failed.
@@ -85,7 +86,7 @@ ResponseOrFailure = Fields | RpcFailure
 ResponseCallback = Callable[[ResponseOrFailure], None]
 
 
-def callback_that_resolves(outcome: "asyncio.Future[ResponseOrFailure]") -> ResponseCallback:
+def callback_that_resolves_future(outcome: "asyncio.Future[ResponseOrFailure]") -> ResponseCallback:
     """Return a callback that sets a future's result, unless the future was cancelled."""
 
     def on_outcome(result: ResponseOrFailure) -> None:
@@ -101,7 +102,7 @@ class Responder(Protocol):
     def reply(self, request_id: int, fields: Fields, size_bytes: int) -> None:
         """Send the successful response to a request."""
 
-    def fail(self, request_id: int, code: str, detail: str, *extra: object) -> None:
+    def reply_with_error(self, request_id: int, code: str, detail: str, *extra: object) -> None:
         """Send an error response to a request."""
 
     def abort(self, reason: str) -> None:
@@ -117,20 +118,22 @@ class _PendingRequest(msgspec.Struct):
 
     op: Op
     #: The operation whose response is expected. For TRACED this is the wrapped operation.
-    response_op: Op
+    unwrapped_op: Op
     sent_at_s: float
     deadline_s: float
     on_outcome: ResponseCallback
 
     def expire(self) -> None:
-        self.on_outcome(RpcFailure("timeout", "no response before the deadline", sent=True))
+        self.on_outcome(
+            RpcFailure("timeout", "no response before the deadline", may_have_executed=True)
+        )
 
 
 class ResponseStats(msgspec.Struct):
     """The number of responses from a peer for one operation, and their total latency."""
 
     count: int = 0
-    total_s: float = 0.0
+    total_latency_s: float = 0.0
 
 
 class ConnectionListener(Protocol):
@@ -180,8 +183,12 @@ class Connection(asyncio.Protocol):
         self._outgoing_messages: list[Any] = []
         self._outgoing_bytes = 0
         self._flush_scheduled = False
-        self._pending_requests = DeadlineSweep(
-            loop, clock, _SWEEP_TICK_S, self._probe_peer_if_requests_are_late, HEARTBEAT_INTERVAL_S
+        self._pending_requests = DeadlineTracker(
+            loop,
+            clock,
+            _DEADLINE_CHECK_INTERVAL_S,
+            self._probe_peer_if_requests_are_late,
+            HEARTBEAT_INTERVAL_S,
         )
         self._is_established = False
         self._close_reason = ""
@@ -212,7 +219,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
             return
         if reason := self._check_peer(self):
-            self.refusal = Refusal(reason, Rejection.OTHER)
+            self.refusal = Refusal(reason, HandshakeRejection.OTHER)
             self.abort(reason)
             return
         self._transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
@@ -244,9 +251,9 @@ class Connection(asyncio.Protocol):
         except ProtocolError as error:
             # A TLS record header reads as a frame that is too long for a HELLO.
             is_tls = not self._is_established and data.startswith(TLS_FIRST_BYTE)
-            code = error.code if isinstance(error, HandshakeError) else Rejection.OTHER
+            code = error.code if isinstance(error, HandshakeError) else HandshakeRejection.OTHER
             refusal = (
-                Refusal(TLS_MISMATCH_REASON, Rejection.TLS_MISMATCH)
+                Refusal(TLS_PLAINTEXT_MISMATCH_REASON, HandshakeRejection.TLS_MISMATCH)
                 if is_tls
                 else Refusal(str(error), code)
             )
@@ -261,8 +268,8 @@ class Connection(asyncio.Protocol):
         self._transport = None
         reason = self._close_reason or (f"connection lost: {exc}" if exc else "closed by peer")
         self._close_reason = reason
-        lost = RpcFailure("unreachable", reason, sent=True)
-        for entry in self._pending_requests.drain():
+        lost = RpcFailure("unreachable", reason, may_have_executed=True)
+        for entry in self._pending_requests.pop_all():
             cast("_PendingRequest", entry).on_outcome(lost)
         self._listener.on_closed(self, reason)
 
@@ -284,14 +291,18 @@ class Connection(asyncio.Protocol):
         """
         transport = self._transport
         if transport is None or not self._is_established:
-            lost = RpcFailure("unreachable", self._close_reason or "not connected", sent=False)
+            lost = RpcFailure(
+                "unreachable", self._close_reason or "not connected", may_have_executed=False
+            )
             self._loop.call_soon(on_outcome, lost)
             return
         if (
             len(self._pending_requests) >= PENDING_REQUESTS_MAX
             or transport.get_write_buffer_size() > UNSENT_BYTES_MAX
         ):
-            lost = RpcFailure("overloaded", "the peer cannot keep up with requests", sent=False)
+            lost = RpcFailure(
+                "overloaded", "the peer cannot keep up with requests", may_have_executed=False
+            )
             self._loop.call_soon(on_outcome, lost)
             return
         now_s = self._clock.monotonic_s()
@@ -303,15 +314,15 @@ class Connection(asyncio.Protocol):
 
     def reply(self, request_id: int, fields: Fields, size_bytes: int) -> None:
         if (
-            size_bytes > _SMALL_REPLY_BYTES
+            size_bytes > _NEVER_DROPPED_REPLY_BYTES_MAX
             and self._transport is not None
             and self._transport.get_write_buffer_size() > UNSENT_REPLY_BYTES_MAX
         ):
-            self.fail(request_id, REPLY_DROPPED_CODE, "the peer's send queue is full")
+            self.reply_with_error(request_id, REPLY_DROPPED_CODE, "the peer's send queue is full")
         else:
             self.send([_REPLY, request_id, *fields], size_bytes)
 
-    def fail(self, request_id: int, code: str, detail: str, *extra: object) -> None:
+    def reply_with_error(self, request_id: int, code: str, detail: str, *extra: object) -> None:
         self.send([_FAILED, request_id, code, detail, *extra], 0)
 
     def send(self, message: Fields, size_bytes: int) -> None:
@@ -388,7 +399,8 @@ class Connection(asyncio.Protocol):
             request = cast("_PendingRequest | None", self._pending_requests.pop(message[1]))
             if request is not None:
                 self._loop.call_soon(
-                    request.on_outcome, RpcFailure(TOO_LARGE_CODE, str(error), sent=False)
+                    request.on_outcome,
+                    RpcFailure(TOO_LARGE_CODE, str(error), may_have_executed=False),
                 )
             return b""
 
@@ -423,18 +435,31 @@ class Connection(asyncio.Protocol):
         if stats is None:
             stats = self.response_stats[request.op] = ResponseStats()
         stats.count += 1
-        stats.total_s += self._clock.monotonic_s() - request.sent_at_s
+        stats.total_latency_s += self._clock.monotonic_s() - request.sent_at_s
         on_outcome = request.on_outcome
         if failed:
             _, _, code, detail, *extra = message
             if code == REPLY_DROPPED_CODE:
-                on_outcome(RpcFailure("unreachable", f"its reply was dropped: {detail}", sent=True))
+                on_outcome(
+                    RpcFailure(
+                        "unreachable", f"its reply was dropped: {detail}", may_have_executed=True
+                    )
+                )
             else:
-                on_outcome(RpcFailure(str(code), str(detail), sent=False, extra=extra))
+                on_outcome(
+                    RpcFailure(
+                        str(code),
+                        str(detail),
+                        may_have_executed=False,
+                        acked_and_required_counts=extra,
+                    )
+                )
             return
         fields = message[2:]
-        fault = validate_response(request.response_op, fields)
-        on_outcome(RpcFailure(MALFORMED_RESPONSE, fault, sent=True) if fault else fields)
+        fault = validate_response(request.unwrapped_op, fields)
+        on_outcome(
+            RpcFailure(MALFORMED_RESPONSE_CODE, fault, may_have_executed=True) if fault else fields
+        )
 
     @property
     def certificate(self) -> Mapping[str, Any] | None:
@@ -484,41 +509,45 @@ class Connection(asyncio.Protocol):
         self.close(f"protocol error: {refusal.reason}")
 
     def _on_handshake_timeout(self) -> None:
-        self.refusal = self.refusal or Refusal("no handshake in time", Rejection.NO_HANDSHAKE)
+        self.refusal = self.refusal or Refusal(
+            "no handshake in time", HandshakeRejection.NO_HANDSHAKE
+        )
         self.abort("no handshake in time")
 
     # Liveness
 
     @property
-    def uses_probes(self) -> bool:
+    def uses_on_demand_liveness_probes(self) -> bool:
         """Whether liveness is checked by on-demand probes instead of periodic heartbeats.
 
         Links between two nodes use probes.
         """
-        return self.handshake.features & self.handshake.peer_features >= {*NODE_FEATURES}
+        return self.handshake.features & self.handshake.peer_features >= {
+            *NODE_ONLY_PROTOCOL_FEATURES
+        }
 
     def _new_liveness_monitor(self) -> LivenessMonitor:
         probes_first, kind = (
             self.handshake.is_dialer,
-            ProbeMonitor if self.uses_probes else HeartbeatMonitor,
+            ProbeMonitor if self.uses_on_demand_liveness_probes else HeartbeatMonitor,
         )
         return kind(self._loop, self._clock, self, self._coalescing, probes_first=probes_first)
 
-    def watch(self, watched: bool) -> None:
+    def set_liveness_monitoring(self, watched: bool) -> None:
         """Enable or disable continuous monitoring of the peer's liveness."""
         if self._liveness_monitor is not None:
-            self._liveness_monitor.watch(watched)
+            self._liveness_monitor.set_continuous_monitoring(watched)
 
-    def suspect(self) -> None:
+    def probe_and_close_if_silent(self) -> None:
         """Probe the peer, and close the connection unless it responds soon."""
         if self._liveness_monitor is not None:
-            self._liveness_monitor.suspect()
+            self._liveness_monitor.probe_suspect_peer()
 
     def _probe_peer_if_requests_are_late(self, timed_out: bool) -> None:
         """Probe the peer if a request has timed out, or if the peer has sent nothing recently."""
         is_silent = self._clock.monotonic_s() - self.last_received_at_s >= HEARTBEAT_INTERVAL_S
         if self._liveness_monitor is not None and (timed_out or is_silent):
-            self._liveness_monitor.suspect(report=True)
+            self._liveness_monitor.probe_suspect_peer(report=True)
 
     @property
     def has_partial_frame(self) -> bool:

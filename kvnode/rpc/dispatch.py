@@ -75,7 +75,7 @@ class RequestTasks:
             operation.close()
             count = len(self._request_bytes_by_task)
             detail = f"{count} requests with {self._in_flight_bytes} bytes are in flight"
-            connection.fail(request_id, "overloaded", detail)
+            connection.reply_with_error(request_id, "overloaded", detail)
             return
         task = self._loop.create_task(_run_and_respond(connection, request_id, operation))
         self._request_bytes_by_task[task] = size_bytes
@@ -91,7 +91,7 @@ class RequestTasks:
         await asyncio.gather(*self._request_bytes_by_task, return_exceptions=True)
 
 
-class Dispatch:
+class RpcDispatcher:
     """The table of handlers for all operations that a node serves."""
 
     def __init__(self, handlers: Mapping[int, Handler], tracer: Tracer) -> None:
@@ -160,9 +160,9 @@ class _TracedResponder:
         self._end_trace_spans("")
         self._connection.reply(request_id, fields, size_bytes)
 
-    def fail(self, request_id: int, code: str, detail: str, *extra: object) -> None:
+    def reply_with_error(self, request_id: int, code: str, detail: str, *extra: object) -> None:
         self._end_trace_spans(code)
-        self._connection.fail(request_id, code, detail, *extra)
+        self._connection.reply_with_error(request_id, code, detail, *extra)
 
     def abort(self, reason: str) -> None:
         self._end_trace_spans("aborted")
@@ -189,4 +189,4 @@ async def _run_and_respond(
 def _send_error_response(connection: Responder, request_id: int, error: StoreError) -> None:
     counts = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
     code = error.rpc_code if isinstance(error, NotMember) else error.code
-    connection.fail(request_id, code, str(error), *counts)
+    connection.reply_with_error(request_id, code, str(error), *counts)

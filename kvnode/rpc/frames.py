@@ -32,7 +32,7 @@ Message = list[Any]
 
 #: Encodes msgpack with one shared ``Packer``. ``msgpack.packb`` would create a ``Packer`` for each
 #: call, which costs as much as encoding a request.
-_pack: Final = msgpack.Packer().pack
+_encode_msgpack: Final = msgpack.Packer().pack
 
 
 class ProtocolError(Exception):
@@ -43,13 +43,13 @@ class FrameTooLarge(Exception):
     """Messages do not fit in one frame. Nothing was sent."""
 
 
-def _reject_extension(code: int, _: bytes) -> None:
+def _reject_msgpack_extension(code: int, _: bytes) -> None:
     raise ProtocolError(f"the frame contains msgpack extension type {code}, which is not allowed")
 
 
 def encode_frame(messages: list[Any]) -> bytes:
     """Encode messages as one frame. Raises FrameTooLarge."""
-    payload: bytes = _pack(messages)
+    payload: bytes = _encode_msgpack(messages)
     if len(payload) > FRAME_BYTES_MAX:
         raise FrameTooLarge(
             f"the RPC payload has {len(payload)} bytes, but the frame limit is {FRAME_BYTES_MAX}"
@@ -121,7 +121,7 @@ def _decode_payload(payload: bytes, crc: int) -> list[Message]:
     try:
         messages = msgpack.unpackb(
             payload,
-            ext_hook=_reject_extension,
+            ext_hook=_reject_msgpack_extension,
             max_array_len=min(MESSAGES_MAX, len(payload)),
             max_map_len=0,
         )

@@ -15,8 +15,8 @@ Rules
 3. A rejection has an error code and a message for the operator. Both reveal only which field of
    HELLO differed.
 4. On a link without TLS, the peer may run an older release that rejects unknown fields in HELLO. So
-   the sender's feature flags are embedded in the nonce instead, after FEATURE_NONCE_PREFIX. TLS 1.3
-   uses the same technique to signal a downgrade (RFC 8446, section 4.1.3).
+   the sender's feature flags are embedded in the nonce instead, after NONCE_WITH_FEATURES_PREFIX.
+   TLS 1.3 uses the same technique to signal a downgrade (RFC 8446, section 4.1.3).
 """
 
 import hashlib
@@ -32,32 +32,39 @@ from kvnode.rpc.frames import Message, ProtocolError
 from kvnode.security.identity import peer_subject
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.rings import LayoutVersion
-from kvnode.views.rejections import Rejection
+from kvnode.views.rejections import HandshakeRejection
 
 PROTOCOL_VERSION: Final = 2
 #: The protocol features that all nodes support and document services do not: liveness probes
 #: ("quiet"), closing idle links ("rest"), and combined reports of cross-region replication progress
 #: ("reports"). They keep an idle node's cost independent of the cluster size.
-NODE_FEATURES: Final = ("quiet", "rest", "reports")
+NODE_ONLY_PROTOCOL_FEATURES: Final = ("quiet", "rest", "reports")
 #: Maps a feature such as "format5" to the cluster format that it advertises support for.
-_FORMAT_BY_FEATURE: Final = {
+_CLUSTER_FORMAT_BY_FEATURE: Final = {
     f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
 }
 #: The feature of nodes that accept the operation VOTE_MERGE.
-VOTE_MERGE_FEATURE: Final = "vote-merge"
+VOTE_AND_MERGE_RPC_FEATURE: Final = "vote-merge"
 #: The optional protocol features that this release supports.
-FEATURES: Final = ("access", *NODE_FEATURES, *_FORMAT_BY_FEATURE, VOTE_MERGE_FEATURE)
+FEATURES: Final = (
+    "access",
+    *NODE_ONLY_PROTOCOL_FEATURES,
+    *_CLUSTER_FORMAT_BY_FEATURE,
+    VOTE_AND_MERGE_RPC_FEATURE,
+)
 NONCE_BYTES: Final = 16
 #: The prefix of every document service's name. It is not valid in a node id.
 CLIENT_NAME_PREFIX: Final = "client/"
 #: The prefix of a nonce that carries feature flags, which are in the following byte. Enough random
 #: bytes remain, because a nonce only needs to be unique.
-FEATURE_NONCE_PREFIX: Final = b"stele+"
+NONCE_WITH_FEATURES_PREFIX: Final = b"stele+"
 #: Each feature's bit in the nonce's byte of feature flags. Features that require TLS have no bit,
 #: because with TLS the features are listed in HELLO.
 _FEATURE_BITS: Final = {
     feature: 1 << index
-    for index, feature in enumerate((*NODE_FEATURES, "format5", VOTE_MERGE_FEATURE))
+    for index, feature in enumerate(
+        (*NODE_ONLY_PROTOCOL_FEATURES, "format5", VOTE_AND_MERGE_RPC_FEATURE)
+    )
 }
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_LENGTH_MAX: Final = 32
@@ -69,7 +76,7 @@ _VERSION_INDEX, _NAME_INDEX, _RELEASE_INDEX = 0, 2, 5
 class HandshakeError(ProtocolError):
     """The two ends are incompatible. ``code`` identifies the difference."""
 
-    def __init__(self, code: Rejection, reason: str) -> None:
+    def __init__(self, code: HandshakeRejection, reason: str) -> None:
         super().__init__(reason)
         self.code = code
 
@@ -80,11 +87,11 @@ class _Hello(msgspec.Struct, array_like=True):
     version: int
     cluster_id: str
     name: str
-    layouts: list[LayoutVersion]
+    layout_versions: list[LayoutVersion]
     nonce: Annotated[bytes, msgspec.Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     release: Any = ""
     features: frozenset[str] = frozenset()
-    process: Any = b""
+    process_id: Any = b""
 
 
 class Handshake:
@@ -119,7 +126,7 @@ class Handshake:
         self.is_dialer = dialer
         self.features = frozenset(features)
         if not release:
-            nonce = _embed_features(nonce, features)
+            nonce = _embed_features_in_nonce(nonce, features)
         self._own_hello_fields = [
             PROTOCOL_VERSION,
             cluster_id,
@@ -143,7 +150,8 @@ class Handshake:
     def newest_peer_format(self) -> int:
         """The newest cluster format (version of stored and sent data) that the peer supports."""
         return max(
-            _FORMAT_BY_FEATURE.get(feature, OLDEST_FORMAT) for feature in ("", *self.peer_features)
+            _CLUSTER_FORMAT_BY_FEATURE.get(feature, OLDEST_FORMAT)
+            for feature in ("", *self.peer_features)
         )
 
     def hello_fields(self) -> list[Any]:
@@ -169,7 +177,7 @@ class Handshake:
             # Check the version first, because another version may differ in everything else, even
             # in the number of fields.
             raise HandshakeError(
-                Rejection.PROTOCOL_VERSION, self._describe_version_mismatch(fields)
+                HandshakeRejection.PROTOCOL_VERSION, self._describe_version_mismatch(fields)
             )
         try:
             hello = msgspec.convert(fields, _Hello)
@@ -178,22 +186,22 @@ class Handshake:
                 "the peer's first handshake message (HELLO) has missing or invalid fields"
             ) from error
         if hello.cluster_id != self._cluster_id:
-            raise HandshakeError(Rejection.CLUSTER_ID, "cluster id differs")
+            raise HandshakeError(HandshakeRejection.CLUSTER_ID, "cluster id differs")
         if not 0 < len(hello.name.encode()) <= _NAME_BYTES_MAX:
             raise ProtocolError(
                 f"the peer's name in the handshake must have 1 to {_NAME_BYTES_MAX} bytes"
             )
-        for region, epoch, digest in hello.layouts:
+        for region, epoch, digest in hello.layout_versions:
             known = self._epoch_and_digest_by_region.get(region)
             if known is not None and epoch == known[0] and digest != known[1]:
                 raise HandshakeError(
-                    Rejection.LAYOUT,
+                    HandshakeRejection.LAYOUT,
                     f"layouts of region {region} differ at epoch {epoch}: the two sides read "
                     "different cluster files",
                 )
-        self.peer_layouts = hello.layouts
-        self.peer_features = hello.features | _extract_features(hello.nonce)
-        self.peer_process_id = hello.process if isinstance(hello.process, bytes) else b""
+        self.peer_layouts = hello.layout_versions
+        self.peer_features = hello.features | _extract_features_from_nonce(hello.nonce)
+        self.peer_process_id = hello.process_id if isinstance(hello.process_id, bytes) else b""
         self._peer_hello_fields = fields
         return self._compute_proof(self._own_hello_fields, fields, dialer=self.is_dialer)
 
@@ -227,7 +235,7 @@ class Handshake:
             self._peer_hello_fields, self._own_hello_fields, dialer=not self.is_dialer
         )
         if not hmac.compare_digest(expected, message[1]):
-            raise HandshakeError(Rejection.SECRET, "cluster secret differs")
+            raise HandshakeError(HandshakeRejection.SECRET, "cluster secret differs")
         name: str = self._peer_hello_fields[2]
         # Free the memory: the connection retains this object, and a node may have a thousand
         # connections.
@@ -250,22 +258,26 @@ def _printable_field(fields: Sequence[Any], index: int, length_max: int) -> str:
     return "".join(filter(str.isprintable, text[:length_max])) if isinstance(text, str) else ""
 
 
-def _embed_features(nonce: bytes, features: Sequence[str]) -> bytes:
+def _embed_features_in_nonce(nonce: bytes, features: Sequence[str]) -> bytes:
     """Encode feature flags in a handshake nonce, so that older releases do not notice them."""
     bits = sum(_FEATURE_BITS.get(feature, 0) for feature in features)
     return (
-        FEATURE_NONCE_PREFIX + bytes([bits]) + nonce[len(FEATURE_NONCE_PREFIX) + 1 :]
+        NONCE_WITH_FEATURES_PREFIX + bytes([bits]) + nonce[len(NONCE_WITH_FEATURES_PREFIX) + 1 :]
         if bits
         else nonce
     )
 
 
-def _extract_features(nonce: bytes) -> frozenset[str]:
-    """Decode the feature flags in a handshake nonce that starts with FEATURE_NONCE_PREFIX.
+def _extract_features_from_nonce(nonce: bytes) -> frozenset[str]:
+    """Decode the feature flags in a handshake nonce that starts with NONCE_WITH_FEATURES_PREFIX.
 
     An older release sends a random nonce, which has that prefix only once in 2 ** 48 times.
     """
-    bits = nonce[len(FEATURE_NONCE_PREFIX)] if nonce.startswith(FEATURE_NONCE_PREFIX) else 0
+    bits = (
+        nonce[len(NONCE_WITH_FEATURES_PREFIX)]
+        if nonce.startswith(NONCE_WITH_FEATURES_PREFIX)
+        else 0
+    )
     return frozenset(feature for feature, bit in _FEATURE_BITS.items() if bits & bit)
 
 

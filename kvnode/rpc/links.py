@@ -44,14 +44,14 @@ from kvnode.rpc.connection import (
 )
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.timers import DeadlineSweep
+from kvnode.rpc.timers import DeadlineTracker
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT_SPAN
 
 DIAL_BACKOFF_MIN_S: Final = 0.05
 DIAL_BACKOFF_MAX_S: Final = 2.0
 #: How long a node waits to be dialled before it asks the peer to dial (rule 2).
-DIAL_BACK_WAIT_S: Final = 2.0
+WAIT_FOR_PEER_TO_DIAL_S: Final = 2.0
 #: The maximum delay between two requests that ask a peer to dial this node.
 DIAL_BACK_BACKOFF_MAX_S: Final = 8.0
 #: The delay before dialling a peer whose link may be unnecessary. If other nodes report the peer as
@@ -72,7 +72,7 @@ _IDLE_CLOSE_TIMEOUT_S: Final = 5.0
 #: The delay between dials when connecting to all idle peers.
 _DIAL_SPACING_S: Final = 0.01
 #: The minimum interval between checks of the deadlines of queued requests.
-_SWEEP_TICK_S: Final = 0.05
+_DEADLINE_CHECK_INTERVAL_MIN_S: Final = 0.05
 
 
 class LinkTransport(Protocol):
@@ -86,7 +86,7 @@ class LinkTransport(Protocol):
     dialer: "Dialer"
     idle_peers: "IdlePeers"
     may_communicate: Callable[[NodeId], bool]
-    may_go_idle: Callable[[NodeId], bool]
+    may_defer_dialling: Callable[[NodeId], bool]
     on_peer_change: Callable[[NodeId, bool, str], None]
 
     async def connect(self, node: NodeId) -> bool:
@@ -125,7 +125,7 @@ class Dialer:
         If other nodes may soon report the peer as up, wait first, because no link may be needed
         then (rule 3).
         """
-        if self._transport.may_go_idle(node):
+        if self._transport.may_defer_dialling(node):
             pause_s = self._transport.entropy.uniform(1.0, 2.0) * OPTIONAL_LINK_DIAL_DELAY_S
             self._loop.call_later(pause_s, self.dial, node)
         else:
@@ -148,7 +148,7 @@ class Dialer:
         attempts = (
             self._dial_with_backoff(node)
             if self.is_dialer_for(node)
-            else self._await_dial_back(node, at_once)
+            else self._wait_for_peer_to_dial(node, at_once)
         )
         self._dial_tasks[node] = self._loop.create_task(attempts, name=f"dial {node}")
 
@@ -162,7 +162,7 @@ class Dialer:
         # The link outlives the request for which it is opened.
         CURRENT_SPAN.set(None)
         backoff_s = DIAL_BACKOFF_MIN_S
-        may_go_idle = self._transport.may_go_idle(node)
+        may_go_idle = self._transport.may_defer_dialling(node)
         backoff_max_s = IDLE_PEER_BACKOFF_MAX_S if may_go_idle else DIAL_BACKOFF_MAX_S
         while self._transport.idle_peers.needs_link(node):
             dialled_s = self._transport.clock.monotonic_s()
@@ -173,10 +173,10 @@ class Dialer:
             await self._back_off(node, self._transport.entropy.uniform(backoff_s / 2, backoff_s))
             backoff_s = min(backoff_max_s, backoff_s * 2)
 
-    async def _await_dial_back(self, node: NodeId, at_once: bool) -> None:
+    async def _wait_for_peer_to_dial(self, node: NodeId, at_once: bool) -> None:
         """Wait for ``node`` to dial this process, and periodically ask it to do so."""
         CURRENT_SPAN.set(None)
-        pause_s = DIAL_BACK_WAIT_S
+        pause_s = WAIT_FOR_PEER_TO_DIAL_S
         while self._transport.idle_peers.needs_link(node):
             if not at_once:
                 random_s = self._transport.entropy.uniform(pause_s / 2, pause_s)
@@ -200,12 +200,14 @@ class QueuedRequest(msgspec.Struct):
 
     op: Op
     deadline_s: float
-    fields: Fields
+    payload_fields: Fields
     size_bytes: int
     on_outcome: ResponseCallback
 
     def expire(self) -> None:
-        self.on_outcome(RpcFailure("unreachable", "timed out waiting for a connection", sent=False))
+        self.on_outcome(
+            RpcFailure("unreachable", "timed out waiting for a connection", may_have_executed=False)
+        )
 
 
 class IdlePeers:
@@ -219,7 +221,7 @@ class IdlePeers:
         self._peers_reported_up: frozenset[NodeId] = frozenset()
         self._persistent_peers: frozenset[NodeId] = frozenset()
         #: For each idle peer that is being reconnected, its queued requests and its timeout.
-        self._pending_reconnects: dict[NodeId, tuple[DeadlineSweep, asyncio.TimerHandle]] = {}
+        self._pending_reconnects: dict[NodeId, tuple[DeadlineTracker, asyncio.TimerHandle]] = {}
         #: The total size of each peer's queued requests.
         self._queued_bytes: Counter[NodeId] = Counter()
         #: The connections that this node has proposed to close. They are served until they close.
@@ -232,7 +234,7 @@ class IdlePeers:
     def __iter__(self) -> Iterator[NodeId]:
         return iter(self._idle_peers)
 
-    def is_closing(self, link: Connection) -> bool:
+    def is_link_closing(self, link: Connection) -> bool:
         """Return whether this node has proposed to close a link.
 
         Requests that arrive on such a link are still served.
@@ -241,7 +243,7 @@ class IdlePeers:
 
     # Tracking idle peers
 
-    def set_reported_up(self, nodes: Collection[NodeId]) -> None:
+    def set_peers_reported_up(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers that other nodes report as up."""
         before, self._peers_reported_up = self._peers_reported_up, frozenset(nodes)
         for node in sorted(
@@ -269,7 +271,7 @@ class IdlePeers:
         for index, node in enumerate(self._transport.dialer.sort_in_dial_order(self._idle_peers)):
             self._loop.call_later(index * _DIAL_SPACING_S, self.reconnect, node)
 
-    def apply_communication_policy(self) -> None:
+    def disconnect_banned_peers(self) -> None:
         """Mark idle peers as disconnected if ``may_communicate`` now bans them."""
         for node in list(self._idle_peers):
             # On a new link, the two nodes may still exchange the state that permits communication.
@@ -277,7 +279,7 @@ class IdlePeers:
                 self._disconnect(node, "an operator changed a region's state")
 
     def _disconnect(self, node: NodeId, reason: str) -> None:
-        self.remove_and_flush_queue(node, None)
+        self.unmark_idle_and_flush_requests(node, None)
         self._transport.on_peer_change(node, False, reason)
         self._transport.dialer.schedule_dial(node)
 
@@ -294,7 +296,7 @@ class IdlePeers:
         """Start reconnecting to an idle peer."""
         if peer in self._idle_peers and peer not in self._pending_reconnects:
             self._pending_reconnects[peer] = (
-                DeadlineSweep(self._loop, self._transport.clock, _SWEEP_TICK_S),
+                DeadlineTracker(self._loop, self._transport.clock, _DEADLINE_CHECK_INTERVAL_MIN_S),
                 self._loop.call_later(RECONNECT_TIMEOUT_S, self._on_reconnect_timeout, peer),
             )
             self._transport.dialer.dial(peer, at_once=True)
@@ -305,14 +307,16 @@ class IdlePeers:
         waiting, _ = self._pending_reconnects[peer]
         if len(waiting) >= QUEUED_REQUESTS_MAX or self._queued_bytes[peer] > UNSENT_BYTES_MAX:
             lost = RpcFailure(
-                "overloaded", "too many requests are queued for a connection", sent=False
+                "overloaded",
+                "too many requests are queued for a connection",
+                may_have_executed=False,
             )
             self._loop.call_soon(request.on_outcome, lost)
         else:
             waiting.add(request)
             self._queued_bytes[peer] += request.size_bytes
 
-    def remove_and_flush_queue(self, peer: NodeId, link: Connection | None) -> None:
+    def unmark_idle_and_flush_requests(self, peer: NodeId, link: Connection | None) -> None:
         """Stop treating a peer as idle, and send or fail its queued requests.
 
         Args:
@@ -324,7 +328,7 @@ class IdlePeers:
         waiting, timer = self._pending_reconnects.pop(peer)
         timer.cancel()
         del self._queued_bytes[peer]
-        for entry in waiting.drain():
+        for entry in waiting.pop_all():
             assert isinstance(entry, QueuedRequest)
             if link is None:
                 self._loop.call_soon(entry.expire)
@@ -332,7 +336,7 @@ class IdlePeers:
                 link.request(*msgspec.structs.astuple(entry))
 
     def _on_reconnect_timeout(self, peer: NodeId) -> None:
-        self.remove_and_flush_queue(peer, None)
+        self.unmark_idle_and_flush_requests(peer, None)
         self._transport.on_peer_change(peer, False, "reconnecting to the idle peer timed out")
         self._transport.dialer.dial(peer)
 
@@ -340,17 +344,17 @@ class IdlePeers:
         if self._idle_check_timer is not None:
             self._idle_check_timer.cancel()
         for node in list(self._idle_peers):
-            self.remove_and_flush_queue(node, None)
+            self.unmark_idle_and_flush_requests(node, None)
 
     # Closing idle links (rule 7)
 
-    def is_persistent(self, node: NodeId) -> bool:
+    def must_keep_link_open(self, node: NodeId) -> bool:
         """Return whether the link to ``node`` must stay open even when it is unused."""
         return node not in self._peers_reported_up or node in self._persistent_peers
 
     def _may_close(self, node: NodeId, link: Connection) -> bool:
         """Return whether a link has no requests in flight, and is not required to stay open."""
-        return not (self.is_persistent(node) or link.in_flight_count)
+        return not (self.must_keep_link_open(node) or link.in_flight_count)
 
     def _close_idle_links(self) -> None:
         """Propose to close each link that has been unused for IDLE_CLOSE_AFTER_S."""
@@ -383,7 +387,7 @@ class IdlePeers:
         self._closing_links.pop(link, None)
         if outcome == [False] and node in self._idle_peers and node not in self._links:
             self._links[node] = self._transport.usable_links[node] = link
-            self.remove_and_flush_queue(node, link)
+            self.unmark_idle_and_flush_requests(node, link)
         else:
             link.close("the link is idle")
 

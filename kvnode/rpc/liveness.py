@@ -40,9 +40,9 @@ SUSPECT_TIMEOUT_S: Final = 1.9
 #: The longest time from a frame's first byte to its last.
 FRAME_TIMEOUT_S: Final = 10.0
 #: If both ends watch a link, the acceptor waits this much longer, so that only the dialer probes.
-_ACCEPTOR_PROBE_DELAY_S: Final = 0.2
+_INBOUND_LINK_EXTRA_PROBE_DELAY_S: Final = 0.2
 #: A timer that fires later than this indicates that the process was paused.
-_PAUSE_THRESHOLD_S: Final = 0.5
+_PROCESS_PAUSE_THRESHOLD_S: Final = 0.5
 #: The shortest time between two checks, in case a timer fires too early.
 _CHECK_DELAY_MIN_S: Final = 0.01
 
@@ -94,15 +94,17 @@ class LivenessMonitor:
         self._connection = connection
         self._coalescing = coalescing
         self._silence_before_probe_s = (
-            HEARTBEAT_INTERVAL_S if probes_first else HEARTBEAT_INTERVAL_S + _ACCEPTOR_PROBE_DELAY_S
+            HEARTBEAT_INTERVAL_S
+            if probes_first
+            else HEARTBEAT_INTERVAL_S + _INBOUND_LINK_EXTRA_PROBE_DELAY_S
         )
         self._timer: asyncio.TimerHandle | None = None
         self._schedule_check()
 
-    def watch(self, watched: bool) -> None:
+    def set_continuous_monitoring(self, watched: bool) -> None:
         """Enable or disable continuous monitoring of the peer."""
 
-    def suspect(self, *, report: bool = False) -> None:
+    def probe_suspect_peer(self, *, report: bool = False) -> None:
         """Suspect the peer: probe it, and close the connection unless it responds soon.
 
         Args:
@@ -119,9 +121,9 @@ class LivenessMonitor:
     def _schedule_check(self) -> None:
         raise NotImplementedError
 
-    def _coalesced_due_s(self, due_s: float) -> float:
+    def _round_due_time_to_shared_tick_s(self, due_s: float) -> float:
         """Round a timer's due time down, so that the timers of all connections fire together."""
-        return due_s if self._coalescing is None else self._coalescing.round_down(due_s)
+        return due_s if self._coalescing is None else self._coalescing.round_down_to_tick(due_s)
 
     def _abort_if_frame_stalled(self, now_s: float) -> bool:
         """Abort the connection if a frame is still incomplete after FRAME_TIMEOUT_S.
@@ -150,7 +152,7 @@ class HeartbeatMonitor(LivenessMonitor):
         # A coalesced timer may fire slightly early. Sending early is cheaper than setting another
         # timer.
         early_s = 0.0 if self._coalescing is None else _CHECK_DELAY_MIN_S
-        if now_s + early_s >= self._coalesced_due_s(
+        if now_s + early_s >= self._round_due_time_to_shared_tick_s(
             connection.last_sent_at_s + HEARTBEAT_INTERVAL_S
         ):
             connection.send_heartbeat()
@@ -161,7 +163,7 @@ class HeartbeatMonitor(LivenessMonitor):
         # to a second late.
         connection, now_s = self._connection, self._clock.monotonic_s()
         due_s = min(
-            self._coalesced_due_s(connection.last_sent_at_s + HEARTBEAT_INTERVAL_S),
+            self._round_due_time_to_shared_tick_s(connection.last_sent_at_s + HEARTBEAT_INTERVAL_S),
             connection.last_received_at_s + HEARTBEAT_TIMEOUT_S,
         )
         self._timer = self._loop.call_later(
@@ -172,7 +174,7 @@ class HeartbeatMonitor(LivenessMonitor):
 class ProbeMonitor(LivenessMonitor):
     """Detects an unresponsive peer by sending probes on demand, without periodic heartbeats."""
 
-    _is_watched = False
+    _is_continuously_monitored = False
     #: When monitoring started or restarted. The peer's silence is measured from no earlier than
     #: this.
     _monitoring_since_s = 0.0
@@ -181,24 +183,24 @@ class ProbeMonitor(LivenessMonitor):
     #: When the peer became suspect and was probed; None if it is not suspect.
     _suspected_since_s: float | None = None
     #: Whether to notify other nodes if the suspect peer does not respond. This is set by
-    #: ``suspect(report=True)``, which a connection calls when its own requests are late.
+    #: ``probe_suspect_peer(report=True)``, which a connection calls when its own requests are late.
     _must_report_suspicion = False
     _timer_due_s = 0.0
 
-    def watch(self, watched: bool) -> None:
-        if watched and not self._is_watched:
+    def set_continuous_monitoring(self, watched: bool) -> None:
+        if watched and not self._is_continuously_monitored:
             self._monitoring_since_s = self._clock.monotonic_s()
-        self._is_watched = watched
+        self._is_continuously_monitored = watched
         self._schedule_check()
 
-    def suspect(self, *, report: bool = False) -> None:
+    def probe_suspect_peer(self, *, report: bool = False) -> None:
         """Suspect and probe the peer, unless an earlier probe is still outstanding."""
         if (
             self._suspected_since_s is None
             or self._connection.last_received_at_s > self._suspected_since_s
         ):
             self._suspected_since_s = self._clock.monotonic_s()
-            self._must_report_suspicion = report and self._is_watched
+            self._must_report_suspicion = report and self._is_continuously_monitored
             self._connection.send_probe()
             self._schedule_check()
 
@@ -212,7 +214,7 @@ class ProbeMonitor(LivenessMonitor):
         connection, now_s = self._connection, self._clock.monotonic_s()
         if self._abort_if_frame_stalled(now_s):
             return
-        if now_s - self._timer_due_s > _PAUSE_THRESHOLD_S:
+        if now_s - self._timer_due_s > _PROCESS_PAUSE_THRESHOLD_S:
             self._monitoring_since_s = now_s
             if self._suspected_since_s is not None:
                 self._suspected_since_s = now_s
@@ -220,22 +222,25 @@ class ProbeMonitor(LivenessMonitor):
         if self._suspected_since_s is not None:
             if connection.last_received_at_s > self._suspected_since_s:
                 self._suspected_since_s = None
-            elif self._must_report_suspicion and now_s >= self._report_due_s() - _CHECK_DELAY_MIN_S:
+            elif (
+                self._must_report_suspicion
+                and now_s >= self._suspicion_report_due_s() - _CHECK_DELAY_MIN_S
+            ):
                 self._must_report_suspicion = False
                 connection.on_unresponsive()
             elif now_s >= self._disconnect_due_s() - _CHECK_DELAY_MIN_S:
                 connection.abort(f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
                 return
-        elif self._is_watched and now_s >= self._probe_due_s() - _CHECK_DELAY_MIN_S:
+        elif self._is_continuously_monitored and now_s >= self._probe_due_s() - _CHECK_DELAY_MIN_S:
             if self._last_probe_at_s >= self._silence_start_s():
                 connection.on_unresponsive()
-                self.suspect()
+                self.probe_suspect_peer()
             else:
                 self._last_probe_at_s = now_s
                 connection.send_probe()
         self._schedule_check()
 
-    def _report_due_s(self) -> float:
+    def _suspicion_report_due_s(self) -> float:
         """Return when a suspect peer will be reported to other nodes, unless it responds."""
         assert self._suspected_since_s is not None
         probed_s = (
@@ -264,18 +269,20 @@ class ProbeMonitor(LivenessMonitor):
         from_s = self._silence_start_s()
         if self._last_probe_at_s >= from_s:
             return self._last_probe_at_s + PROBE_TIMEOUT_S
-        return self._coalesced_due_s(from_s + self._silence_before_probe_s)
+        return self._round_due_time_to_shared_tick_s(from_s + self._silence_before_probe_s)
 
     def _schedule_check(self) -> None:
         due_times_s = []
         if self._suspected_since_s is not None:
             # On a watched link, monitoring must resume as soon as this suspicion is cleared.
             is_first = (
-                self._is_watched
-                and self._clock.monotonic_s() < self._report_due_s() - _CHECK_DELAY_MIN_S
+                self._is_continuously_monitored
+                and self._clock.monotonic_s() < self._suspicion_report_due_s() - _CHECK_DELAY_MIN_S
             )
-            due_times_s.append(self._report_due_s() if is_first else self._disconnect_due_s())
-        elif self._is_watched:
+            due_times_s.append(
+                self._suspicion_report_due_s() if is_first else self._disconnect_due_s()
+            )
+        elif self._is_continuously_monitored:
             due_times_s.append(self._probe_due_s())
         if self._connection.has_partial_frame:
             due_times_s.append(self._connection.incoming_frame_started_at_s + FRAME_TIMEOUT_S)

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import (
-    MALFORMED_RESPONSE,
+    MALFORMED_RESPONSE_CODE,
     MERGE_RECORDS_MAX,
     Fields,
     Op,
@@ -35,7 +35,7 @@ from kvnode.tracing import OpenSpan
 #: timers have a resolution of one millisecond.
 BATCH_DELAY_S: Final = 0.001
 #: How long a batch waits for more records if no sender is waiting for the response.
-DEFERRED_BATCH_DELAY_S: Final = 0.004
+NON_URGENT_BATCH_DELAY_S: Final = 0.004
 #: The size limit of a batch. A full batch is sent without waiting for the scheduled flush.
 BATCH_BYTES_MAX: Final = 192 * 1024
 _RECORD_OVERHEAD_BYTES: Final = 32
@@ -93,7 +93,7 @@ class _Batch:
 
     def start_child_span(self, span: OpenSpan, target: ReplicaTarget) -> None:
         """Start a child span of ``span``, which ends when the target replica responds."""
-        child = span.child("rpc.merge", "client", peer=target.node)
+        child = span.start_child("rpc.merge", "client", peer=target.node)
         if target.hint_for is not None:
             child.set_attributes(hint_for=target.hint_for)
         self.spans.append(child)
@@ -104,14 +104,16 @@ class _Batch:
             and len(self.fields) // 2 + count <= MERGE_RECORDS_MAX
         )
 
-    def on_outcome(self, outcome: ResponseOrFailure) -> None:
+    def on_response_or_failure(self, outcome: ResponseOrFailure) -> None:
         discrepancies: MergeDiscrepancies = {}
         if not isinstance(outcome, RpcFailure):
             try:
                 discrepancies = _parse_merge_response(outcome)
             except (TypeError, ValueError):
                 outcome = RpcFailure(
-                    MALFORMED_RESPONSE, "the response to a merge is malformed", sent=True
+                    MALFORMED_RESPONSE_CODE,
+                    "the response to a merge is malformed",
+                    may_have_executed=True,
                 )
         if isinstance(outcome, RpcFailure):
             discrepancies = dict.fromkeys(range(len(self.fields) // 2), outcome)
@@ -216,7 +218,7 @@ class MergeBatcher:
         """Schedule the next flush, with a shorter delay if a sender is waiting for the response."""
         if self._flush_handle is not None:
             self._flush_handle.cancel()
-        pause_s = BATCH_DELAY_S if self._is_response_awaited else DEFERRED_BATCH_DELAY_S
+        pause_s = BATCH_DELAY_S if self._is_response_awaited else NON_URGENT_BATCH_DELAY_S
         if self._loop.time() - self._last_flush_s <= pause_s:
             self._flush_handle = self._loop.call_later(pause_s, self._flush)
         else:
@@ -238,7 +240,7 @@ class MergeBatcher:
                 b"".join(span.context for span in batch.spans), op, fields
             )
         self._transport.request(
-            node, op, batch.deadline_s, fields, batch.size_bytes, batch.on_outcome
+            node, op, batch.deadline_s, fields, batch.size_bytes, batch.on_response_or_failure
         )
 
 
@@ -252,7 +254,7 @@ def _parse_merge_response(response: Fields) -> MergeDiscrepancies:
     discrepancies: dict[int, bytes | RpcFailure] = {}
     for index, held, code, detail in rows or ():
         if code is not None:
-            discrepancies[index] = RpcFailure(str(code), str(detail), sent=False)
+            discrepancies[index] = RpcFailure(str(code), str(detail), may_have_executed=False)
         elif isinstance(held, bytes):
             discrepancies[index] = held
         elif held is not None:

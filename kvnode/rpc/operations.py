@@ -21,7 +21,7 @@ import msgspec
 
 from kvnode.codec import decode, encode
 from kvnode.record import Record
-from kvnode.store import Fetched, Stored, Taken
+from kvnode.store import ReadResult, TakeResult, WriteResult
 
 
 @unique
@@ -182,11 +182,11 @@ PENDING_REQUESTS_MAX: Final = 65_536
 #: The limit on records in a MERGE. The response may list each of them, and must fit in a frame.
 MERGE_RECORDS_MAX: Final = 256
 #: The error code for a malformed response.
-MALFORMED_RESPONSE: Final = "bad-answer"
+MALFORMED_RESPONSE_CODE: Final = "bad-answer"
 Fields = list[Any]
 
 
-def _response_type(**types: object) -> type[msgspec.Struct]:
+def _define_response_struct(**types: object) -> type[msgspec.Struct]:
     """Define the type of an RPC response, with the given fields in the given order.
 
     The type is a Struct, because a tuple type would take four times as long to validate.
@@ -196,41 +196,43 @@ def _response_type(**types: object) -> type[msgspec.Struct]:
     )
 
 
-_WRITE_RESPONSE: Final = _response_type(
+_WRITE_RESPONSE_TYPE: Final = _define_response_struct(
     record=bytes, acked=int, required=int, copies=int, hints=int
 )
-_READ_RESPONSE: Final = _response_type(record=bytes | None, answered=int, required=int, copies=int)
+_READ_RESPONSE_TYPE: Final = _define_response_struct(
+    record=bytes | None, answered=int, required=int, copies=int
+)
 #: The response type of each operation. Omitted are those whose responses are ignored, and those
 #: whose callers validate them: MERGE, INSPECT, TRACES, ERASE, gossip and anti-entropy.
 RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
-    Op.FETCH: _response_type(result=int, record=bytes | None),
-    Op.VOTE: _response_type(fingerprint=bytes, record=bytes | None),
-    Op.RESERVE: _response_type(state=int, record=bytes | None),
-    Op.CONSUME: _response_type(vote=bool),
-    Op.PROMISE: _response_type(veto=str | None, absent=list[str]),
-    Op.CHECKIN: _response_type(
+    Op.FETCH: _define_response_struct(result=int, record=bytes | None),
+    Op.VOTE: _define_response_struct(fingerprint=bytes, record=bytes | None),
+    Op.RESERVE: _define_response_struct(state=int, record=bytes | None),
+    Op.CONSUME: _define_response_struct(vote=bool),
+    Op.PROMISE: _define_response_struct(veto=str | None, absent=list[str]),
+    Op.CHECKIN: _define_response_struct(
         remembered=list[tuple[int, bytes]],
         purges=list[tuple[int, int, int]],
         of_others=list[tuple[str, tuple[int, bytes]]],
     ),
-    Op.WATERMARK: _response_type(wall_ms=int),
-    Op.REPORT: _response_type(wall_ms=int, regions=list[tuple[str, int, int, int, str]]),
-    Op.COMPARED_SINCE: _response_type(process=bytes, count=int, done=list[bool]),
-    Op.REST: _response_type(closes=bool),
-    Op.FOLLOW: _response_type(seen=list[str]),
-    Op.LAYOUT: _response_type(
+    Op.WATERMARK: _define_response_struct(wall_ms=int),
+    Op.REPORT: _define_response_struct(wall_ms=int, regions=list[tuple[str, int, int, int, str]]),
+    Op.COMPARED_SINCE: _define_response_struct(process=bytes, count=int, done=list[bool]),
+    Op.REST: _define_response_struct(closes=bool),
+    Op.FOLLOW: _define_response_struct(seen=list[str]),
+    Op.LAYOUT: _define_response_struct(
         versions=list[Any], layouts=list[bytes], region=str, epoch=int, stages=list[Any]
     ),
-    Op.FORMAT: _response_type(number=int),
-    Op.ACCESS_PAGE: _response_type(rows=list[tuple[bytes, bytes]]),
-    Op.CREATE: _WRITE_RESPONSE,
-    Op.DELETE: _WRITE_RESPONSE,
-    Op.WRITE_HERE: _WRITE_RESPONSE,
-    Op.TAKE: _response_type(
+    Op.FORMAT: _define_response_struct(number=int),
+    Op.ACCESS_PAGE: _define_response_struct(rows=list[tuple[bytes, bytes]]),
+    Op.CREATE: _WRITE_RESPONSE_TYPE,
+    Op.DELETE: _WRITE_RESPONSE_TYPE,
+    Op.WRITE_HERE: _WRITE_RESPONSE_TYPE,
+    Op.TAKE: _define_response_struct(
         won=bytes | None, record=bytes | None, acked=int, required=int, copies=int
     ),
-    Op.READ: _READ_RESPONSE,
-    Op.READ_HERE: _READ_RESPONSE,
+    Op.READ: _READ_RESPONSE_TYPE,
+    Op.READ_HERE: _READ_RESPONSE_TYPE,
 }
 
 
@@ -251,7 +253,7 @@ def wrap_in_traced_request(contexts: bytes, op: Op, fields: Fields) -> tuple[Op,
     return Op.TRACED, [contexts, op, *fields]
 
 
-def encode_write_response(document_id: bytes, stored: Stored) -> tuple[Fields, int]:
+def encode_write_response(document_id: bytes, stored: WriteResult) -> tuple[Fields, int]:
     """Encode the result of a write as response fields, and return them with their size.
 
     This is the response to CREATE, DELETE or WRITE_HERE.
@@ -261,12 +263,12 @@ def encode_write_response(document_id: bytes, stored: Stored) -> tuple[Fields, i
     return fields, len(encoded)
 
 
-def decode_write_response(document_id: bytes, fields: Fields) -> Stored:
+def decode_write_response(document_id: bytes, fields: Fields) -> WriteResult:
     encoded, acked, required, copies, hints = fields
-    return Stored(decode(document_id, encoded), acked, required, copies, hints)
+    return WriteResult(decode(document_id, encoded), acked, required, copies, hints)
 
 
-def encode_read_response(document_id: bytes, fetched: Fetched) -> tuple[Fields, int]:
+def encode_read_response(document_id: bytes, fetched: ReadResult) -> tuple[Fields, int]:
     """Encode the result of a read as response fields, and return them with their size.
 
     This is the response to READ or READ_HERE.
@@ -276,25 +278,29 @@ def encode_read_response(document_id: bytes, fetched: Fetched) -> tuple[Fields, 
     return fields, len(encoded) if encoded else 0
 
 
-def decode_read_response(document_id: bytes, fields: Fields) -> Fetched:
+def decode_read_response(document_id: bytes, fields: Fields) -> ReadResult:
     encoded, answered, required, copies = fields
     record = decode(document_id, encoded) if encoded is not None else None
-    return Fetched(record, answered, required, copies)
+    return ReadResult(record, answered, required, copies)
 
 
-def encode_take_response(document_id: bytes, taken: Taken) -> tuple[Fields, int]:
+def encode_take_response(document_id: bytes, taken: TakeResult) -> tuple[Fields, int]:
     """Encode the result of a read-and-erase as response fields, and return them with their size.
 
     This is the response to TAKE.
     """
-    won = encode(document_id, Record(taken.create)) if taken.create is not None else None
+    won = (
+        encode(document_id, Record(taken.taken_document))
+        if taken.taken_document is not None
+        else None
+    )
     encoded = encode(document_id, taken.record) if taken.record is not None else None
     fields = [won, encoded, taken.acked, taken.required, taken.copies]
     return fields, len(won or b"") + len(encoded or b"")
 
 
-def decode_take_response(document_id: bytes, fields: Fields) -> Taken:
+def decode_take_response(document_id: bytes, fields: Fields) -> TakeResult:
     won, encoded, acked, required, copies = fields
     create = decode(document_id, won).create if won is not None else None
     record = decode(document_id, encoded) if encoded is not None else None
-    return Taken(create, record, acked, required, copies)
+    return TakeResult(create, record, acked, required, copies)

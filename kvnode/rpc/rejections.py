@@ -8,8 +8,8 @@ quickly.
 from math import inf
 from typing import Final, NamedTuple
 
-from kvnode.log import Sampler
-from kvnode.views.rejections import Rejection
+from kvnode.log import LogRateLimiter
+from kvnode.views.rejections import HandshakeRejection
 
 #: How long a rejection is shown to operators. If the problem persists, the peer redials and is
 #: rejected again within this time.
@@ -17,7 +17,7 @@ REJECTION_TTL_S: Final = 10.0
 #: The minimum interval between log lines for the same rejection.
 REPEAT_LOG_INTERVAL_S: Final = 60.0
 #: The limit on tracked names, because an unauthenticated peer can claim any name.
-_PEERS_MAX: Final = 256
+_TRACKED_PEERS_MAX: Final = 256
 
 
 class Refusal(NamedTuple):
@@ -27,12 +27,16 @@ class Refusal(NamedTuple):
     """
 
     reason: str
-    code: Rejection
+    code: HandshakeRejection
 
     @property
     def is_node_name_rejection(self) -> bool:
         """Whether a node was rejected because its name is unknown or belongs to another host."""
-        return self.code in (Rejection.UNKNOWN_NODE, Rejection.NAME_IN_USE, Rejection.HOST_REPLACED)
+        return self.code in (
+            HandshakeRejection.UNKNOWN_NODE,
+            HandshakeRejection.NAME_IN_USE,
+            HandshakeRejection.HOST_REPLACED,
+        )
 
 
 def outdated_release_refusal(peer: str, supported: int, required: int) -> Refusal:
@@ -41,7 +45,7 @@ def outdated_release_refusal(peer: str, supported: int, required: int) -> Refusa
         f"cluster format is {required} since `stele upgrade finalize`, and the release of {peer} "
         f"supports only {supported}: upgrade {peer}"
     )
-    return Refusal(reason, Rejection.CLUSTER_FORMAT)
+    return Refusal(reason, HandshakeRejection.CLUSTER_FORMAT)
 
 
 class _PeerRejection(NamedTuple):
@@ -57,7 +61,7 @@ class RecentRejections:
 
     def __init__(self) -> None:
         self._entries_by_peer: dict[str, _PeerRejection] = {}
-        self._log_sampler = Sampler(per_s=1)
+        self._log_sampler = LogRateLimiter(per_s=1)
 
     def record_and_should_log(self, peer: str, refusal: Refusal, now_s: float) -> bool:
         """Record a failed handshake, and return whether it should be logged.
@@ -76,7 +80,7 @@ class RecentRejections:
             (reason, now_s) if is_logged else (before.last_logged_reason, before.last_logged_at_s)
         )
         self._entries_by_peer[peer] = _PeerRejection(refusal, now_s, logged, last_logged_at_s)
-        if len(self._entries_by_peer) > _PEERS_MAX:
+        if len(self._entries_by_peer) > _TRACKED_PEERS_MAX:
             del self._entries_by_peer[next(iter(self._entries_by_peer))]
         return is_logged
 
@@ -85,7 +89,7 @@ class RecentRejections:
         if peer in self._entries_by_peer:
             self._entries_by_peer[peer] = self._entries_by_peer[peer]._replace(recorded_at_s=-inf)
 
-    def current_by_peer(self, now_s: float) -> dict[str, Refusal]:
+    def unexpired_rejections_by_peer(self, now_s: float) -> dict[str, Refusal]:
         """Return each peer's latest rejection, if it happened within the last REJECTION_TTL_S."""
         known = self._entries_by_peer.items()
         return {

@@ -16,9 +16,9 @@ from kvnode.rpc.connection import (
     ResponseCallback,
     ResponseOrFailure,
     RpcFailure,
-    callback_that_resolves,
+    callback_that_resolves_future,
 )
-from kvnode.rpc.operations import MALFORMED_RESPONSE, Fields, Op, wrap_in_traced_request
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Fields, Op, wrap_in_traced_request
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT_SPAN, OpenSpan
@@ -38,7 +38,7 @@ class Requester:
         outcome: asyncio.Future[ResponseOrFailure] = asyncio.get_running_loop().create_future()
         deadline_s = self._clock.monotonic_s() + self._timeout_s
         self._transport.request(
-            node, op, deadline_s, fields, size_bytes, callback_that_resolves(outcome)
+            node, op, deadline_s, fields, size_bytes, callback_that_resolves_future(outcome)
         )
         return outcome
 
@@ -50,11 +50,11 @@ class Requester:
 
 
 #: The fraction of the remaining time that one node or region gets. The rest is kept for failover.
-_ATTEMPT_TIME_FRACTION: Final = 0.6
+_DEADLINE_FRACTION_PER_ATTEMPT: Final = 0.6
 #: The error codes that cause failover to the next node.
-_FAILOVER_CODES: Final = (
+_FAILOVER_ERROR_CODES: Final = (
     *("unreachable", "timeout", "overloaded"),
-    *(MALFORMED_RESPONSE, NotMember.rpc_code),
+    *(MALFORMED_RESPONSE_CODE, NotMember.rpc_code),
 )
 
 
@@ -70,7 +70,7 @@ def request_with_tracing(
 ) -> None:
     """Call ``Transport.request``, and record the request as a child of ``span`` if that is set."""
     if span is not None:
-        child = span.child(f"rpc.{op.name.lower()}", "client", peer=node)
+        child = span.start_child(f"rpc.{op.name.lower()}", "client", peer=node)
         op, fields = wrap_in_traced_request(child.context, op, fields)
         on_outcome = partial(_end_span, child, on_outcome)
     transport.request(node, op, deadline_s, fields, size_bytes, on_outcome)
@@ -85,19 +85,22 @@ class FailoverResult(NamedTuple):
     """The result of ``request_with_failover``, which tries a request on one node after another."""
 
     #: The first response, or else the last node's failure.
-    outcome: ResponseOrFailure
+    response_or_failure: ResponseOrFailure
     #: Whether a node whose attempt failed may have executed the request anyway.
     maybe_applied: bool
 
     @property
     def all_nodes_failed(self) -> bool:
         """Whether no node could serve the request, for example because all were unreachable."""
-        return isinstance(self.outcome, RpcFailure) and self.outcome.code in _FAILOVER_CODES
+        return (
+            isinstance(self.response_or_failure, RpcFailure)
+            and self.response_or_failure.code in _FAILOVER_ERROR_CODES
+        )
 
 
 def attempt_deadline_s(now_s: float, deadline_s: float) -> float:
     """Return the deadline for one attempt, which leaves time to try other nodes."""
-    return now_s + (deadline_s - now_s) * _ATTEMPT_TIME_FRACTION
+    return now_s + (deadline_s - now_s) * _DEADLINE_FRACTION_PER_ATTEMPT
 
 
 async def request_with_failover(
@@ -111,7 +114,7 @@ async def request_with_failover(
 ) -> FailoverResult:
     """Try each node in turn until one responds. Each attempt gets part of the remaining time."""
     loop = asyncio.get_running_loop()
-    lost = RpcFailure("unreachable", "no node can be reached", sent=False)
+    lost = RpcFailure("unreachable", "no node can be reached", may_have_executed=False)
     maybe_applied = False
     for node in nodes:
         now_s = clock.monotonic_s()
@@ -119,13 +122,13 @@ async def request_with_failover(
             break
         until_s = attempt_deadline_s(now_s, deadline_s)
         outcome: asyncio.Future[ResponseOrFailure] = loop.create_future()
-        done = callback_that_resolves(outcome)
+        done = callback_that_resolves_future(outcome)
         request_with_tracing(
             CURRENT_SPAN.get(), transport, node, op, until_s, fields, size_bytes, done
         )
         result = await outcome
-        if not isinstance(result, RpcFailure) or result.code not in _FAILOVER_CODES:
+        if not isinstance(result, RpcFailure) or result.code not in _FAILOVER_ERROR_CODES:
             return FailoverResult(result, maybe_applied)
-        maybe_applied = maybe_applied or result.sent
+        maybe_applied = maybe_applied or result.may_have_executed
         lost = result
     return FailoverResult(lost, maybe_applied)

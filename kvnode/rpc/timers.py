@@ -3,7 +3,7 @@
 A process that wakes up for each timer separately spends most of its time waking up. A node
 therefore coalesces the timers that need not be exact, so that they fire together.
 
-One ``DeadlineSweep`` tracks the deadlines of all requests on a connection. A timer per request
+One ``DeadlineTracker`` tracks the deadlines of all requests on a connection. A timer per request
 would cost more than the rest of the request's bookkeeping, and almost no request times out. Its
 single timer fires at the earliest deadline, and expires all overdue requests. The timer fires at
 most once per ``tick_s``, so a request may expire up to ``tick_s`` late. The same timer lets the
@@ -32,7 +32,7 @@ class TimerCoalescer:
     def __init__(self, phase_s: float) -> None:
         self._grid_offset_s = phase_s
 
-    def round_down(self, due_s: float) -> float:
+    def round_down_to_tick(self, due_s: float) -> float:
         """Round ``due_s`` down to a time at which coalesced timers fire."""
         return due_s - (due_s - self._grid_offset_s) % COALESCING_INTERVAL_S
 
@@ -43,11 +43,11 @@ class TimerCoalescer:
         """
         if pause_s < 1.5 * COALESCING_INTERVAL_S:
             return pause_s
-        return self.round_down(now_s + pause_s + COALESCING_INTERVAL_S / 2) - now_s
+        return self.round_down_to_tick(now_s + pause_s + COALESCING_INTERVAL_S / 2) - now_s
 
 
 class DeadlineEntry(Protocol):
-    """An object with a deadline that a ``DeadlineSweep`` can track, such as a pending request."""
+    """An object with a deadline that a ``DeadlineTracker`` can track, such as a pending request."""
 
     #: A reading of ``Clock.monotonic_s``.
     deadline_s: float
@@ -56,7 +56,7 @@ class DeadlineEntry(Protocol):
         """Handle the timeout. This is called once, after the entry has been removed."""
 
 
-class DeadlineSweep:
+class DeadlineTracker:
     """Expires entries at their deadlines, with a single timer.
 
     Args:
@@ -99,7 +99,7 @@ class DeadlineSweep:
         """Remove and return an entry; None if it has expired or was already removed."""
         return self._entries.pop(number, None)
 
-    def drain(self) -> list[DeadlineEntry]:
+    def pop_all(self) -> list[DeadlineEntry]:
         """Remove and return all entries, without expiring them."""
         entries, self._entries = self._entries, {}
         self._cancel_timer()

@@ -48,7 +48,7 @@ from kvnode.rpc.frames import Message, encode_frame
 from kvnode.rpc.handshake import (
     CLIENT_NAME_PREFIX,
     FEATURES,
-    NODE_FEATURES,
+    NODE_ONLY_PROTOCOL_FEATURES,
     NONCE_BYTES,
     Handshake,
     certificate_mismatch,
@@ -57,10 +57,10 @@ from kvnode.rpc.links import Dialer, IdlePeers, QueuedRequest
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.rejections import RecentRejections, Refusal, outdated_release_refusal
 from kvnode.rpc.timers import TimerCoalescer
-from kvnode.security.contexts import NodeContexts
+from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.listener import (
     OWN_CERTIFICATE_REJECTED,
-    TLS_MISMATCH_REASON,
+    TLS_PLAINTEXT_MISMATCH_REASON,
     SecureServer,
     permanent_failure_reason,
 )
@@ -68,9 +68,9 @@ from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import LayoutVersion
 from kvnode.views.rejections import (
-    NAME_IN_USE_SUFFIX,
-    UNKNOWN_NODE_SUFFIX,
-    Rejection,
+    NAME_IN_USE_REASON_SUFFIX,
+    UNKNOWN_NODE_REASON_SUFFIX,
+    HandshakeRejection,
     classify_rejection,
 )
 
@@ -88,7 +88,7 @@ OnRequest = Callable[[Connection, str, Message], None]
 OnPeerChange = Callable[[NodeId, bool, str], None]
 #: These requests are accepted even from a peer that ``may_communicate`` bans. STANDING and LAYOUT
 #: can lift the ban, and ACCESS and FORMAT carry state that applies in every region.
-_ALWAYS_ACCEPTED_OPS: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS, Op.FORMAT)
+_OPS_ACCEPTED_FROM_BANNED_PEERS: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS, Op.FORMAT)
 #: A request starts with its operation, request id and timeout.
 _REQUEST_HEADER_FIELD_COUNT: Final = 3
 
@@ -133,7 +133,7 @@ class Transport:
         may_communicate: Callable[[NodeId], bool] = lambda _: True,
         on_refused: Callable[[str, str], None] = lambda *_: None,
         on_peer_unresponsive: Callable[[NodeId], None] = lambda _: None,
-        tls: NodeContexts | None = None,
+        tls: NodeTlsContexts | None = None,
         release: str = "",
         coalescing: TimerCoalescer | None = None,
         may_go_idle: Callable[[NodeId], bool] = lambda _: False,
@@ -153,7 +153,7 @@ class Transport:
         self.on_peer_change = on_peer_change
         self._on_linked = on_linked
         self.may_communicate = may_communicate
-        self.may_go_idle = may_go_idle
+        self.may_defer_dialling = may_go_idle
         self._on_refused = on_refused
         self._on_peer_unresponsive = on_peer_unresponsive
         #: Returns a rejection message if a connection comes from a node's former host, else an
@@ -187,7 +187,7 @@ class Transport:
         #: The number of connections that were closed because of a protocol violation.
         self.protocol_errors = 0
 
-    def new_client_transport(self, on_peer_change: OnPeerChange) -> "Transport":
+    def new_document_service_transport(self, on_peer_change: OnPeerChange) -> "Transport":
         """Create a transport for a document service, with this transport's nodes and credentials.
 
         The new transport does not connect until ``dial_all`` is called.
@@ -215,9 +215,9 @@ class Transport:
             self._accept,
             self._tls.rpc_server_context,
             plaintext_response=encode_frame(
-                [[Op.REFUSED, TLS_MISMATCH_REASON, Rejection.TLS_MISMATCH]]
+                [[Op.REFUSED, TLS_PLAINTEXT_MISMATCH_REASON, HandshakeRejection.TLS_MISMATCH]]
             ),
-            on_refused=lambda address, reason: self._record_rejection(
+            on_handshake_failure=lambda address, reason: self._record_rejection(
                 "", Refusal(f"{reason} ({address})", classify_rejection(reason))
             ),
             handshakes_max=self._unauthenticated_connections_max(),
@@ -256,7 +256,9 @@ class Transport:
         # for using a peer's name implies nothing about the peer itself.
         return {
             name: refusal
-            for name, refusal in self._rejections.current_by_peer(self.clock.monotonic_s()).items()
+            for name, refusal in self._rejections.unexpired_rejections_by_peer(
+                self.clock.monotonic_s()
+            ).items()
             if name in self._addresses and name not in self.links
             if not (refusal.is_node_name_rejection and refusal.reason.startswith(f"{name} "))
         }
@@ -265,25 +267,25 @@ class Transport:
         """Close all links to the old hosts of nodes that have been replaced on a new host."""
         for node, link in list(self.links.items()):
             if reason := self.check_replaced_host(node, link):
-                link.refuse(Refusal(reason, Rejection.HOST_REPLACED))
+                link.refuse(Refusal(reason, HandshakeRejection.HOST_REPLACED))
 
-    def require_format(self, number: int) -> None:
+    def reject_peers_below_format(self, number: int) -> None:
         """Reject all current and future peers that do not support cluster format ``number``."""
         self._required_format = number
         for connection, peer in list(self._peer_names.items()):
-            self._reject_if_too_old(connection, peer)
+            self._reject_if_release_too_old(connection, peer)
 
-    def newest_peer_format(self, node: NodeId) -> int | None:
+    def newest_data_format_of_peer(self, node: NodeId) -> int | None:
         """Return the newest cluster format that a peer supports, or None without a connection."""
         link = self.links.get(node)
         return None if link is None else link.handshake.newest_peer_format
 
-    def supports(self, node: NodeId, feature: str) -> bool:
+    def peer_supports_feature(self, node: NodeId, feature: str) -> bool:
         """Return whether a peer has an open connection and supports a protocol feature."""
         link = self.usable_links.get(node)
         return link is not None and feature in link.handshake.peer_features
 
-    def peer_formats(self) -> dict[str, int]:
+    def newest_data_format_by_peer(self) -> dict[str, int]:
         """Return the newest cluster format that each peer supports, including document services."""
         return {peer: link.handshake.newest_peer_format for link, peer in self._peer_names.items()}
 
@@ -298,9 +300,9 @@ class Transport:
         """Return whether requests can be sent to ``node`` on a connection that is already open."""
         return node in self.usable_links
 
-    def is_persistent(self, node: NodeId) -> bool:
+    def keeps_connection_open_to(self, node: NodeId) -> bool:
         """Return whether ``node`` has an open link that stays open even when it is unused."""
-        return node in self.usable_links and self.idle_peers.is_persistent(node)
+        return node in self.usable_links and self.idle_peers.must_keep_link_open(node)
 
     def connected_peers(self) -> list[NodeId]:
         """Return the peers that can be sent requests, including idle ones."""
@@ -316,7 +318,7 @@ class Transport:
         Send periodic messages only to these peers. Such messages would prevent the other peers'
         links from being closed as idle.
         """
-        return [node for node in self.usable_links if self.idle_peers.is_persistent(node)]
+        return [node for node in self.usable_links if self.idle_peers.must_keep_link_open(node)]
 
     @property
     def is_secure(self) -> bool:
@@ -327,18 +329,18 @@ class Transport:
         """
         return bool(self._release)
 
-    def watch(self, nodes: Collection[NodeId]) -> None:
+    def set_monitored_peers(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers whose liveness is monitored continuously."""
         before, self._watched_peers = self._watched_peers, frozenset(nodes)
         for node in before ^ self._watched_peers:
             if node in self.links:
-                self.links[node].watch(node in self._watched_peers)
+                self.links[node].set_liveness_monitoring(node in self._watched_peers)
 
-    def suspect(self, nodes: Iterable[NodeId]) -> None:
+    def probe_suspect_peers(self, nodes: Iterable[NodeId]) -> None:
         """Probe these peers, and disconnect those that do not respond soon."""
         for node in nodes:
             if node in self.links:
-                self.links[node].suspect()
+                self.links[node].probe_and_close_if_silent()
 
     def request(
         self,
@@ -351,7 +353,7 @@ class Transport:
     ) -> None:
         """Send a request (``Connection.request``). It fails at once if ``node`` is disconnected."""
         connection = self.usable_links.get(node)
-        if connection is None and op in _ALWAYS_ACCEPTED_OPS:
+        if connection is None and op in _OPS_ACCEPTED_FROM_BANNED_PEERS:
             connection = self.links.get(node)
         if connection is not None:
             connection.request(op, deadline_s, fields, size_bytes, on_outcome)
@@ -360,7 +362,7 @@ class Transport:
                 node, QueuedRequest(op, deadline_s, fields, size_bytes, on_outcome)
             )
         else:
-            lost = RpcFailure("unreachable", f"{node} is not connected", sent=False)
+            lost = RpcFailure("unreachable", f"{node} is not connected", may_have_executed=False)
             self._loop.call_soon(on_outcome, lost)
 
     def broadcast(
@@ -389,7 +391,7 @@ class Transport:
                 op, deadline_s, fields, size_bytes, partial(_close_link_if_request_failed, link)
             )
 
-    def apply_communication_policy(self) -> None:
+    def apply_peer_bans(self) -> None:
         """Disconnect the peers that ``may_communicate`` now bans, and connect those it allows."""
         for node, link in list(self.links.items()):
             connected = self.usable_links.get(node) is link
@@ -402,12 +404,14 @@ class Transport:
                 self.on_peer_change(node, False, "an operator changed a region's state")
             else:
                 self._mark_connected(node, link)
-        self.idle_peers.apply_communication_policy()
+        self.idle_peers.disconnect_banned_peers()
 
-    def set_reported_up(self, nodes: Collection[NodeId]) -> None:
+    def set_peers_reported_up(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers that other nodes report as up."""
         if self.dialer.is_enabled:
-            self.idle_peers.set_reported_up([node for node in nodes if node in self._addresses])
+            self.idle_peers.set_peers_reported_up(
+                [node for node in nodes if node in self._addresses]
+            )
 
     async def close(self) -> None:
         self.idle_peers.close()
@@ -426,26 +430,28 @@ class Transport:
         """Adopt an authenticated connection as the link to ``peer``, or reject it."""
         self._peer_names[connection] = peer
         self._unauthenticated_connections.pop(connection, None)
-        if subject := self._certificate_mismatch(connection, peer):
+        if subject := self._describe_certificate_mismatch(connection, peer):
             reason = f"{peer} shows the certificate of {subject}"
-            connection.refuse(Refusal(reason, Rejection.WRONG_CERTIFICATE))
+            connection.refuse(Refusal(reason, HandshakeRejection.WRONG_CERTIFICATE))
             return
-        if self._reject_if_too_old(connection, peer) or peer.startswith(CLIENT_NAME_PREFIX):
+        if self._reject_if_release_too_old(connection, peer) or peer.startswith(CLIENT_NAME_PREFIX):
             return
         node = NodeId(peer)
         expected = self._dialled_peers.get(connection, node)
         if node != expected:
             connection.refuse(
-                Refusal(f"{peer} responds at the address of {expected}", Rejection.OTHER)
+                Refusal(f"{peer} responds at the address of {expected}", HandshakeRejection.OTHER)
             )
             return
         if node not in self._addresses:
-            connection.refuse(Refusal(f"{peer} {UNKNOWN_NODE_SUFFIX}", Rejection.UNKNOWN_NODE))
+            connection.refuse(
+                Refusal(f"{peer} {UNKNOWN_NODE_REASON_SUFFIX}", HandshakeRejection.UNKNOWN_NODE)
+            )
             return
         if self._reject_if_duplicate(node, connection):
             return
         self._rejections.mark_resolved(peer)
-        if connection.uses_probes and self.dialer.is_dialer_for(node) != (
+        if connection.uses_on_demand_liveness_probes and self.dialer.is_dialer_for(node) != (
             connection in self._dialled_peers
         ):
             self._handle_dial_back_request(node, connection)
@@ -453,7 +459,7 @@ class Transport:
         connection.response_stats = self.response_stats[node]
         older = self.links.get(node)
         self.links[node] = connection
-        connection.watch(node in self._watched_peers)
+        connection.set_liveness_monitoring(node in self._watched_peers)
         if connection.socket is not None:
             _enable_tcp_keepalive(connection.socket)
         if older is not None:
@@ -464,7 +470,7 @@ class Transport:
         elif self.usable_links.pop(node, None) is not None:
             self.on_peer_change(node, False, "replaced by a newer connection")
 
-    def _reject_if_too_old(self, connection: Connection, peer: str) -> bool:
+    def _reject_if_release_too_old(self, connection: Connection, peer: str) -> bool:
         """Reject a peer whose release does not support the cluster format.
 
         Returns whether it was rejected.
@@ -480,13 +486,13 @@ class Transport:
         Returns whether it was rejected.
         """
         reason, link = self.check_replaced_host(node, connection), self.links.get(node)
-        code = Rejection.HOST_REPLACED
+        code = HandshakeRejection.HOST_REPLACED
         if not reason and link is not None:
             processes = {link.handshake.peer_process_id, connection.handshake.peer_process_id}
             # Older releases send no process id.
             if len(processes - {b""}) > 1:
-                reason, code = f"{node} {NAME_IN_USE_SUFFIX}", Rejection.NAME_IN_USE
-                link.suspect()
+                reason, code = f"{node} {NAME_IN_USE_REASON_SUFFIX}", HandshakeRejection.NAME_IN_USE
+                link.probe_and_close_if_silent()
         if reason:
             connection.refuse(Refusal(reason, code))
         return bool(reason)
@@ -497,15 +503,15 @@ class Transport:
         is_allowed = (
             peer.startswith(CLIENT_NAME_PREFIX)
             or self.usable_links.get(NodeId(peer)) is connection
-            or self.idle_peers.is_closing(connection)
+            or self.idle_peers.is_link_closing(connection)
         )
         if message[0] == Op.REST and len(message) == _REQUEST_HEADER_FIELD_COUNT:
             self.idle_peers.handle_idle_close(NodeId(peer), connection, message[1])
-        elif is_allowed or message[0] in _ALWAYS_ACCEPTED_OPS:
+        elif is_allowed or message[0] in _OPS_ACCEPTED_FROM_BANNED_PEERS:
             self._on_request(connection, peer, message)
         else:
             request_id = message[1] if len(message) > 1 else 0
-            connection.fail(
+            connection.reply_with_error(
                 request_id, "parted", f"{self.name} has suspended communication with {peer}"
             )
 
@@ -534,7 +540,7 @@ class Transport:
         ):
             # In TLS 1.3, a client learns late, if at all, that its certificate was rejected.
             connection.refusal = connection.refusal or Refusal(
-                OWN_CERTIFICATE_REJECTED, Rejection.OWN_CERTIFICATE_NOT_ACCEPTED
+                OWN_CERTIFICATE_REJECTED, HandshakeRejection.OWN_CERTIFICATE_NOT_ACCEPTED
             )
         if connection.refusal:
             self._record_rejection(
@@ -561,11 +567,11 @@ class Transport:
     def _check_dialled_peer(self, connection: Connection) -> str:
         """Return a rejection message if a dial has reached the wrong node (rule 6)."""
         expected = self._dialled_peers.get(connection)
-        subject = self._certificate_mismatch(connection, expected) if expected else ""
+        subject = self._describe_certificate_mismatch(connection, expected) if expected else ""
         who = subject.removeprefix("node ")
         return f"{who} responds at the address of {expected}" if subject else ""
 
-    def _certificate_mismatch(self, connection: Connection, peer: str) -> str:
+    def _describe_certificate_mismatch(self, connection: Connection, peer: str) -> str:
         """Describe the real owner of the connection's certificate if that is not ``peer``.
 
         Returns "" if the certificate belongs to ``peer``, or if TLS is off.
@@ -580,7 +586,7 @@ class Transport:
         self.usable_links[node] = link
         if node in self.idle_peers:
             self.on_peer_change(node, True, "")
-            self.idle_peers.remove_and_flush_queue(node, link)
+            self.idle_peers.unmark_idle_and_flush_requests(node, link)
         else:
             self.on_peer_change(node, True, "connected")
 
@@ -606,13 +612,13 @@ class Transport:
         Both ends call this method. The connection carries no requests, and is closed.
         """
         if self.dialer.is_dialer_for(node):
-            self.suspect([node])
+            self.probe_suspect_peers([node])
             self.idle_peers.reconnect(node)
-            self.dialer.dial(node, at_once=self.may_go_idle(node))
+            self.dialer.dial(node, at_once=self.may_defer_dialling(node))
         elif connection.certificate is not None:
             # The peer closes the connection, and may first need to report that this node was
             # replaced.
-            connection.suspect()
+            connection.probe_and_close_if_silent()
             return
         connection.close("the connection only requested a call back")
 
@@ -664,10 +670,14 @@ class Transport:
 def advertised_features(name: str) -> Sequence[str]:
     """Return the protocol features that the process ``name`` advertises in its handshakes.
 
-    A document service omits the features that only nodes support (NODE_FEATURES).
+    A document service omits the features that only nodes support (NODE_ONLY_PROTOCOL_FEATURES).
     """
     is_client = name.startswith(CLIENT_NAME_PREFIX)
-    return [feature for feature in FEATURES if not (is_client and feature in NODE_FEATURES)]
+    return [
+        feature
+        for feature in FEATURES
+        if not (is_client and feature in NODE_ONLY_PROTOCOL_FEATURES)
+    ]
 
 
 def _enable_tcp_keepalive(link_socket: TransportSocket) -> None:

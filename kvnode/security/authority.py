@@ -27,9 +27,9 @@ from kvnode.security.identity import (
     CERTIFICATE_BACKDATING_S,
     SHARED_NODE_DNS_NAME,
     Credentials,
-    Kind,
     RedactedRepr,
     Subject,
+    SubjectKind,
     parse_subject,
     subject_uri,
 )
@@ -39,7 +39,7 @@ CA_VALIDITY_DAYS: Final = 20 * 365
 CERTIFICATE_VALIDITY_DAYS: Final = 820
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 #: The maximum length of a common name in RFC 5280.
-_COMMON_NAME_MAX: Final = 64
+_COMMON_NAME_LENGTH_MAX: Final = 64
 
 
 class Authority(RedactedRepr, msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ class Authority(RedactedRepr, msgspec.Struct, frozen=True):
 
     def issue_credentials(
         self,
-        kind: Kind,
+        kind: SubjectKind,
         cluster_id: str,
         name: str,
         hosts: Sequence[str] = (),
@@ -162,7 +162,7 @@ def _certificate_builder(
 
 
 def _x509_name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:_COMMON_NAME_MAX])])
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:_COMMON_NAME_LENGTH_MAX])])
 
 
 def _subject_alternative_name(host: str) -> x509.GeneralName:

@@ -19,17 +19,17 @@ from cryptography.hazmat.primitives.hashes import SHA256
 
 from kvnode.log import Log
 from kvnode.security.authority import certificate_subject, expires_at_s, issued_at_s
-from kvnode.security.contexts import NodeContexts
+from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.identity import Credentials, Subject
 from kvnode.views.expiry import CertificateWarning, expiry_warning
 
 #: How often the files are checked for changes.
-CHECK_INTERVAL_S: Final = 10.0
+FILE_CHANGE_CHECK_INTERVAL_S: Final = 10.0
 _DAY_S: Final = 86_400
 #: For each certificate, the first words of its warning, and how long before expiry the warning
 #: starts. Tools that renew public certificates do so a few weeks before expiry, and must not
 #: trigger a warning.
-_EXPIRY_WARNINGS: Final = {
+_EXPIRY_WARNING_TEXT_AND_PERIOD: Final = {
     "node": ("has a certificate", 30 * _DAY_S),
     "authority": ("has a CA certificate", 30 * _DAY_S),
     "clients": ("serves clients with a certificate", 10 * _DAY_S),
@@ -42,7 +42,7 @@ class PresentedCertificates(NamedTuple):
     cluster_credentials: Credentials
     #: An optional separate certificate and key for the HTTP API. If they are empty, the HTTP API
     #: uses ``cluster_credentials``.
-    certificate: str = ""
+    http_api_certificate: str = ""
     key: str = ""
 
 
@@ -72,7 +72,7 @@ class Certificates:
         self._read_certificates = read
         self._save_credentials = save
         self._log = log
-        self._loaded_file_versions = self._file_versions()
+        self._loaded_file_versions = self._file_change_stamps()
         self._current_certificates = read()
         self._subject = Subject(
             self._current_certificates.cluster_credentials.kind,
@@ -80,17 +80,17 @@ class Certificates:
             self._current_certificates.cluster_credentials.name,
         )
         self._validate_certificate(self._current_certificates.cluster_credentials)
-        self.contexts = NodeContexts(authority, *self._current_certificates)
+        self.contexts = NodeTlsContexts(authority, *self._current_certificates)
         #: Returns the warning about the identity provider's keys, if there is a provider.
         self.identity_provider_warning: Callable[[], str] = lambda: ""
         #: Why the last reload failed; empty if it succeeded.
         self._reload_error = ""
 
     @property
-    def fingerprint(self) -> bytes:
+    def http_certificate_fingerprint(self) -> bytes:
         """The SHA-256 fingerprint of the HTTP API's certificate. The web console verifies it."""
         pem = (
-            self._current_certificates.certificate
+            self._current_certificates.http_api_certificate
             or self._current_certificates.cluster_credentials.certificate
         )
         return x509.load_pem_x509_certificate(pem.encode()).fingerprint(SHA256())
@@ -102,8 +102,8 @@ class Certificates:
             "node": self._current_certificates.cluster_credentials.certificate,
             "authority": self._ca_certificate,
         }
-        if self._current_certificates.certificate:
-            presented["clients"] = self._current_certificates.certificate
+        if self._current_certificates.http_api_certificate:
+            presented["clients"] = self._current_certificates.http_api_certificate
         return {kind: expires_at_s(certificate) for kind, certificate in presented.items()}
 
     @property
@@ -113,7 +113,7 @@ class Certificates:
 
     def reload_if_changed(self) -> None:
         """Reload the files if they have changed."""
-        versions = self._file_versions()
+        versions = self._file_change_stamps()
         if versions != self._loaded_file_versions:
             self._loaded_file_versions = versions
             self.reload()
@@ -156,14 +156,14 @@ class Certificates:
         except OSError:
             self._install(before)
             raise
-        self._loaded_file_versions, self._reload_error = self._file_versions(), ""
+        self._loaded_file_versions, self._reload_error = self._file_change_stamps(), ""
         self._log.info("certificate.renewed", detail="new connections use it")
 
     def warnings(self, now_s: float) -> list[CertificateWarning]:
         """Return warnings about certificates that expire soon, and about a failed reload."""
         result = []
         for kind, end_s in self.expiry_times_s.items():
-            prefix, warning_period_s = _EXPIRY_WARNINGS[kind]
+            prefix, warning_period_s = _EXPIRY_WARNING_TEXT_AND_PERIOD[kind]
             result.append(expiry_warning(kind, prefix, end_s - now_s, warning_period_s))
         if self._reload_error:
             what = "keeps its previous certificate, because the new files cannot be loaded: "
@@ -195,7 +195,7 @@ class Certificates:
                 f"but this process is {self._subject.kind} {self._subject.name}"
             )
 
-    def _file_versions(self) -> list[tuple[int, int, int]]:
+    def _file_change_stamps(self) -> list[tuple[int, int, int]]:
         """Return each file's (inode, size, modification time), to detect changes."""
         stamps = []
         for path in self._files:

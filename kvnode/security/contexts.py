@@ -23,7 +23,7 @@ _ALPN_PROTOCOLS: Final = ["http/1.1"]
 _SKIP_EXPIRY_CHECK_FLAG: Final = ssl.VerifyFlags(0x200000)
 
 
-class NodeContexts:
+class NodeTlsContexts:
     """The TLS contexts of one node or document service.
 
     Args:
@@ -126,9 +126,9 @@ def _load_certificate(context: ssl.SSLContext, certificate: str, key: str) -> No
     with NamedTemporaryFile("w", prefix="stele-", encoding="utf-8") as file:
         file.write(f"{key}\n{certificate}")
         file.flush()
-        context.load_cert_chain(file.name, password=_reject_password)
+        context.load_cert_chain(file.name, password=_reject_encrypted_key)
 
 
-def _reject_password() -> str:
+def _reject_encrypted_key() -> str:
     """Reject an encrypted key. Otherwise OpenSSL would block on a password prompt."""
     raise ValueError("the key is password-protected, so a node cannot load it; remove the password")

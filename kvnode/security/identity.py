@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 #: The kinds of certificate subjects. A service is a standalone document service without a disk.
-Kind = Literal["node", "service", "operator"]
+SubjectKind = Literal["node", "service", "operator"]
 #: A DNS name in every node's certificate, for load balancers that cannot verify the URI.
 SHARED_NODE_DNS_NAME: Final = "node.stele.internal"
 #: The listen address of a node that is configured with a host name instead of an IP address. The
@@ -23,7 +23,7 @@ CERTIFICATE_BACKDATING_S: Final = 86_400
 _SUBJECT_URI_SCHEME: Final = "stele"
 _NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 #: The advice in an error message about a name that fails ``is_valid_name``.
-NAME_RULE: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
+VALID_NAME_HELP_TEXT: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
 
 
 class RedactedRepr:
@@ -38,7 +38,7 @@ class RedactedRepr:
 class Credentials(RedactedRepr, msgspec.Struct, frozen=True):
     """A certificate and its private key, both as PEM, with the subject's kind and name."""
 
-    kind: Kind
+    kind: SubjectKind
     name: str
     certificate: str
     key: str
@@ -63,7 +63,7 @@ def is_valid_name(text: str) -> bool:
     return _NAME_PATTERN.fullmatch(text) is not None
 
 
-def operator_revocation_name(name: str) -> str:
+def operator_name_in_revocation_list(name: str) -> str:
     """Return the name under which an operator is stored in the revocation list.
 
     The name has a prefix, so that it cannot collide with a token's name.
@@ -125,10 +125,10 @@ def peer_host_identity(peer: Mapping[str, Any] | None) -> HostIdentity | None:
         return None
     names: Iterable[tuple[str, str]] = peer.get("subjectAltName", ())
     hosts = tuple(normalize_host(text) for kind, text in names if kind in ("DNS", "IP Address"))
-    return HostIdentity(hosts, peer_issued_at_s(peer)) if hosts else None
+    return HostIdentity(hosts, peer_certificate_issued_at_s(peer)) if hosts else None
 
 
-def peer_issued_at_s(peer: Mapping[str, Any]) -> int:
+def peer_certificate_issued_at_s(peer: Mapping[str, Any]) -> int:
     """Return when a peer's certificate was issued, as Unix time."""
     not_before = datetime.strptime(peer["notBefore"], "%b %d %H:%M:%S %Y GMT").replace(tzinfo=UTC)
     return int(not_before.timestamp()) + CERTIFICATE_BACKDATING_S

@@ -30,25 +30,25 @@ TLS_FIRST_BYTE: Final = b"\x16"
 #: these texts (``kvnode.views.rejections``), so do not reword them.
 CERTIFICATE_EXPIRED: Final = "its certificate has expired"
 CERTIFICATE_NOT_YET_VALID: Final = "its certificate is not valid yet"
-FOREIGN_CERTIFICATE: Final = "its certificate is not of this cluster"
+CERTIFICATE_OF_OTHER_CLUSTER: Final = "its certificate is not of this cluster"
 NO_CERTIFICATE: Final = "it shows no certificate"
 OWN_CERTIFICATE_REJECTED: Final = "it does not accept this side's certificate"
-TLS_MISMATCH_REASON: Final = "one side speaks TLS, the other plain text"
+TLS_PLAINTEXT_MISMATCH_REASON: Final = "one side speaks TLS, the other plain text"
 HANDSHAKE_TIMED_OUT: Final = "no TLS handshake in time"
 TOO_MANY_HANDSHAKES: Final = "too many TLS handshakes at the same time"
 HANDSHAKE_ABORTED: Final = "it broke off the TLS handshake"
-UNKNOWN_HOST: Final = "the name of its host is not known"
+UNRESOLVABLE_HOST_REASON: Final = "the name of its host is not known"
 
 #: The reason for each of OpenSSL's certificate verification errors (X509_V_ERR_...).
 _REASON_BY_CERTIFICATE_ERROR: Final = {
     9: CERTIFICATE_NOT_YET_VALID,
     10: CERTIFICATE_EXPIRED,
-} | dict.fromkeys((2, 7, 18, 19, 20, 21), FOREIGN_CERTIFICATE)
+} | dict.fromkeys((2, 7, 18, 19, 20, 21), CERTIFICATE_OF_OTHER_CLUSTER)
 #: The reason for each of OpenSSL's protocol errors.
 _REASON_BY_PROTOCOL_ERROR: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": NO_CERTIFICATE,
-    "WRONG_VERSION_NUMBER": TLS_MISMATCH_REASON,
-    "RECORD_LAYER_FAILURE": TLS_MISMATCH_REASON,
+    "WRONG_VERSION_NUMBER": TLS_PLAINTEXT_MISMATCH_REASON,
+    "RECORD_LAYER_FAILURE": TLS_PLAINTEXT_MISMATCH_REASON,
 }
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 3.0
@@ -77,12 +77,12 @@ TLS_REQUIRED_RESPONSE: Final = (
 class SecureServer(msgspec.Struct, eq=False):
     """A TLS server on all addresses of a host."""
 
-    new_protocol: Callable[[], asyncio.Protocol]
-    context: ssl.SSLContext
+    protocol_factory: Callable[[], asyncio.Protocol]
+    ssl_context: ssl.SSLContext
     #: The response to a client that does not use TLS.
     plaintext_response: bytes = b""
     #: Called with the client's address and the reason after a failed TLS handshake.
-    on_refused: Callable[[str, str], None] = lambda *_: None
+    on_handshake_failure: Callable[[str, str], None] = lambda *_: None
     #: The limit on concurrent handshakes (rule 2).
     handshakes_max: int = HANDSHAKES_MAX
     #: After this end closes a connection, how long the peer may take to read the remaining data and
@@ -91,7 +91,7 @@ class SecureServer(msgspec.Struct, eq=False):
     sockets: list[socket.socket] = []
     _loop: asyncio.AbstractEventLoop = msgspec.field(default_factory=asyncio.get_running_loop)
     #: The handshakes in progress, oldest first, with their start times.
-    _handshakes: dict[asyncio.Task[None], float] = {}
+    _start_time_by_handshake_task: dict[asyncio.Task[None], float] = {}
     _accept_tasks: list[asyncio.Task[None]] = []
 
     async def start(self, host: str, port: int) -> None:
@@ -122,7 +122,7 @@ class SecureServer(msgspec.Struct, eq=False):
         ]
 
     def close(self) -> None:
-        for task in (*self._accept_tasks, *self._handshakes):
+        for task in (*self._accept_tasks, *self._start_time_by_handshake_task):
             task.cancel()
         for listener in self.sockets:
             # The task would do this later, when the descriptor may already be reused.
@@ -131,11 +131,16 @@ class SecureServer(msgspec.Struct, eq=False):
         self.sockets = []
 
     async def wait_closed(self) -> None:
-        await asyncio.gather(*self._accept_tasks, *self._handshakes, return_exceptions=True)
+        await asyncio.gather(
+            *self._accept_tasks, *self._start_time_by_handshake_task, return_exceptions=True
+        )
 
     async def _accept(self, listening: socket.socket) -> None:
         while True:
-            if len(self._handshakes) >= self.handshakes_max and not self._abort_oldest_handshake():
+            if (
+                len(self._start_time_by_handshake_task) >= self.handshakes_max
+                and not self._abort_oldest_handshake()
+            ):
                 await asyncio.sleep(_HANDSHAKE_LIMIT_RETRY_S)
                 continue
             try:
@@ -148,14 +153,14 @@ class SecureServer(msgspec.Struct, eq=False):
             task = self._loop.create_task(
                 self._run_handshake_and_report_failure(stream, str(address[0]))
             )
-            self._handshakes[task] = self._loop.time()
-            task.add_done_callback(lambda done: self._handshakes.pop(done, None))
+            self._start_time_by_handshake_task[task] = self._loop.time()
+            task.add_done_callback(lambda done: self._start_time_by_handshake_task.pop(done, None))
 
     def _abort_oldest_handshake(self) -> bool:
-        oldest, started_s = next(iter(self._handshakes.items()))
+        oldest, started_s = next(iter(self._start_time_by_handshake_task.items()))
         if self._loop.time() - started_s < HANDSHAKE_EVICTABLE_AFTER_S:
             return False
-        del self._handshakes[oldest]
+        del self._start_time_by_handshake_task[oldest]
         oldest.cancel()
         return True
 
@@ -171,7 +176,7 @@ class SecureServer(msgspec.Struct, eq=False):
                 return
         stream.close()
         if reason:
-            self.on_refused(address, reason)
+            self.on_handshake_failure(address, reason)
 
     async def _handshake(self, stream: socket.socket) -> str | None:
         """Run the handshake. Returns None on success, or else the reason for the failure.
@@ -182,16 +187,16 @@ class SecureServer(msgspec.Struct, eq=False):
             first = await self._peek_first_byte(stream)
             if first == TLS_FIRST_BYTE:
                 await self._loop.connect_accepted_socket(
-                    partial(_DeferredProtocol, self.new_protocol),
+                    partial(_PlaceholderUntilTlsHandshake, self.protocol_factory),
                     stream,
-                    ssl=self.context,
+                    ssl=self.ssl_context,
                     ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_S,
                     ssl_shutdown_timeout=self.shutdown_timeout_s,
                 )
                 return None
             if first:
                 await self._respond_in_plaintext(stream)
-        return TLS_MISMATCH_REASON if first else ""
+        return TLS_PLAINTEXT_MISMATCH_REASON if first else ""
 
     async def _peek_first_byte(self, stream: socket.socket) -> bytes:
         """Wait for the first byte, and return it without consuming it."""
@@ -218,7 +223,7 @@ class SecureServer(msgspec.Struct, eq=False):
                     pass
 
 
-class _DeferredProtocol(asyncio.Protocol):
+class _PlaceholderUntilTlsHandshake(asyncio.Protocol):
     """A placeholder asyncio protocol that creates the real one after the TLS handshake (rule 1)."""
 
     def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:
@@ -237,7 +242,7 @@ def permanent_failure_reason(error: BaseException) -> str:
     """
     # A name such as ``a..b`` raises UnicodeError before any lookup.
     if isinstance(error, socket.gaierror | UnicodeError):
-        return UNKNOWN_HOST
+        return UNRESOLVABLE_HOST_REASON
     return handshake_failure_reason(error) if isinstance(error, ssl.SSLError) else ""
 
 

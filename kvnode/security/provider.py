@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from kvnode.security.tokens import (
     Grant,
     PublicKey,
-    Rejected,
+    TokenRejected,
     TokenRejectionReason,
     TokenUnverifiable,
     verify_with_key,
@@ -36,7 +36,7 @@ from kvnode.topology.settings import AuthSettings
 _MALFORMED_KEY_ERRORS: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
 ALGORITHMS: Final = ("RS256", "ES256", "EdDSA")
 #: A provider normally has one or two keys, and a few more during key rotation.
-KEYS_MAX: Final = 32
+SIGNING_KEYS_MAX: Final = 32
 _RSA_BITS_MIN: Final = 2048
 
 
@@ -44,7 +44,7 @@ class UnusableKeySet(Exception):
     """The identity provider's key set has no usable key."""
 
 
-class _Key(msgspec.Struct, frozen=True):
+class _SigningKey(msgspec.Struct, frozen=True):
     #: The key id, which a token gives in its ``kid`` header.
     name: str | None
     algorithm: str
@@ -59,7 +59,7 @@ class IdentityProvider:
         self._published_key_set = b""
         #: Why the last fetch of the provider's keys failed; empty if it succeeded.
         self.fetch_error = "they have not been fetched yet"
-        self._keys: tuple[_Key, ...] = ()
+        self._keys: tuple[_SigningKey, ...] = ()
         self.key_change_callbacks: list[Callable[[], None]] = []
         #: Called when a token names an unknown key, which may have been rotated in recently.
         self.on_unknown_key: Callable[[], None] = lambda: None
@@ -83,7 +83,7 @@ class IdentityProvider:
         return bool(self._keys)
 
     @property
-    def warning(self) -> str:
+    def key_fetch_warning(self) -> str:
         """A warning that the provider's keys cannot be fetched; empty if they can."""
         if not self.fetch_error:
             return ""
@@ -94,13 +94,13 @@ class IdentityProvider:
         algorithm, name = header.get("alg"), header.get("kid")
         if algorithm not in ALGORITHMS:
             text = f"The token's algorithm is not supported. Use {', '.join(ALGORITHMS)}."
-            raise Rejected(TokenRejectionReason.ALGORITHM, text)
+            raise TokenRejected(TokenRejectionReason.ALGORITHM, text)
         rejection = None
         for key in self._keys:
             if key.algorithm == algorithm and (name is None or key.name in {None, name}):
                 try:
                     return verify_with_key(token, key.key, algorithm, self._settings, now_s)
-                except Rejected as error:
+                except TokenRejected as error:
                     if error.reason is not TokenRejectionReason.SIGNATURE:
                         raise
                     rejection = error
@@ -112,14 +112,14 @@ class IdentityProvider:
                     "unavailable"
                 )
             text = "The token is signed with an unknown key."
-            rejection = Rejected(TokenRejectionReason.SIGNATURE, text)
+            rejection = TokenRejected(TokenRejectionReason.SIGNATURE, text)
         raise rejection
 
 
-def _parse_key_set(published: bytes) -> tuple[_Key, ...]:
+def _parse_key_set(published: bytes) -> tuple[_SigningKey, ...]:
     try:
         keys = tuple(
-            _Key(key.key_id, key.algorithm_name, key.key)
+            _SigningKey(key.key_id, key.algorithm_name, key.key)
             for key in jwt.PyJWKSet.from_json(published.decode()).keys
             if key.algorithm_name in ALGORITHMS
             and key.public_key_use in (None, "sig")
@@ -132,6 +132,6 @@ def _parse_key_set(published: bytes) -> tuple[_Key, ...]:
         ) from error
     if not keys:
         raise UnusableKeySet(f"The key set has no signing key for {', '.join(ALGORITHMS)}.")
-    if len(keys) > KEYS_MAX:
-        raise UnusableKeySet(f"The key set has {len(keys)} keys; the limit is {KEYS_MAX}.")
+    if len(keys) > SIGNING_KEYS_MAX:
+        raise UnusableKeySet(f"The key set has {len(keys)} keys; the limit is {SIGNING_KEYS_MAX}.")
     return keys

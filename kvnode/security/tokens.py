@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from jwt.types import Options
 
-from kvnode.security.identity import NAME_RULE, is_valid_name
+from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.topology.settings import AuthSettings
 from kvnode.views.formatting import format_time
 
@@ -50,7 +50,7 @@ _KEY_DERIVATION_LABEL: Final = b"stele client tokens "
 UNIX_TIME_MAX_S: Final = 253_402_300_799
 
 #: The longest token name that the revocation list can store (``kvnode.replica.access``).
-_NAME_BYTES_MAX: Final = 128
+_TOKEN_NAME_BYTES_MAX: Final = 128
 #: An optional prefix of scope names, for identity providers that share scopes among services.
 _SCOPE_PREFIX: Final = "stele:"
 #: Some providers use fractional timestamps.
@@ -96,7 +96,7 @@ class TokenRejectionReason(StrEnum):
     REVOKED = "revoked"
 
 
-class Rejected(Exception):
+class TokenRejected(Exception):
     """The token is invalid. The message is a sentence for the client."""
 
     def __init__(self, reason: TokenRejectionReason, text: str, name: str = "") -> None:
@@ -142,18 +142,18 @@ class Signer:
                 lifetime exceeds TOKEN_LIFETIME_MAX_S.
         """
         if not is_valid_name(grant.name):
-            raise ValueError(f"{grant.name!r} is not a valid token name; {NAME_RULE}")
+            raise ValueError(f"{grant.name!r} is not a valid token name; {VALID_NAME_HELP_TEXT}")
         if grant.tenant and not is_valid_name(grant.tenant):
-            raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {NAME_RULE}")
+            raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}")
         if not grant.scopes:
             raise ValueError(f"the token has no scope; choose from {', '.join(Scope)}")
         if not grant.issued_s < grant.expires_s <= grant.issued_s + TOKEN_LIFETIME_MAX_S:
             raise ValueError(
                 f"a token's lifetime must be from 1 second to {TOKEN_LIFETIME_MAX_S // 86_400} days"
             )
-        return self.sign_unvalidated(grant)
+        return self.sign_without_validating_grant(grant)
 
-    def sign_unvalidated(self, grant: Grant) -> str:
+    def sign_without_validating_grant(self, grant: Grant) -> str:
         """Issue the token for a grant without checking its names, scopes or lifetime.
 
         Use this for names from an identity provider, which need not follow the cluster's rules.
@@ -188,11 +188,11 @@ class Verifier:
         """Verify a token at the Unix time ``now_s``, and return its grant.
 
         Raises:
-            Rejected: The token is invalid. Revocation is not checked here.
+            TokenRejected: The token is invalid. Revocation is not checked here.
             TokenUnverifiable: The external issuer's keys are currently unavailable.
         """
         if len(token) > TOKEN_LENGTH_MAX:
-            raise Rejected(
+            raise TokenRejected(
                 TokenRejectionReason.TOO_LONG,
                 f"The token is longer than {TOKEN_LENGTH_MAX:,} characters.",
             )
@@ -204,12 +204,12 @@ class Verifier:
         if self._external_issuer is not None and not signer.startswith(_ISSUER_PREFIX):
             return self._external_issuer.verify(token, header, now_s)
         if header.get("alg") != ALGORITHM:
-            raise Rejected(
+            raise TokenRejected(
                 TokenRejectionReason.ALGORITHM,
                 f"The token is not signed with {ALGORITHM}, which this cluster requires.",
             )
         if signer.startswith(_ISSUER_PREFIX) and signer != self._issuer:
-            raise Rejected(
+            raise TokenRejected(
                 TokenRejectionReason.OTHER_CLUSTER, "The token was issued by another cluster."
             )
         return verify_with_key(token, self._key, ALGORITHM, self._expected_claims, now_s)
@@ -224,12 +224,12 @@ def verify_with_key(
         expected: The required issuer and audience, and the names of the scope and tenant claims.
 
     Raises:
-        Rejected: The signature is invalid, or a claim is missing or invalid.
+        TokenRejected: The signature is invalid, or a claim is missing or invalid.
     """
     claims, standard = _verify_and_decode_claims(token, key, algorithm, expected)
-    if not _fits_in_revocation_list(standard.sub):
+    if not _name_fits_in_revocation_list(standard.sub):
         raise malformed_token_error(
-            f"its 'sub' claim must be a string of at most {_NAME_BYTES_MAX} bytes"
+            f"its 'sub' claim must be a string of at most {_TOKEN_NAME_BYTES_MAX} bytes"
         )
     tenant = claims.get(expected.tenant_claim, "")
     if not isinstance(tenant, str) or (tenant and not is_valid_name(tenant)):
@@ -241,10 +241,10 @@ def verify_with_key(
     not_before_s = int(max(standard.iat, standard.nbf))
     if now_s >= expires_s:
         text = f"The token expired at {format_time(expires_s * 1000)} UTC."
-        raise Rejected(TokenRejectionReason.EXPIRED, text, standard.sub)
+        raise TokenRejected(TokenRejectionReason.EXPIRED, text, standard.sub)
     if now_s + CLOCK_SKEW_S < not_before_s:
         text = f"The token is not valid before {format_time(not_before_s * 1000)} UTC."
-        raise Rejected(TokenRejectionReason.NOT_YET_VALID, text, standard.sub)
+        raise TokenRejected(TokenRejectionReason.NOT_YET_VALID, text, standard.sub)
     return Grant(standard.sub, tenant, scopes, int(standard.iat), expires_s)
 
 
@@ -254,15 +254,20 @@ def _verify_and_decode_claims(
     issuer, audience = expected.issuer, expected.audience
     try:
         claims = jwt.decode(
-            token, key, [algorithm], issuer=issuer, audience=audience, options=_SKIP_TIME_CHECKS
+            token,
+            key,
+            [algorithm],
+            issuer=issuer,
+            audience=audience,
+            options=_JWT_OPTIONS_WITHOUT_TIME_CHECKS,
         )
         return claims, msgspec.convert(claims, _Claims)
     except jwt.InvalidSignatureError as error:
-        raise Rejected(
+        raise TokenRejected(
             TokenRejectionReason.SIGNATURE, "The token's signature is invalid."
         ) from error
     except (jwt.InvalidIssuerError, jwt.InvalidAudienceError) as error:
-        raise Rejected(
+        raise TokenRejected(
             TokenRejectionReason.OTHER_AUDIENCE, "The token has the wrong issuer or audience."
         ) from error
     except msgspec.ValidationError as error:
@@ -273,9 +278,9 @@ def _verify_and_decode_claims(
         raise malformed_token_error() from error
 
 
-def _fits_in_revocation_list(name: str) -> bool:
+def _name_fits_in_revocation_list(name: str) -> bool:
     try:
-        return len(name.encode()) <= _NAME_BYTES_MAX
+        return len(name.encode()) <= _TOKEN_NAME_BYTES_MAX
     except UnicodeEncodeError:
         return False
 
@@ -286,14 +291,18 @@ def _parse_scopes(claim: object) -> frozenset[Scope]:
     return frozenset(scope for scope in Scope if scope in named or _SCOPE_PREFIX + scope in named)
 
 
-def malformed_token_error(fault: str = "") -> Rejected:
+def malformed_token_error(fault: str = "") -> TokenRejected:
     """Build the error for a text that is not a JWT, or for a token with an invalid claim."""
     text = f"The token is malformed: {fault}." if fault else "The token is not a valid JWT."
-    return Rejected(TokenRejectionReason.MALFORMED, text)
+    return TokenRejected(TokenRejectionReason.MALFORMED, text)
 
 
 #: PyJWT's time checks are disabled, because the caller's clock is used instead.
-_SKIP_TIME_CHECKS: Final[Options] = {"verify_exp": False, "verify_iat": False, "verify_nbf": False}
+_JWT_OPTIONS_WITHOUT_TIME_CHECKS: Final[Options] = {
+    "verify_exp": False,
+    "verify_iat": False,
+    "verify_nbf": False,
+}
 
 
 def _derive_key(secret: bytes, cluster_id: str) -> Ed25519PrivateKey:

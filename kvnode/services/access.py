@@ -1,4 +1,4 @@
-"""``AccessSync`` replicates token revocations, quotas and node addresses to all nodes.
+"""``AccessRegistrySync`` replicates token revocations, quotas and node addresses to all nodes.
 
 Each node stores these entries in its access registry (``kvnode.replica.access``).
 
@@ -23,16 +23,16 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from kvnode.replica.access import ENTRIES_PER_PAGE, AccessRegistry, Entry
+from kvnode.replica.access import ENTRIES_PER_PAGE, AccessRegistry, RegistryEntry
 from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.security.identity import peer_host_identity
 from kvnode.security.tokens import Grant
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
-from kvnode.views.nodes import Address, Quota
-from kvnode.views.rejections import HOST_REPLACED_SUFFIX
+from kvnode.views.nodes import NodeAddress, Quota
+from kvnode.views.rejections import HOST_REPLACED_REASON_SUFFIX
 
 #: How long a replaced host is reported after its last connection attempt. A service manager that
 #: keeps restarting the host causes attempts more often than this.
@@ -41,7 +41,7 @@ _REPLACED_HOST_WARNING_DURATION_S: Final = 60.0
 _ENTRY_OVERHEAD_BYTES: Final = 8
 
 
-class AccessSync(Component):
+class AccessRegistrySync(ServiceBase):
     """Stores token revocations, quotas and node addresses, and replicates them to peers."""
 
     def __init__(self, context: ServiceContext, registry: AccessRegistry) -> None:
@@ -72,10 +72,10 @@ class AccessSync(Component):
     def set_quota(self, tenant: str, quota: Quota) -> None:
         self._broadcast_access_entries(self._access_registry.set_quota(tenant, quota, self.now_s))
 
-    def set_address(self, node: str, address: Address) -> None:
+    def set_node_address(self, node: str, address: NodeAddress) -> None:
         self._broadcast_access_entries(self._access_registry.set_address(node, address, self.now_s))
 
-    def import_entries(self, entries: Sequence[Entry]) -> int:
+    def import_entries(self, entries: Sequence[RegistryEntry]) -> int:
         """Merge revocations, quotas and addresses from a backup. Return how many were new.
 
         Raises ValueError or TypeError if the entries are invalid.
@@ -99,13 +99,13 @@ class AccessSync(Component):
         except TimeoutError:
             self._synced_event.set()
 
-    def peer_linked(self, peer: NodeId) -> None:
+    def send_registry_to_new_peer(self, peer: NodeId) -> None:
         """Send the entire access registry to a newly connected peer, in pages (rule 1).
 
         An empty page marks the end.
         """
-        page: Sequence[Entry] = []
-        while page := self._access_registry.page(page[-1][0] if page else b""):
+        page: Sequence[RegistryEntry] = []
+        while page := self._access_registry.page_of_entries(page[-1][0] if page else b""):
             self._broadcast_access_entries(page, only=peer)
         self._broadcast_access_entries([], only=peer)
 
@@ -117,11 +117,11 @@ class AccessSync(Component):
         """
         if (place := peer_host_identity(connection.certificate)) is None:
             return ""
-        if (successor := self._access_registry.address_if_moved(peer, place)) is None:
+        if (successor := self._access_registry.node_address_if_moved(peer, place)) is None:
             return ""
         self._rejected_replaced_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
         if self._transport.is_secure:
-            entries = self._access_registry.address_entries(peer)
+            entries = self._access_registry.entries_for_node_address(peer)
             fields = [entries, self._synced_event.is_set()]
             connection.request(
                 Op.ACCESS,
@@ -130,10 +130,10 @@ class AccessSync(Component):
                 _entries_size_bytes(entries),
                 lambda _: None,
             )
-        return f"{peer} is at {successor.host} {HOST_REPLACED_SUFFIX}"
+        return f"{peer} is at {successor.host} {HOST_REPLACED_REASON_SUFFIX}"
 
     @property
-    def reconnecting_replaced_hosts(self) -> dict[str, str]:
+    def replaced_hosts_still_dialling(self) -> dict[str, str]:
         """The replaced hosts that have recently tried to reconnect, keyed by node id.
 
         A host is replaced when an operator moves its node to another host.
@@ -183,11 +183,15 @@ class AccessSync(Component):
         """
         digest, after = fields
         self._access_registry.drop_expired(self.now_s)
-        page = self._access_registry.page(after) if digest != self._access_registry.digest else []
+        page = (
+            self._access_registry.page_of_entries(after)
+            if digest != self._access_registry.digest
+            else []
+        )
         connection.reply(request_id, [page], _entries_size_bytes(page))
 
     def _broadcast_access_entries(
-        self, entries: Sequence[Entry], only: NodeId | None = None
+        self, entries: Sequence[RegistryEntry], only: NodeId | None = None
     ) -> None:
         if self._transport.is_secure:
             fields = [entries, self._synced_event.is_set()]
@@ -197,5 +201,5 @@ class AccessSync(Component):
             )
 
 
-def _entries_size_bytes(entries: Sequence[Entry]) -> int:
+def _entries_size_bytes(entries: Sequence[RegistryEntry]) -> int:
     return sum(len(key) + len(value) + _ENTRY_OVERHEAD_BYTES for key, value in entries)

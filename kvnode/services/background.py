@@ -15,32 +15,32 @@ from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.backup.restoring import Restorer
-from kvnode.services.budget import Budget
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.budget import BackgroundThrottle
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.drain import Drain
-from kvnode.services.indexing import Indexing
+from kvnode.services.indexing import StoredIdIndexBuilder
 from kvnode.services.layout.phases import LayoutProtocol
-from kvnode.services.layout.transfer import Transfer
-from kvnode.services.membership.checkin import CheckIn
+from kvnode.services.layout.transfer import PartitionTransfer
+from kvnode.services.membership.checkin import DiskFreshnessCheckIn
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.neighbours import Neighbours
-from kvnode.services.regions.links import RegionLinks
+from kvnode.services.regions.links import RegionStateSync
 from kvnode.services.regions.repair import RegionRepair
-from kvnode.services.regions.shipping import Shipping
+from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.regions.watermark_tree import WatermarkTree
 from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.erasure import Erasure
 from kvnode.services.removal.purge import Purge
 from kvnode.services.removal.receipts import EraseRequests
-from kvnode.services.removal.review import CopyReview
+from kvnode.services.removal.review import ErasedCopyCleaner
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.removal.verification import RemovalVerifier
-from kvnode.services.removal.window import RecoveryWindow
+from kvnode.services.removal.window import RecoveryWindowEraser
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.repair.probation import ProbationReview
+from kvnode.services.repair.probation import TakeVotingProbationReview
 from kvnode.services.repair.scrub import Scrub
 from kvnode.services.service import Service
 from kvnode.topology.ids import NodeId
@@ -52,10 +52,10 @@ FINAL_HINT_FLUSH_TIMEOUT_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 2.0
 #: The scrub runs at the repair rate divided by this. Corruption is rare, and reads detect it too.
 #: At the full rate, the scrub would take a tenth of a node's time.
-_SCRUB_RATE_DIVISOR: Final = 8
+_REPAIR_TO_SCRUB_RATE_RATIO: Final = 8
 
 
-class BackgroundServices(Component):
+class BackgroundServices(ServiceBase):
     """Creates and holds a node's repair, removal, cross-region, backup and drain services."""
 
     def __init__(
@@ -66,45 +66,48 @@ class BackgroundServices(Component):
         ledger: RepairLedger,
         clocks: ClockWatch,
         neighbours: Neighbours,
-        checkin: CheckIn,
-        region_links: RegionLinks,
+        checkin: DiskFreshnessCheckIn,
+        region_links: RegionStateSync,
         layouts: LayoutProtocol,
     ) -> None:
         super().__init__(context)
-        self.budget = context.budget
+        self.budget = context.background_throttle
         # Removal of expired records and old tombstones.
         self.sweep = Sweep(context)
         self.compaction = Compaction(context, self.sweep)
-        self.purge = Purge(context, knows_region_states=region_links.knows_region_states)
+        self.purge = Purge(context, knows_region_states=region_links.peer_agrees_on_region_states)
         self.removal_verifier = RemovalVerifier(context, self.sweep)
         self.stale_copy_resolver = StaleCopyResolver(context)
         # Erasure of dropped content from all files.
-        self.recovery_window = RecoveryWindow(context)
-        self.copy_review = CopyReview(context)
+        self.recovery_window = RecoveryWindowEraser(context)
+        self.copy_review = ErasedCopyCleaner(context)
         self.erasure = Erasure(context)
         self.erase_requests = EraseRequests(context, self.erasure)
         # Repair and rebalancing.
         self.handoff = Handoff(context)
         self.ledger = ledger
-        self.transfer = Transfer(
+        self.transfer = PartitionTransfer(
             context,
             self.ledger,
-            self.sweep.count_removed_records,
-            all_finished_earlier_requests=layouts.all_finished_earlier_requests,
+            self.sweep.add_to_removed_record_count,
+            all_finished_earlier_requests=layouts.all_finished_prior_phase_requests,
         )
-        self.antientropy = AntiEntropy(context, self.ledger, lambda: self.transfer.repair_peers)
+        self.antientropy = AntiEntropy(
+            context, self.ledger, lambda: self.transfer.peers_to_repair_with
+        )
         self.scrub = Scrub(context)
         # Cross-region replication.
         self.shipping_by_region = {
-            region: Shipping(context, region) for region in self._rings.other_regions(self._node)
+            region: CrossRegionShipper(context, region)
+            for region in self._rings.other_regions(self._node)
         }
         self.region_repair = RegionRepair(context, self.ledger)
         self.watermark_tree = WatermarkTree(
             context,
             watermarks,
-            neighbours=lambda: neighbours.all,
-            checked_in_peers=checkin.checked_in_peers,
-            observe_clock=clocks.observe,
+            neighbours=lambda: neighbours.monitored_peers,
+            checked_in_peers=checkin.peers_that_confirmed_our_disk,
+            observe_clock=clocks.record_peer_clock_reading,
         )
         # Operations that an operator starts.
         self.backup_reader = BackupReader(context)
@@ -139,13 +142,15 @@ class BackgroundServices(Component):
             if all(map(transport.connected, dismissed_by)):
                 all_connected.set()
 
-        transport = self._transport.new_client_transport(on_peer_change)
+        transport = self._transport.new_document_service_transport(on_peer_change)
         transport.dial_all()
         with suppress(TimeoutError):
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 await all_connected.wait()
         merges = MergeBatcher(asyncio.get_running_loop(), transport)
-        as_client = msgspec.structs.replace(self._context, merges=merges, is_up=transport.connected)
+        as_client = msgspec.structs.replace(
+            self._context, merge_batcher=merges, is_node_up=transport.connected
+        )
         await Handoff(as_client).flush(FINAL_HINT_FLUSH_TIMEOUT_S)
         await transport.close()
 
@@ -167,8 +172,8 @@ class BackgroundServices(Component):
             self.removal_verifier,
             self.stale_copy_resolver,
         ]
-        local += [Indexing(self._context), self.drain]
-        local += [ProbationReview(self._context, self.ledger)]
+        local += [StoredIdIndexBuilder(self._context), self.drain]
+        local += [TakeVotingProbationReview(self._context, self.ledger)]
         cross_region: list[Service] = [
             *self.shipping_by_region.values(),
             self.region_repair,
@@ -183,14 +188,14 @@ class BackgroundServices(Component):
         return [*local, *(cross_region if self.shipping_by_region else ()), *erasing]
 
 
-def create_budget(settings: ClusterSettings) -> Budget:
+def create_background_rate_limiter(settings: ClusterSettings) -> BackgroundThrottle:
     """Return the rate limiter for background services, with the configured byte rates."""
     repair_bytes_per_s = settings.antientropy.rate_bytes_per_s
-    return Budget(
+    return BackgroundThrottle(
         {
             Handoff.name: settings.hints.rate_bytes_per_s,
             AntiEntropy.name: repair_bytes_per_s,
-            Scrub.name: repair_bytes_per_s // _SCRUB_RATE_DIVISOR,
+            Scrub.name: repair_bytes_per_s // _REPAIR_TO_SCRUB_RATE_RATIO,
             Compaction.name: repair_bytes_per_s,
         }
     )

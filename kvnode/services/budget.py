@@ -1,4 +1,4 @@
-"""``Budget`` limits the bandwidth and the event loop time that background work may use.
+"""``BackgroundThrottle`` limits the bandwidth and the event loop time that background work may use.
 
 Background services work in short *runs*, each of which is one call of ``run_once``.
 
@@ -12,7 +12,7 @@ Rules
    and to the number of busy services.
 3. Background work slows down when the node is busy with clients. The load is measured by how late
    services wake up from their pauses. Client requests wait in the same event loop queue, so they
-   are delayed by the same amount. While the delay is above WAKEUP_DELAY_TARGET_S, the byte rates
+   are delayed by the same amount. While the delay is above EVENT_LOOP_LAG_TARGET_S, the byte rates
    and the time share shrink. While it is below, they grow again.
 4. The rates and the time share have a lower limit. Otherwise a node that is always busy would never
    do its background work.
@@ -33,17 +33,17 @@ BURST_DURATION_S: Final = 0.25
 #: The share of event loop time that background work gets when clients see no delay.
 EVENT_LOOP_TIME_SHARE: Final = 0.25
 #: Background work never slows below this fraction of its full speed, even under overload.
-SPEED_FACTOR_MIN: Final = 0.1
+BACKGROUND_SPEED_FRACTION_MIN: Final = 0.1
 #: The target wake-up delay, which is the time of a few requests. A healthy node stays below it
 #: under load.
-WAKEUP_DELAY_TARGET_S: Final = 0.005
+EVENT_LOOP_LAG_TARGET_S: Final = 0.005
 #: How much the speed factor grows after a wake-up with no delay.
 _SPEED_INCREASE_STEP: Final = 0.1
 #: The weight of each wake-up in the moving average of the event loop lag.
 _LAG_SMOOTHING_FACTOR: Final = 0.1
 #: The longest duration charged for one run of a service. A longer run means that the process
 #: stalled.
-_CHARGED_RUN_DURATION_MAX_S: Final = 0.05
+_RUN_TIME_COUNTED_FOR_PAUSE_MAX_S: Final = 0.05
 
 
 class _TokenBucket(msgspec.Struct):
@@ -53,7 +53,7 @@ class _TokenBucket(msgspec.Struct):
     refilled_at_s: float
 
 
-class Budget:
+class BackgroundThrottle:
     """Throttles background services: each has a byte rate, and all share the event loop's time."""
 
     def __init__(self, rates_bytes_per_s: Mapping[str, int]) -> None:
@@ -62,7 +62,7 @@ class Budget:
         #: The services whose last run reported that there is more to do.
         self._busy_services: dict[str, None] = {}
         #: The fraction of the rates and the time share that is currently granted, from
-        #: SPEED_FACTOR_MIN to 1.
+        #: BACKGROUND_SPEED_FRACTION_MIN to 1.
         self.speed_factor = 1.0
         #: The event loop's wake-up delay, as a moving average over about ten wake-ups.
         self.lag_s = 0.0
@@ -79,7 +79,7 @@ class Budget:
         bucket.refilled_at_s = now_s
         return max(0, int(bucket.available_bytes))
 
-    def spend(self, service_name: str, size_bytes: int) -> None:
+    def spend_bytes(self, service_name: str, size_bytes: int) -> None:
         self._token_buckets[service_name].available_bytes -= size_bytes
 
     def required_pause_s(self, service_name: str, loop_time_s: float, *, more: bool) -> float:
@@ -93,16 +93,16 @@ class Budget:
             return 0.0
         self._busy_services[service_name] = None
         share = EVENT_LOOP_TIME_SHARE * self.speed_factor / len(self._busy_services)
-        return min(loop_time_s, _CHARGED_RUN_DURATION_MAX_S) * (1 / share - 1)
+        return min(loop_time_s, _RUN_TIME_COUNTED_FOR_PAUSE_MAX_S) * (1 / share - 1)
 
-    def record_wakeup_delay(self, delay_s: float) -> None:
+    def adjust_speed_to_event_loop_lag(self, delay_s: float) -> None:
         """Speed up or slow down background work, based on how late a service's timer fired.
 
         A late timer means that the event loop is busy with clients, so services slow down (rule 3).
         """
         self.lag_s += _LAG_SMOOTHING_FACTOR * (delay_s - self.lag_s)
-        step = _SPEED_INCREASE_STEP * (WAKEUP_DELAY_TARGET_S - delay_s) / WAKEUP_DELAY_TARGET_S
+        step = _SPEED_INCREASE_STEP * (EVENT_LOOP_LAG_TARGET_S - delay_s) / EVENT_LOOP_LAG_TARGET_S
         # A single stall at most halves the speed, however long it lasted.
         self.speed_factor = min(
-            1.0, max(self.speed_factor + step, self.speed_factor / 2, SPEED_FACTOR_MIN)
+            1.0, max(self.speed_factor + step, self.speed_factor / 2, BACKGROUND_SPEED_FRACTION_MIN)
         )

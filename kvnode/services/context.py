@@ -21,7 +21,7 @@ from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.transport import Transport
-from kvnode.services.budget import Budget
+from kvnode.services.budget import BackgroundThrottle
 from kvnode.services.integrity import is_corrupt
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
@@ -31,7 +31,7 @@ from kvnode.tracing import Tracer
 
 #: Records a reading of a peer's clock. Its arguments are the peer, the local time at which the
 #: request was sent, and the peer's time (``kvnode.services.membership.clocks``).
-ObserveClock = Callable[[NodeId, int, int], None]
+PeerClockReadingCallback = Callable[[NodeId, int, int], None]
 
 
 class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,30 +46,30 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     replica: Replica
     transport: Transport
     #: Sends records to other replicas in batches.
-    merges: MergeBatcher
+    merge_batcher: MergeBatcher
     #: Sends requests to peers, and returns the responses as futures.
     requester: Requester
     #: Throttles the bandwidth and event loop time of background work.
-    budget: Budget
+    background_throttle: BackgroundThrottle
     jobs: Jobs
     tracer: Tracer
     clock: Clock
     #: The source of random numbers.
     entropy: Entropy
     log: Log
-    is_up: Callable[[NodeId], bool]
+    is_node_up: Callable[[NodeId], bool]
     #: Returns whether a node has been unreachable for longer than the tombstone retention.
-    is_down_beyond_retention: Callable[[NodeId], bool]
+    is_down_past_tombstone_retention: Callable[[NodeId], bool]
     #: Enables or disables the coordination of writes on this node.
     set_writes_allowed: Callable[[bool], None]
 
 
 #: The timeout of background requests, such as hint delivery, repair and cross-region shipping. Each
 #: phase of a layout change lasts longer than this (``kvnode.services.layout.phases``).
-BACKGROUND_TIMEOUT_S: Final = 5.0
+BACKGROUND_REQUEST_TIMEOUT_S: Final = 5.0
 
 
-class Component:
+class ServiceBase:
     """Base class of services and background RPC handlers.
 
     It copies the commonly used fields of ``ServiceContext`` into attributes.
@@ -83,14 +83,14 @@ class Component:
         self._rings = context.rings
         self._replica = context.replica
         self._transport = context.transport
-        self._merge_batcher = context.merges
+        self._merge_batcher = context.merge_batcher
         self._requester = context.requester
         #: Throttles the bandwidth and event loop time of background work.
-        self._budget = context.budget
+        self._budget = context.background_throttle
         self._jobs = context.jobs
         self._clock = context.clock
         self._log = context.log
-        self._is_up = context.is_up
+        self._is_up = context.is_node_up
 
     def _other_replicas(self, document_id: bytes) -> list[NodeId]:
         """Return the other nodes that store a document, except in regions declared gone."""
@@ -115,7 +115,7 @@ class Component:
         if is_corrupt(document_id, encoded):
             return True
         ring, hold = self._rings.by_region[self._region], self._replica.hints.store_hint
-        owners = ring.voters(partition_of(document_id, ring.partitions))
+        owners = ring.replicas_counted_in_quorum(partition_of(document_id, ring.partitions))
         # Skip a replica if its existing hint for the document can't be read or merged.
         for owner in sorted(owners, key=self._is_up, reverse=True):
             with suppress(UnsupportedFormat):
@@ -125,7 +125,7 @@ class Component:
                     return True
         return False
 
-    def _purge_and_region_state_counters(self, document_id: bytes) -> tuple[int, int]:
+    def _counters_to_detect_stale_response(self, document_id: bytes) -> tuple[int, int]:
         """Return two counters for detecting that a peer's response about a document is outdated.
 
         One counter changes when a region is declared gone or active again. The other changes when
@@ -135,7 +135,9 @@ class Component:
         differ, discard the response: it may predate the purge, or come from a region that is now
         gone.
         """
-        return self._replica.region_states.change_count, self._replica.purged_up_to(document_id)
+        return self._replica.region_states.change_count, self._replica.purged_up_to_bucket(
+            document_id
+        )
 
     def _request_deadline_s(self) -> float:
-        return self._clock.monotonic_s() + BACKGROUND_TIMEOUT_S
+        return self._clock.monotonic_s() + BACKGROUND_REQUEST_TIMEOUT_S

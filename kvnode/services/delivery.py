@@ -10,7 +10,7 @@ from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.ring import ReplicaTarget
 
 
-async def deliver(
+async def deliver_records_to_replicas(
     merges: MergeBatcher,
     records: Iterable[tuple[NodeId, DocumentId, bytes]],
     deadline_s: float,
@@ -49,7 +49,7 @@ async def deliver(
     ]
 
 
-def confirms_no_record(response: ResponseOrFailure) -> bool:
+def response_confirms_record_absent(response: ResponseOrFailure) -> bool:
     """Return whether a FETCH response confirms that the replica has no such record."""
     return not isinstance(response, RpcFailure) and response[0] == FetchResult.ABSENT
 

@@ -17,20 +17,20 @@ Rules
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.errors import Refused
-from kvnode.services.context import Component, ServiceContext
+from kvnode.errors import AdminRequestRefused
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job, JobState
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.views.nodes import DrainState
 
-INTERVAL_S: Final = 0.25
+PROGRESS_CHECK_INTERVAL_S: Final = 0.25
 
 
-class Drain(Component):
+class Drain(ServiceBase):
     """Tracks this node's drain state, and reports the progress of a drain as a job."""
 
     name = "draining"
-    interval_s = INTERVAL_S
+    interval_s = PROGRESS_CHECK_INTERVAL_S
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
@@ -65,7 +65,7 @@ class Drain(Component):
         Raises Refused if the node is shutting down.
         """
         if self._is_stopping:
-            raise Refused("cannot drain this node: it is already shutting down")
+            raise AdminRequestRefused("cannot drain this node: it is already shutting down")
         if self._job is None:
             self._job = self._jobs.begin(
                 "drain", self._count_deliverable_writes(), self._resume_service
@@ -75,7 +75,7 @@ class Drain(Component):
             self._update_progress(self._job)
         return self._job
 
-    def end(self) -> None:
+    def return_to_service(self) -> None:
         """Return the node to service, and cancel the drain job if it is still running."""
         if self._job is None:
             return
@@ -84,10 +84,10 @@ class Drain(Component):
         else:
             self._resume_service()
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         if self._job is not None and self._job.state is JobState.RUNNING:
             self._update_progress(self._job)
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     def _resume_service(self) -> None:
         self._job = None
@@ -103,15 +103,15 @@ class Drain(Component):
             now_s - self._last_request_at_s,
         )
         # The total grows if clients keep writing.
-        job.total = max(job.total, queued)
-        job.done = job.total - queued
-        job.detail = {
+        job.items_total = max(job.items_total, queued)
+        job.items_done = job.items_total - queued
+        job.extra_progress_fields = {
             "writes": queued,
             "requests": in_flight,
             "quiet_s": round(since_last_request_s, 3),
         }
         if clients := self.get_recent_client_addresses(self._settings.edge.drain_s):
-            job.detail["clients"] = clients
+            job.extra_progress_fields["clients"] = clients
         if not queued and since_last_request_s >= self._settings.edge.drain_s:
             self._jobs.end(job)
             self._log.info("node.drained", job=job.id)

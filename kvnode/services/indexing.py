@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from kvnode.services.context import Component
-from kvnode.services.service import Work
+from kvnode.services.context import ServiceBase
+from kvnode.services.service import RunOutcome
 
 #: Records read per call of ``run_once``, which takes a few milliseconds.
 _RECORDS_PER_RUN: Final = 500
@@ -15,7 +15,7 @@ _ID_TIMESTAMP_LIMIT_UPDATE_INTERVAL_S: Final = 10.0
 _UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 
 
-class Indexing(Component):
+class StoredIdIndexBuilder(ServiceBase):
     """Builds the in-memory index of stored ids, which lets most creates skip a disk lookup.
 
     The service scans all stored ids after each start. The index relies on the timestamps in UUIDv7
@@ -28,17 +28,17 @@ class Indexing(Component):
     name = "indexing"
     interval_s = 0.25
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         guard, records = self._replica.clock_guard, self._replica.records
         now_ms = guard.wall_ms()
         horizon_ms = now_ms + guard.tolerance_ms + _ID_TIMESTAMP_FUTURE_MARGIN_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
-            await self._replica.durable()
-        if records.scan_next_id_page(_RECORDS_PER_RUN):
-            return Work.BUSY
+            await self._replica.wait_until_durable()
+        if records.load_next_page_into_id_filter(_RECORDS_PER_RUN):
+            return RunOutcome.BUSY
         self.interval_s = (
             _ID_TIMESTAMP_LIMIT_UPDATE_INTERVAL_S
             if guard.is_reliable
             else _UNRELIABLE_CLOCK_POLL_INTERVAL_S
         )
-        return Work.IDLE
+        return RunOutcome.IDLE

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.ports import Clock
 
 _RETAINED_JOBS_MAX: Final = 32
@@ -29,15 +29,15 @@ class Job(msgspec.Struct):
 
     id: str
     kind: str
-    total: int
+    items_total: int
     started_s: float
     #: The function that cancels the job, or an error message if the job can't be cancelled.
-    cancel: Callable[[], None] | str
-    done: int = 0
+    cancel_callback_or_refusal: Callable[[], None] | str
+    items_done: int = 0
     ended_s: float | None = None
     state: JobState = JobState.RUNNING
     #: Additional progress fields, whose names depend on the kind of job.
-    detail: dict[str, Any] = msgspec.field(default_factory=dict)
+    extra_progress_fields: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
 class Jobs:
@@ -71,23 +71,27 @@ class Jobs:
     def cancel(self, job: Job) -> None:
         """Cancel a job if it is running. Raises Refused if it can't be cancelled."""
         if job.state is JobState.RUNNING:
-            if isinstance(job.cancel, str):
-                raise Refused(job.cancel)
-            job.cancel()
+            if isinstance(job.cancel_callback_or_refusal, str):
+                raise AdminRequestRefused(job.cancel_callback_or_refusal)
+            job.cancel_callback_or_refusal()
             self.end(job, JobState.CANCELLED)
 
-    def view(self, job: Job) -> dict[str, Any]:
+    def admin_api_view(self, job: Job) -> dict[str, Any]:
         """Return a job as the admin API shows it. ``eta_s`` is None until there is progress."""
         now_s = self._clock.monotonic_s() if job.ended_s is None else job.ended_s
         elapsed_s = now_s - job.started_s
-        eta_s = elapsed_s * (job.total - job.done) / job.done if job.done else None
+        eta_s = (
+            elapsed_s * (job.items_total - job.items_done) / job.items_done
+            if job.items_done
+            else None
+        )
         return {
             "id": job.id,
             "kind": job.kind,
             "state": job.state.value,
-            "done": job.done,
-            "total": job.total,
+            "done": job.items_done,
+            "total": job.items_total,
             "elapsed_s": round(elapsed_s, 3),
             "eta_s": round(eta_s, 1) if eta_s is not None and job.ended_s is None else None,
-            **job.detail,
+            **job.extra_progress_fields,
         }

@@ -19,8 +19,8 @@ import msgspec
 
 from kvnode.ports import Clock, Entropy
 from kvnode.rpc.timers import TimerCoalescer
-from kvnode.services.budget import Budget
-from kvnode.services.service import Service, Work, wake
+from kvnode.services.budget import BackgroundThrottle
+from kvnode.services.service import RunOutcome, Service, wake
 
 #: The random variation of a pause, as a fraction of the service's interval.
 _JITTER_FRACTION: Final = 0.1
@@ -36,30 +36,30 @@ class PeriodicService(msgspec.Struct):
     interval_s: float
     callback: Callable[[], None]
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         self.callback()
-        return Work.IDLE
+        return RunOutcome.IDLE
 
 
 class _TimedRun(msgspec.Struct):
     """Awaits one ``run_once`` call, and measures how long it blocked the event loop."""
 
-    coroutine: "Coroutine[Any, Any, Work | asyncio.Future[None]]"
+    coroutine: "Coroutine[Any, Any, RunOutcome | asyncio.Future[None]]"
     clock: Clock
     #: How long the call has occupied the event loop, excluding the time that it spent waiting.
-    loop_time_s: float = 0.0
+    event_loop_busy_s: float = 0.0
 
-    def __await__(self) -> "Generator[Any, Any, Work | asyncio.Future[None]]":
+    def __await__(self) -> "Generator[Any, Any, RunOutcome | asyncio.Future[None]]":
         step = partial(self.coroutine.send, None)
         while True:
             started_s = self.clock.monotonic_s()
             try:
                 awaited = step()
             except StopIteration as end:
-                result: Work | asyncio.Future[None] = end.value
+                result: RunOutcome | asyncio.Future[None] = end.value
                 return result
             finally:
-                self.loop_time_s += self.clock.monotonic_s() - started_s
+                self.event_loop_busy_s += self.clock.monotonic_s() - started_s
             try:
                 step = partial(self.coroutine.send, (yield awaited))
             except BaseException as error:  # noqa: BLE001, the work must get every error
@@ -88,17 +88,17 @@ class Runner:
         for pause in self._pause_futures:
             wake(pause)
 
-    async def run(self, services: Sequence[Service], budget: Budget) -> None:
+    async def run(self, services: Sequence[Service], budget: BackgroundThrottle) -> None:
         """Run services concurrently, and return once all have finished or been stopped."""
         async with asyncio.TaskGroup() as tasks:
             for service in services:
                 tasks.create_task(self._run_service(service, budget), name=service.name)
 
-    async def _run_service(self, service: Service, budget: Budget) -> None:
+    async def _run_service(self, service: Service, budget: BackgroundThrottle) -> None:
         """Run one service, with jitter so that nodes don't all work at the same moment."""
-        work: Work | asyncio.Future[None] = Work.IDLE
+        work: RunOutcome | asyncio.Future[None] = RunOutcome.IDLE
         required_pause_s = 0.0
-        while work is not Work.FINISHED:
+        while work is not RunOutcome.FINISHED:
             pause_s = required_pause_s
             interval_s = service.interval_s
             if isinstance(work, asyncio.Future):
@@ -106,28 +106,28 @@ class Runner:
                 if self.is_stopping:
                     return
                 # Wait half an interval, so that work which arrives soon joins the same batch.
-                work, interval_s = Work.IDLE, interval_s / 2
-            if work is Work.THROTTLED:
+                work, interval_s = RunOutcome.IDLE, interval_s / 2
+            if work is RunOutcome.THROTTLED:
                 pause_s = max(required_pause_s, _THROTTLED_PAUSE_S)
-            elif work is Work.IDLE:
+            elif work is RunOutcome.IDLE:
                 min_s, max_s = (
                     interval_s * (1 - _JITTER_FRACTION),
                     interval_s * (1 + _JITTER_FRACTION),
                 )
                 pause_s = self._entropy.uniform(min_s, max_s)
             now_s = self._clock.monotonic_s()
-            if work is Work.IDLE and self._timer_coalescing is not None:
+            if work is RunOutcome.IDLE and self._timer_coalescing is not None:
                 pause_s = self._timer_coalescing.align_delay_s(now_s, pause_s)
             due_s = now_s + pause_s
             await self._pause(pause_s)
             if self.is_stopping:
                 return
-            budget.record_wakeup_delay(self._clock.monotonic_s() - due_s)
+            budget.adjust_speed_to_event_loop_lag(self._clock.monotonic_s() - due_s)
             timed_run = _TimedRun(service.run_once(), self._clock)
             work = await timed_run
-            more = work is Work.BUSY or work is Work.THROTTLED
+            more = work is RunOutcome.BUSY or work is RunOutcome.THROTTLED
             required_pause_s = budget.required_pause_s(
-                service.name, timed_run.loop_time_s, more=more
+                service.name, timed_run.event_loop_busy_s, more=more
             )
 
     async def _pause(self, pause_s: float) -> None:

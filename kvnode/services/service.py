@@ -5,7 +5,7 @@ from enum import Enum, auto
 from typing import Protocol
 
 
-class Work(Enum):
+class RunOutcome(Enum):
     """The result of ``Service.run_once``, which determines when the service is called again."""
 
     #: There is more to do. Call again as soon as the budget allows.
@@ -25,7 +25,7 @@ class Service(Protocol):
     name: str
     interval_s: float
 
-    async def run_once(self) -> "Work | asyncio.Future[None]":
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         """Do a small amount of work, and return whether there is more to do.
 
         If the result is a future, the service is not called again until that future completes.

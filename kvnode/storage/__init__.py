@@ -11,6 +11,6 @@
     rows.py        packs fixed-layout rows, and detects corrupt ones
     disk.py        monitors free space, keeps a reserve file, and detects copied files
 
-Invariant: a write is acknowledged only after ``Engine.barrier`` has reported it as durable, so it
-survives a power cut.
+Invariant: a write is acknowledged only after ``Engine.call_when_durable`` has reported it as
+durable, so it survives a power cut.
 """

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.errors import CannotStart, ConfigError
-from kvnode.storage.commit import Changes
+from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import create_database
-from kvnode.storage.identity import Identity, ReplacementMarker
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
+from kvnode.storage.identity import Identity, ReplacedDatabaseMarker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.streams import protect_standard_streams
 from kvnode.system import SystemClock
 
@@ -82,10 +82,10 @@ def _create_databases(arguments: argparse.Namespace) -> None:
     for name, directory in zip(arguments.nodes, arguments.directories, strict=True):
         node = find_node(settings, name)
         identity = Identity.new(settings, node.id)
-        rows: Changes = {IDENTITY_KEY: identity.encode()}
+        rows: KeyValueChanges = {IDENTITY_KEY: identity.encode()}
         if arguments.replace:
             now_ms = SystemClock().wall_ms()
-            rows[REPLACEMENT_MARKER_KEY] = ReplacementMarker(
+            rows[REPLACED_DATABASE_MARKER_KEY] = ReplacedDatabaseMarker(
                 now_ms, "an operator replaced it", ""
             ).encode()
         create_database(directory, rows)

@@ -20,8 +20,8 @@ Rules: when a commit starts
 
 Rules: visibility and durability
 --------------------------------
-4. ``latest`` sees writes that are not durable yet, because a read-modify-write must build on them.
-   ``get`` reads the database, and never sees a value that a crash could lose.
+4. ``get_including_uncommitted`` sees writes that are not durable yet, because a read-modify-write
+   must build on them. ``get`` reads the database, and never sees a value that a crash could lose.
 5. A *barrier* is a callback that fires when all earlier writes are durable. Barriers fire in order.
    Changes that are made without an ``await`` between them are in one batch, so a crash can't
    separate keys that belong together, such as a record and its hint.
@@ -44,31 +44,31 @@ from math import inf
 from typing import Final
 
 from kvnode.errors import CorruptBlock
-from kvnode.ports import SalvageResult
-from kvnode.storage.notes import Note
+from kvnode.ports import CorruptionTolerantScanResult
+from kvnode.storage.notes import DiskFullNote
 
 #: New values by key. None deletes the key.
-Changes = dict[bytes, bytes | None]
+KeyValueChanges = dict[bytes, bytes | None]
 
 #: The minimum time between the starts of two commits, so that more writes can join the second. The
 #: event loop's timers resolve milliseconds.
 COMMIT_INTERVAL_S: Final = 0.002
 DEFERRED_COMMIT_INTERVAL_S: Final = 0.008
 #: After concurrent load was last observed, more writes are expected for this long.
-_CONCURRENT_LOAD_WINDOW_S: Final = 0.02
+_EXPECT_MORE_WRITES_FOR_S: Final = 0.02
 #: A batch of this size is committed without a pause.
-_IMMEDIATE_COMMIT_BYTES: Final = 256 * 1024
+_COMMIT_NOW_THRESHOLD_BYTES: Final = 256 * 1024
 #: A batch with this many keys is committed without a pause if a client waits for it.
-_IMMEDIATE_COMMIT_KEYS: Final = 8
+_COMMIT_NOW_THRESHOLD_KEYS: Final = 8
 #: The size of the pending batch beyond which ``Engine.is_overloaded`` returns True.
 PENDING_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The weight of the latest commit in the moving average of commit durations.
-_COMMIT_AVERAGE_WEIGHT: Final = 0.1
+_COMMIT_DURATION_EWMA_WEIGHT: Final = 0.1
 #: After this long without a commit, the average is considered out of date.
-_COMMIT_AVERAGE_TTL_S: Final = 60.0
+_COMMIT_DURATION_AVERAGE_TTL_S: Final = 60.0
 
 
-class NotExpunged(Exception):
+class DiskErasureFailed(Exception):
     """Deleted values could not be removed from the database's files. The message says why."""
 
 
@@ -85,11 +85,11 @@ class Engine(ABC):
         self._loop = loop
         self._on_failure = failed
         self._before_commit_hook: Callable[[], int] = int
-        self._pending: Changes = {}
+        self._pending: KeyValueChanges = {}
         self._pending_bytes = 0
         self._pending_barriers: list[Callable[[], None]] = []
         #: The batch that is being written; empty if there is none.
-        self.batch_in_flight: Changes = {}
+        self.batch_in_flight: KeyValueChanges = {}
         self._barriers_in_flight: list[Callable[[], None]] = []
         #: How many records the batch in flight changes.
         self._records_in_flight = 0
@@ -119,9 +119,9 @@ class Engine(ABC):
         """Return a key's durable value, or None. Raises CorruptRecord if it is unreadable."""
 
     @abstractmethod
-    def salvage(
+    def scan_skipping_corruption(
         self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
-    ) -> SalvageResult:
+    ) -> CorruptionTolerantScanResult:
         """Scan the range start <= key < stop, skipping corrupt blocks.
 
         Returns the readable key-value pairs, and the key ranges that were skipped.
@@ -138,11 +138,11 @@ class Engine(ABC):
         """
 
     @abstractmethod
-    async def expunge(self, start: bytes, stop: bytes) -> int:
+    async def erase_deleted_from_disk(self, start: bytes, stop: bytes) -> int:
         """Remove all deleted and replaced values in the range start <= key < stop from the disk.
 
         Unlike ``compact``, this guarantees the removal. Returns the number of bytes written. Raises
-        NotExpunged if the values cannot be removed now.
+        DiskErasureFailed if the values cannot be removed now.
         """
 
     @abstractmethod
@@ -150,7 +150,7 @@ class Engine(ABC):
         """Estimate the disk space of the keys with start <= key < stop."""
 
     @abstractmethod
-    def _start_writing_batch(self, changes: Changes) -> None:
+    def _start_writing_batch(self, changes: KeyValueChanges) -> None:
         """Start writing a batch, and later call ``on_commit_finished`` in the event loop."""
 
     @abstractmethod
@@ -171,17 +171,19 @@ class Engine(ABC):
     def prepare_to_close(self) -> None:  # noqa: B027 - most engines have nothing to do
         """Stop throttling compactions and waiting for free space, so that shutdown is quick."""
 
-    def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
-        """Like ``barrier``, but call ``done`` even if a full disk prevents the commit.
+    def call_when_durable_even_if_disk_full(
+        self, note: DiskFullNote | None, done: Callable[[], None]
+    ) -> None:
+        """Like ``call_when_durable``, but call ``done`` even if a full disk prevents the commit.
 
         In that case the engine first saves ``note``, which is a few bytes that are stored outside
         the database (``kvnode.storage.notes``). The note must describe all changes that ``done``
         relies on. Pass None if there are no such changes.
         """
         del note
-        self.barrier(done)
+        self.call_when_durable(done)
 
-    def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - optional
+    def replay_disk_full_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - optional
         """Replay the changes that were saved outside the database (as notes) on a full disk.
 
         ``put`` is called with the content of each note of this ``kind``. It must add that change to
@@ -196,17 +198,17 @@ class Engine(ABC):
         """Return at most ``limit`` durable key-value pairs with start <= key < stop, in key order.
 
         The scan also ends once the values add up to ``bytes_max``. Callers that scan document
-        records must pass that limit (``kvnode.ports.PAGE_BYTES``). Raises CorruptRecord if a pair
-        is unreadable.
+        records must pass that limit (``kvnode.ports.SCAN_PAGE_BYTES``). Raises CorruptRecord if a
+        pair is unreadable.
         """
-        pairs, gaps = self.salvage(start, stop, limit, bytes_max)
+        pairs, gaps = self.scan_skipping_corruption(start, stop, limit, bytes_max)
         if gaps:
             raise CorruptBlock(
                 f"the database is corrupt between keys {gaps[0][0].hex()} and {gaps[0][1].hex()}"
             )
         return pairs
 
-    def latest(self, key: bytes) -> bytes | None:
+    def get_including_uncommitted(self, key: bytes) -> bytes | None:
         """Return a key's newest value, durable or not. Raises CorruptRecord if it is unreadable."""
         for changes in (self._pending, self.batch_in_flight):
             if key in changes:
@@ -230,7 +232,7 @@ class Engine(ABC):
         """Return the recent average duration of a commit; 0 if there was none recently."""
         return (
             self._average_commit_s
-            if self._loop.time() - self._commit_ended_s < _COMMIT_AVERAGE_TTL_S
+            if self._loop.time() - self._commit_ended_s < _COMMIT_DURATION_AVERAGE_TTL_S
             else 0.0
         )
 
@@ -265,7 +267,7 @@ class Engine(ABC):
             # The pause depends on the barriers that follow in this tick, so it is chosen later.
             self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)
 
-    def barrier(self, done: Callable[[], None], *, deferrable: bool = False) -> None:
+    def call_when_durable(self, done: Callable[[], None], *, deferrable: bool = False) -> None:
         """Call ``done`` when all writes so far are durable. It is never called synchronously.
 
         Args:
@@ -285,11 +287,11 @@ class Engine(ABC):
         elif not self.has_failed:
             self._loop.call_soon(done)
 
-    async def durable(self) -> None:
+    async def wait_until_durable(self) -> None:
         """Wait until all changes so far are durable."""
         done = self._loop.create_future()
         # The caller may have been cancelled, which must not disturb later barriers.
-        self.barrier(lambda: None if done.done() else done.set_result(None))
+        self.call_when_durable(lambda: None if done.done() else done.set_result(None))
         await done
 
     async def close(self) -> None:
@@ -298,7 +300,7 @@ class Engine(ABC):
             self.is_closed = True
             self.prepare_to_close()
             if not self.has_failed:
-                await self.durable()
+                await self.wait_until_durable()
             self._close_files()
 
     def on_commit_finished(self, error: BaseException | None) -> None:
@@ -310,7 +312,7 @@ class Engine(ABC):
             self._on_failure(error)
             return
         self._commit_ended_s = self._loop.time()
-        self._average_commit_s += _COMMIT_AVERAGE_WEIGHT * (
+        self._average_commit_s += _COMMIT_DURATION_EWMA_WEIGHT * (
             self._commit_ended_s - self._commit_started_s - self._average_commit_s
         )
         had_several = self._records_in_flight > 1 and not self._in_flight_has_deferrable_barrier
@@ -333,12 +335,12 @@ class Engine(ABC):
     def _start_or_delay_commit(self) -> None:
         """Start the next commit, or delay it briefly so that more writes can join the batch."""
         now_s, pause_s = self._loop.time(), 0.0
-        is_large = self._pending_bytes >= _IMMEDIATE_COMMIT_BYTES or (
-            self._has_waiting_client and len(self._pending) >= _IMMEDIATE_COMMIT_KEYS
+        is_large = self._pending_bytes >= _COMMIT_NOW_THRESHOLD_BYTES or (
+            self._has_waiting_client and len(self._pending) >= _COMMIT_NOW_THRESHOLD_KEYS
         )
         if not is_large and (
             not self._has_waiting_client
-            or now_s - self._last_concurrent_load_s < _CONCURRENT_LOAD_WINDOW_S
+            or now_s - self._last_concurrent_load_s < _EXPECT_MORE_WRITES_FOR_S
         ):
             pause_s = (
                 self._commit_started_s

@@ -28,10 +28,10 @@ from typing import Any, Final
 
 from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.native import core, leveldb
-from kvnode.storage.commit import Changes
+from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS, has_free_space
 from kvnode.storage.recovery.mapped import is_unreadable
-from kvnode.storage.recovery.powercut import inspect_files
+from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes
 
 #: A larger buffer reduces compaction: with 400,000 records of 1 KB, by a fifth compared with 32
 #: MiB. A node may hold two such buffers in memory.
@@ -102,7 +102,7 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
             corruption: str | None = "its CURRENT file is missing"
         else:
             with lock_database(directory):
-                corruption = inspect_files(directory).corruption
+                corruption = find_corruption_and_torn_writes(directory).corruption_message
         if corruption is None and read_only:
             _sync_logs(directory)
             return _open(directory, create_if_missing=False, read_only=True)
@@ -157,7 +157,7 @@ def lock_database(directory: Path) -> Iterator[None]:
         yield
 
 
-def build_write_batch(database: Any, changes: Changes, *, sync: bool) -> Any:  # noqa: ANN401
+def build_write_batch(database: Any, changes: KeyValueChanges, *, sync: bool) -> Any:  # noqa: ANN401
     """Build a LevelDB write batch from a set of changes."""
     batch = database.write_batch(sync=sync)
     for key, value in changes.items():
@@ -168,7 +168,7 @@ def build_write_batch(database: Any, changes: Changes, *, sync: bool) -> Any:  #
     return batch
 
 
-def create_database(directory: Path, first: Changes) -> None:
+def create_database(directory: Path, first: KeyValueChanges) -> None:
     """Durably create a database whose initial rows are ``first``.
 
     Raises CannotStart if a database already exists there, or if it cannot be created.

@@ -36,7 +36,7 @@ BALLAST_FILE_NAME: Final = "ballast"
 DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 #: The entries that file systems and NAS devices create by themselves. A directory that contains
 #: only these counts as empty. They must not be moved.
-FILESYSTEM_METADATA_ENTRIES: Final = frozenset(
+FILESYSTEM_OWNED_FILE_NAMES: Final = frozenset(
     {
         "lost+found",  # ext4
         *("System Volume Information", "$RECYCLE.BIN"),  # Windows
@@ -52,7 +52,7 @@ _AT_FDCWD: Final = -100
 _STATX_BTIME: Final = 0x800
 #: The needed fields of ``struct statx``: mask, inode number, and birth time (s and ns).
 _STATX_FIELDS: Final = struct.Struct("=I28xQ40xqI")
-_STATX_BYTES: Final = 256
+_STATX_STRUCT_BYTES: Final = 256
 
 
 class DiskGuard:
@@ -65,14 +65,14 @@ class DiskGuard:
         self._min_free_bytes = low_bytes
         self.free_bytes = 0
         #: Whether free space is so low that creates are rejected (rule 1).
-        self.low = False
+        self.is_low_on_space = False
         #: Whether the database is waiting for free space (rule 4).
         self.is_out_of_space = False
 
-    def check(self) -> None:
-        """Measure the free space, update ``low``, and create or delete the reserve file (ballast).
+    def refresh_free_space(self) -> None:
+        """Measure the free space, and update ``is_low_on_space``.
 
-        Raises CannotStart on an I/O error.
+        Also creates or deletes the reserve file (ballast). Raises CannotStart on an I/O error.
         """
         try:
             self.free_bytes = self._measure_free_bytes()
@@ -89,10 +89,12 @@ class DiskGuard:
         except OSError as error:
             msg = f"cannot check the free space for {self._directory}: {error}"
             raise CannotStart(msg) from error
-        enough_bytes = self._min_free_bytes + (self._min_free_bytes // 4 if self.low else 0)
-        self.low = self.is_out_of_space or self.free_bytes < enough_bytes
+        enough_bytes = self._min_free_bytes + (
+            self._min_free_bytes // 4 if self.is_low_on_space else 0
+        )
+        self.is_low_on_space = self.is_out_of_space or self.free_bytes < enough_bytes
 
-    def file_identity(self) -> bytes:
+    def copy_detection_id(self) -> bytes:
         """Return an identifier that changes if the database's files are copied or restored.
 
         Raises CannotStart on an I/O error.
@@ -160,7 +162,7 @@ def file_identity_of(directory: Path) -> bytes:
     Source: statx(2). Python has no wrapper for it before 3.15.
     """
     statx = getattr(ctypes.CDLL(None, use_errno=True), "statx", None)
-    buffer, path = ctypes.create_string_buffer(_STATX_BYTES), directory / "LOCK"
+    buffer, path = ctypes.create_string_buffer(_STATX_STRUCT_BYTES), directory / "LOCK"
     if statx is None:
         return b""
     if statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, buffer):

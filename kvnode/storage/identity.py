@@ -17,13 +17,13 @@ import msgspec
 
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY, own_incarnation_key
-from kvnode.storage.notes import Note
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, own_incarnation_key
+from kvnode.storage.notes import DiskFullNote
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.settings import ClusterSettings
 
 #: The kind of note that records a start on a full disk: number(8) id(8).
-_START_NOTE_KIND: Final = "start"
+_NODE_START_NOTE_KIND: Final = "start"
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
@@ -59,27 +59,27 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
                 raise CannotStart(msg)
 
 
-class ReplacementMarker(msgspec.Struct, frozen=True, array_like=True):
+class ReplacedDatabaseMarker(msgspec.Struct, frozen=True, array_like=True):
     """A row that marks a new database as the replacement for a lost or corrupt database.
 
     The new database lacks documents that still exist. The node must therefore not report any
     document as absent until it has been rebuilt from its peers.
     """
 
-    at_ms: int
+    replaced_at_ms: int
     #: A human-readable description of the old database's problem.
     reason: str
     #: The subdirectory that holds the old files; empty if there is none.
-    aside: str
+    old_database_directory: str
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 
 
-def decode_replacement_marker(encoded: bytes) -> ReplacementMarker:
-    """Decode a ``ReplacementMarker``. Raises CorruptBlock."""
+def decode_replaced_database_marker(encoded: bytes) -> ReplacedDatabaseMarker:
+    """Decode a ``ReplacedDatabaseMarker``. Raises CorruptBlock."""
     try:
-        return msgspec.msgpack.decode(encoded, type=ReplacementMarker)
+        return msgspec.msgpack.decode(encoded, type=ReplacedDatabaseMarker)
     except ValueError as error:
         msg = (
             f"the row that marks this database as the replacement of a lost one is corrupt: {error}"
@@ -125,26 +125,26 @@ def begin_incarnation(
         numbers.append(int.from_bytes(start[:8]))
         engine.put(own_incarnation_key(numbers[-1], start[8:]), b"")
 
-    engine.replay_notes(_START_NOTE_KIND, replay_start)
+    engine.replay_disk_full_notes(_NODE_START_NOTE_KIND, replay_start)
     started = msgspec.structs.replace(stored, incarnation=max(numbers) + 1)
     _put_identity(engine, started, incarnation_id)
-    engine.barrier_or_note(
-        Note(_START_NOTE_KIND, started.incarnation.to_bytes(8) + incarnation_id), done
+    engine.call_when_durable_even_if_disk_full(
+        DiskFullNote(_NODE_START_NOTE_KIND, started.incarnation.to_bytes(8) + incarnation_id), done
     )
     return started
 
 
-def pop_replacement_marker(engine: Engine) -> ReplacementMarker | None:
+def pop_replaced_database_marker(engine: Engine) -> ReplacedDatabaseMarker | None:
     """Return and delete the marker that says this database replaces a lost one; None if absent.
 
     In the same batch, the caller must fence all partitions (stop them from serving reads until they
     are rebuilt).
     """
-    encoded = engine.get(REPLACEMENT_MARKER_KEY)
+    encoded = engine.get(REPLACED_DATABASE_MARKER_KEY)
     if encoded is None:
         return None
-    engine.delete(REPLACEMENT_MARKER_KEY)
-    return decode_replacement_marker(encoded)
+    engine.delete(REPLACED_DATABASE_MARKER_KEY)
+    return decode_replaced_database_marker(encoded)
 
 
 def increase_incarnation(
@@ -155,19 +155,21 @@ def increase_incarnation(
     This is needed if the disk is an old copy, so that peers have seen a higher start count.
     """
     # The format may have been raised since ``identity`` was read.
-    raised = msgspec.structs.replace(identity, incarnation=count, format=stored_format(engine))
+    raised = msgspec.structs.replace(
+        identity, incarnation=count, format=read_format_version(engine)
+    )
     _put_identity(engine, raised, incarnation_id)
 
 
-def stored_format(engine: Engine) -> int:
+def read_format_version(engine: Engine) -> int:
     """Return the database's format version, or the newest one if it has no identity row yet."""
-    encoded = engine.latest(IDENTITY_KEY)
+    encoded = engine.get_including_uncommitted(IDENTITY_KEY)
     return NEWEST_FORMAT if encoded is None else decode_identity(encoded).format
 
 
-def store_format(engine: Engine, number: int) -> None:
+def write_format_version(engine: Engine, number: int) -> None:
     """Add a write of the database's new format version to the pending batch."""
-    identity = decode_identity(engine.latest(IDENTITY_KEY))
+    identity = decode_identity(engine.get_including_uncommitted(IDENTITY_KEY))
     engine.put(IDENTITY_KEY, msgspec.structs.replace(identity, format=number).encode())
 
 

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from kvnode.codec import Family
-from kvnode.ports import PAGE_BYTES, is_last_page
+from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.topology.ids import DocumentId, NodeId
 
@@ -20,7 +20,7 @@ from kvnode.topology.ids import DocumentId, NodeId
 MERKLE_LEAF_COUNT: Final = 1 << 16
 
 
-class Bucket(msgspec.Struct, frozen=True, order=True):
+class TimeBucket(msgspec.Struct, frozen=True, order=True):
     """Identifies a *bucket*: a group of a partition's records that covers one time interval.
 
     ``family`` says whether the records are EXPIRING or DELETED (``kvnode.codec``), and ``number``
@@ -33,23 +33,23 @@ class Bucket(msgspec.Struct, frozen=True, order=True):
 
 
 RECORD_PREFIX: Final = b"r"
-VOTE_PREFIX: Final = b"v"
+IDEMPOTENCY_VOTE_PREFIX: Final = b"v"
 HINT_PREFIX: Final = b"h"
 PENDING_REPAIR_PREFIX: Final = b"x"
 IDENTITY_KEY: Final = b"i"
-REPLACEMENT_MARKER_KEY: Final = b"d"
+REPLACED_DATABASE_MARKER_KEY: Final = b"d"
 RECORD_TOTALS_KEY: Final = b"n"
 BUCKET_DIGEST_PREFIX: Final = b"t"
-LEAF_SNAPSHOT_PREFIX: Final = b"l"
-LEAF_CHANGES_PREFIX: Final = b"m"
+MERKLE_LEAF_SNAPSHOT_PREFIX: Final = b"l"
+MERKLE_LEAF_CHANGES_PREFIX: Final = b"m"
 EXPIRY_INDEX_PREFIX: Final = b"e"
 PURGE_STATE_PREFIX: Final = b"f"
 #: The partitions in which this replica may not vote on takes (``kvnode.replica.probation``).
-PROBATION_PREFIX: Final = b"R"
+TAKE_VOTING_PROBATION_PREFIX: Final = b"R"
 QUARANTINE_PREFIX: Final = b"q"
 PEER_INCARNATION_PREFIX: Final = b"b"
 #: The row that detects whether the database's files were copied or restored from a backup.
-COPY_DETECTION_KEY: Final = b"p"
+DATABASE_COPY_DETECTION_KEY: Final = b"p"
 OWN_INCARNATION_PREFIX: Final = b"o"
 OUTBOX_PREFIX: Final = b"w"
 OUTBOX_CURSOR_PREFIX: Final = b"a"
@@ -61,29 +61,29 @@ ACCESS_CONTROL_PREFIX: Final = b"u"
 #: The state that detects clock jumps across restarts.
 CLOCK_CHECKPOINT_KEY: Final = b"z"
 #: The key ranges whose files may still contain deleted content (``kvnode.replica.residue``).
-ERASURE_MARK_PREFIX: Final = b"s"
+PENDING_ERASURE_PREFIX: Final = b"s"
 
 
 def record_key(document_id: bytes) -> bytes:
     return b"r" + document_id[14:] + document_id[:14]
 
 
-def vote_key(document_id: bytes) -> bytes:
+def idempotency_vote_key(document_id: bytes) -> bytes:
     """Return the database key of this replica's vote on a document.
 
     If several creates use the same idempotency key, the replicas vote on which request body is
     stored (``kvnode.replica.votes``).
     """
-    return VOTE_PREFIX + document_id[14:] + document_id[:14]
+    return IDEMPOTENCY_VOTE_PREFIX + document_id[14:] + document_id[:14]
 
 
-def vote_time_key(document_id: bytes) -> bytes:
+def idempotency_vote_time_key(document_id: bytes) -> bytes:
     """Return the database key that stores when this replica's vote was last counted.
 
     If several creates use the same idempotency key, the replicas vote on which request body is
     stored (``kvnode.replica.votes``).
     """
-    return vote_key(document_id) + b"t"
+    return idempotency_vote_key(document_id) + b"t"
 
 
 def document_id_of(record_key: bytes) -> DocumentId:
@@ -94,7 +94,9 @@ def document_id_of(record_key: bytes) -> DocumentId:
 def partition_range(partition: int, partitions: int) -> tuple[bytes, bytes]:
     """Return the key range (start, stop) of a partition's records."""
     width = MERKLE_LEAF_COUNT // partitions
-    return first_key_of_leaf(partition * width), first_key_of_leaf((partition + 1) * width)
+    return first_key_of_merkle_leaf(partition * width), first_key_of_merkle_leaf(
+        (partition + 1) * width
+    )
 
 
 def hint_prefix(target: NodeId) -> bytes:
@@ -150,7 +152,7 @@ def quarantine_key(document_id: bytes) -> bytes:
     return QUARANTINE_PREFIX + document_id[14:] + document_id[:14]
 
 
-def first_key_of_leaf(tail: int) -> bytes:
+def first_key_of_merkle_leaf(tail: int) -> bytes:
     """Return the first database key of a Merkle tree leaf.
 
     A leaf covers the records whose ids end in the 16 bits ``tail``. If ``tail`` is
@@ -163,37 +165,37 @@ def first_key_of_leaf(tail: int) -> bytes:
     )
 
 
-def leaf_snapshot_key(chunk: int) -> bytes:
-    return LEAF_SNAPSHOT_PREFIX + bytes((chunk,))
+def merkle_leaf_snapshot_key(chunk: int) -> bytes:
+    return MERKLE_LEAF_SNAPSHOT_PREFIX + bytes((chunk,))
 
 
-def leaf_change_key(slot: int) -> bytes:
-    return LEAF_CHANGES_PREFIX + slot.to_bytes(2, "big")
+def merkle_leaf_change_key(slot: int) -> bytes:
+    return MERKLE_LEAF_CHANGES_PREFIX + slot.to_bytes(2, "big")
 
 
-def bucket_digest_key(bucket: Bucket) -> bytes:
+def bucket_digest_key(bucket: TimeBucket) -> bytes:
     return BUCKET_DIGEST_PREFIX + _encode_bucket(bucket)
 
 
-def parse_bucket_digest_key(key: bytes) -> Bucket:
+def parse_bucket_digest_key(key: bytes) -> TimeBucket:
     partition, number = int.from_bytes(key[2:4], "big"), int.from_bytes(key[4:], "big")
-    return Bucket(Family(key[1]), partition, number)
+    return TimeBucket(Family(key[1]), partition, number)
 
 
-def expiry_index_prefix(bucket: Bucket) -> bytes:
+def expiry_index_prefix(bucket: TimeBucket) -> bytes:
     return EXPIRY_INDEX_PREFIX + _encode_bucket(bucket)
 
 
-def expiry_index_key(bucket: Bucket, document_id: bytes) -> bytes:
+def expiry_index_key(bucket: TimeBucket, document_id: bytes) -> bytes:
     return expiry_index_prefix(bucket) + document_id[14:] + document_id[:14]
 
 
-def number_in_key(key: bytes) -> int:
+def number_after_key_prefix(key: bytes) -> int:
     """Return the number that follows a key's one-byte prefix."""
     return int.from_bytes(key[1:], "big")
 
 
-def name_in_key(key: bytes) -> NodeId:
+def node_or_region_in_key(key: bytes) -> NodeId:
     """Return the node or region name that follows a key's one-byte prefix."""
     return NodeId(key[1:].decode())
 
@@ -202,8 +204,8 @@ def purge_state_key(partition: int) -> bytes:
     return PURGE_STATE_PREFIX + partition.to_bytes(2, "big")
 
 
-def probation_key(partition: int) -> bytes:
-    return PROBATION_PREFIX + partition.to_bytes(2, "big")
+def take_voting_probation_key(partition: int) -> bytes:
+    return TAKE_VOTING_PROBATION_PREFIX + partition.to_bytes(2, "big")
 
 
 def peer_incarnation_key(node: NodeId) -> bytes:
@@ -235,7 +237,7 @@ def idempotency_conflict_key(number: int) -> bytes:
     return IDEMPOTENCY_CONFLICT_PREFIX + number.to_bytes(8, "big")
 
 
-def _encode_bucket(bucket: Bucket) -> bytes:
+def _encode_bucket(bucket: TimeBucket) -> bytes:
     return (
         bytes((bucket.family,))
         + bucket.partition.to_bytes(2, "big")
@@ -267,27 +269,28 @@ def scan_prefix(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
 def scan_range(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield every durable pair with start <= key < stop, in key order. Raises CorruptRecord."""
     while True:
-        page = engine.scan(start, stop, _ROWS_PER_SCAN_PAGE, PAGE_BYTES)
+        page = engine.scan(start, stop, _ROWS_PER_SCAN_PAGE, SCAN_PAGE_BYTES)
         yield from page
         if is_last_page(page, _ROWS_PER_SCAN_PAGE):
             return
         start = page[-1][0] + b"\x00"
 
 
-def salvage_prefix(
+def scan_prefix_skipping_corruption(
     engine: Engine, prefix: bytes, gaps: list[tuple[bytes, bytes]] | None = None
 ) -> Iterator[tuple[bytes, bytes]]:
     """Like ``scan_prefix``, but skip corrupt blocks instead of raising an error.
 
     Args:
-        gaps: A list to which the skipped key ranges are appended (``kvnode.ports.SalvageResult``).
+        gaps: A list to which the skipped key ranges are appended
+            (``kvnode.ports.CorruptionTolerantScanResult``).
     """
     start, stop = prefix, prefix_end_key(prefix)
     while True:
-        page = engine.salvage(start, stop, _ROWS_PER_SCAN_PAGE, PAGE_BYTES)
+        page = engine.scan_skipping_corruption(start, stop, _ROWS_PER_SCAN_PAGE, SCAN_PAGE_BYTES)
         if gaps is not None:
-            gaps += page.gaps
-        yield from page.pairs
-        if is_last_page(page.pairs, _ROWS_PER_SCAN_PAGE):
+            gaps += page.lost_key_ranges
+        yield from page.key_value_pairs
+        if is_last_page(page.key_value_pairs, _ROWS_PER_SCAN_PAGE):
             return
-        start = page.pairs[-1][0] + b"\x00"
+        start = page.key_value_pairs[-1][0] + b"\x00"

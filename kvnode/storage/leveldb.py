@@ -26,9 +26,9 @@ from typing import Any, Final, TypeVar
 
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.native import core, leveldb
-from kvnode.ports import SalvageResult
+from kvnode.ports import CorruptionTolerantScanResult
 from kvnode.storage import writer
-from kvnode.storage.commit import Changes, Engine, NotExpunged
+from kvnode.storage.commit import DiskErasureFailed, Engine, KeyValueChanges
 from kvnode.storage.database import (
     can_open_read_only,
     has_space_to_open,
@@ -36,7 +36,7 @@ from kvnode.storage.database import (
     open_database,
 )
 from kvnode.storage.disk import sync_directory
-from kvnode.storage.notes import Note, read_notes, write_note
+from kvnode.storage.notes import DiskFullNote, read_disk_full_notes, write_disk_full_note
 from kvnode.storage.recovery.replacement import (
     OLD_DATABASE_DIRECTORY_PREFIX,
     RECOVERY_WORKING_COPY_DIRECTORY,
@@ -50,8 +50,9 @@ SPACE_CHECK_INTERVAL_S: Final = 1.0
 #: Parameters of mallopt(3).
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
-#: The number of attempts for each step of ``expunge``. It exceeds LevelDB's number of levels.
-_EXPUNGE_ATTEMPTS: Final = 10
+#: The number of attempts for each step of ``erase_deleted_from_disk``. It exceeds LevelDB's number
+#: of levels.
+_DISK_ERASURE_ATTEMPTS_MAX: Final = 10
 #: A key after all others. Compacting it only flushes the write buffer and removes obsolete files.
 _KEY_AFTER_ALL_OTHERS: Final = b"\xff" * 64
 
@@ -93,8 +94,11 @@ class LevelDBEngine(Engine):
         self._has_retried_on_full_disk = False
         self._on_out_of_space_changed = on_out_of_space_changed
         self._space_check_timer: asyncio.TimerHandle | None = None
-        #: The calls of ``barrier_or_note`` that are still waiting, each under a unique key.
-        self._waiting_barriers_with_notes: dict[object, tuple[Note | None, Callable[[], None]]] = {}
+        #: The calls of ``call_when_durable_even_if_disk_full`` that are still waiting, each under a
+        #: unique key.
+        self._waiting_barriers_with_notes: dict[
+            object, tuple[DiskFullNote | None, Callable[[], None]]
+        ] = {}
         self._is_closing = False
         try:
             self._database, self._is_writable = open_database(directory), True
@@ -127,9 +131,9 @@ class LevelDBEngine(Engine):
     def native_database_handle(self) -> object | None:
         return self._database if leveldb is core else None
 
-    def salvage(
+    def scan_skipping_corruption(
         self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
-    ) -> SalvageResult:
+    ) -> CorruptionTolerantScanResult:
         """Scan a key range, and return the readable key-value pairs and the corrupt ranges.
 
         An iterator cannot be trusted after a corrupt block: it skips the block, and then yields
@@ -154,7 +158,7 @@ class LevelDBEngine(Engine):
             if gaps and gaps[-1][1] == first:
                 first = gaps.pop()[0]
             gaps.append((first, after))
-        return SalvageResult(pairs, gaps)
+        return CorruptionTolerantScanResult(pairs, gaps)
 
     def _scan_until_corruption(
         self,
@@ -196,12 +200,12 @@ class LevelDBEngine(Engine):
     async def compact(self, start: bytes, stop: bytes) -> int:
         """Compact all tables that overlap a key range, and return the number of bytes written."""
         if self.out_of_space:
-            await self.durable()
+            await self.wait_until_durable()
         before_bytes = self._total_table_bytes_written()
         await self._run_in_compactor(partial(self._database.compact_range, start=start, stop=stop))
         return self._bytes_written_since(before_bytes, start, stop)
 
-    async def expunge(self, start: bytes, stop: bytes) -> int:
+    async def erase_deleted_from_disk(self, start: bytes, stop: bytes) -> int:
         """Rewrite every table that overlaps with the range, and check that the old files are gone.
 
         LevelDB's ``CompactRange`` reports no errors, and may leave old values on disk (1.23,
@@ -227,20 +231,20 @@ class LevelDBEngine(Engine):
             await self._remove_obsolete_tables()
             await self._run_in_compactor(partial(sync_directory, self._directory))
         except (OSError, CorruptBlock) as error:
-            raise NotExpunged(f"the database's files can't be read: {error}") from error
+            raise DiskErasureFailed(f"the database's files can't be read: {error}") from error
         return self._bytes_written_since(before_bytes, start, stop)
 
     async def _flush_logs(self) -> None:
         logs = file_numbers(self._directory, ".log")
-        for _ in range(_EXPUNGE_ATTEMPTS):
+        for _ in range(_DISK_ERASURE_ATTEMPTS_MAX):
             await self._compact_range(_KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
             if not logs & file_numbers(self._directory, ".log"):
                 return
-        raise NotExpunged("LevelDB did not flush its log: check the disk's free space")
+        raise DiskErasureFailed("LevelDB did not flush its log: check the disk's free space")
 
     async def _rewrite_tables(self, start: bytes, stop: bytes) -> None:
         tables = old = await self._tables_in_range(start, stop)
-        for _ in range(_EXPUNGE_ATTEMPTS):
+        for _ in range(_DISK_ERASURE_ATTEMPTS_MAX):
             if not tables:
                 return
             for table in old:
@@ -249,25 +253,25 @@ class LevelDBEngine(Engine):
             deepest = max(table.level for table in tables)
             await self._compact_range(start, stop)
             tables = await self._tables_in_range(start, stop)
-            numbers = {table.number for table in old}
-            old = [table for table in tables if table.number in numbers]
+            numbers = {table.file_number for table in old}
+            old = [table for table in tables if table.file_number in numbers]
             if not old and all(table.level <= deepest for table in tables):
                 return
-        raise NotExpunged("LevelDB did not rewrite its tables: check the disk's free space")
+        raise DiskErasureFailed("LevelDB did not rewrite its tables: check the disk's free space")
 
     async def _remove_obsolete_tables(self) -> None:
         files = file_numbers(self._directory, ".ldb")
-        for _ in range(_EXPUNGE_ATTEMPTS):
+        for _ in range(_DISK_ERASURE_ATTEMPTS_MAX):
             # A table that is being written is not live yet. The flush waits for it.
             live = await self._run_in_compactor(partial(live_tables, self._database))
-            files &= file_numbers(self._directory, ".ldb") - {table.number for table in live}
+            files &= file_numbers(self._directory, ".ldb") - {table.file_number for table in live}
             if not files:
                 return
             await self._compact_range(_KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
-        raise NotExpunged(f"LevelDB did not remove its obsolete table {min(files):06}.ldb")
+        raise DiskErasureFailed(f"LevelDB did not remove its obsolete table {min(files):06}.ldb")
 
     def _rewrite_key(self, key: bytes) -> None:
-        value = self.latest(key)
+        value = self.get_including_uncommitted(key)
         if value is None:
             self.delete(key)
         else:
@@ -279,7 +283,7 @@ class LevelDBEngine(Engine):
 
     async def _wait_for_commits(self) -> None:
         self._require_writable()
-        await self.durable()
+        await self.wait_until_durable()
 
     async def _compact_range(self, start: bytes, stop: bytes) -> None:
         self._require_writable()
@@ -287,11 +291,11 @@ class LevelDBEngine(Engine):
 
     def _require_writable(self) -> None:
         if self._is_closing or self.has_failed:
-            raise NotExpunged(
+            raise DiskErasureFailed(
                 "the database files cannot be rewritten, because the node is stopping"
             )
         if self.out_of_space or not self._is_writable:
-            raise NotExpunged("the disk is full: free up some space")
+            raise DiskErasureFailed("the disk is full: free up some space")
 
     async def _run_in_compactor(self, call: Callable[[], _T]) -> _T:
         self._last_compaction_task = future = self._compaction_executor.submit(call)
@@ -346,7 +350,7 @@ class LevelDBEngine(Engine):
         concurrent.futures.wait([self._last_compaction_task] if self._last_compaction_task else [])
         self._database.close()
 
-    def _start_writing_batch(self, changes: Changes) -> None:
+    def _start_writing_batch(self, changes: KeyValueChanges) -> None:
         if not self._is_writable:
             # ``_reopen`` will start this batch.
             return
@@ -434,7 +438,7 @@ class LevelDBEngine(Engine):
                 SPACE_CHECK_INTERVAL_S, self._reopen, error
             )
             while self._waiting_barriers_with_notes:
-                self._save_note(
+                self._save_disk_full_note(
                     *self._waiting_barriers_with_notes.pop(
                         next(iter(self._waiting_barriers_with_notes))
                     )
@@ -445,17 +449,21 @@ class LevelDBEngine(Engine):
             self.out_of_space = is_out
             self._on_out_of_space_changed(is_out)
 
-    def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
+    def call_when_durable_even_if_disk_full(
+        self, note: DiskFullNote | None, done: Callable[[], None]
+    ) -> None:
         if self.out_of_space:
-            self._save_note(note, done)
+            self._save_disk_full_note(note, done)
             return
         key = object()
         self._waiting_barriers_with_notes[key] = note, done
-        self.barrier(lambda: done() if self._waiting_barriers_with_notes.pop(key, None) else None)
+        self.call_when_durable(
+            lambda: done() if self._waiting_barriers_with_notes.pop(key, None) else None
+        )
 
-    def _save_note(self, note: Note | None, done: Callable[[], None]) -> None:
+    def _save_disk_full_note(self, note: DiskFullNote | None, done: Callable[[], None]) -> None:
         try:
-            if note is not None and write_note(self._directory, note):
+            if note is not None and write_disk_full_note(self._directory, note):
                 self._remove_note_when_durable(note)
         except OSError as error:
             # Exit. Peers can start while this node is down, but not while they wait for its
@@ -464,18 +472,18 @@ class LevelDBEngine(Engine):
         else:
             self._loop.call_soon(done)
 
-    def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:
-        for note in read_notes(self._directory, kind):
+    def replay_disk_full_notes(self, kind: str, put: Callable[[bytes], None]) -> None:
+        for note in read_disk_full_notes(self._directory, kind):
             put(note.content)
             self._remove_note_when_durable(note)
 
-    def _remove_note_when_durable(self, note: Note) -> None:
+    def _remove_note_when_durable(self, note: DiskFullNote) -> None:
         def remove() -> None:
             # A leftover note is replayed at the next start, which is harmless.
             with suppress(OSError):
                 note.path(self._directory).unlink()
 
-        self.barrier(remove)
+        self.call_when_durable(remove)
 
 
 def _tune_malloc() -> None:

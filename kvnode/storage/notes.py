@@ -15,7 +15,7 @@ from typing import NamedTuple
 from kvnode.storage.disk import sync_directory
 
 
-class Note(NamedTuple):
+class DiskFullNote(NamedTuple):
     """A few bytes that are stored as the name of an empty file, which works on a full disk."""
 
     kind: str
@@ -25,7 +25,7 @@ class Note(NamedTuple):
         return directory / f"note-{self.kind}-{self.content.hex()}"
 
 
-def write_note(directory: Path, note: Note) -> bool:
+def write_disk_full_note(directory: Path, note: DiskFullNote) -> bool:
     """Durably save a note as an empty file's name. Returns whether it is new. Raises OSError."""
     is_new = not note.path(directory).exists()
     note.path(directory).touch()
@@ -33,8 +33,8 @@ def write_note(directory: Path, note: Note) -> bool:
     return is_new
 
 
-def read_notes(directory: Path, kind: str) -> list[Note]:
+def read_disk_full_notes(directory: Path, kind: str) -> list[DiskFullNote]:
     """Return the notes of one kind, ordered by content. Raises OSError."""
     pattern = re.compile(rf"note-{kind}-((?:[0-9a-f]{{2}})+)")
     matches = (pattern.fullmatch(path.name) for path in directory.iterdir())
-    return sorted(Note(kind, bytes.fromhex(match[1])) for match in matches if match)
+    return sorted(DiskFullNote(kind, bytes.fromhex(match[1])) for match in matches if match)

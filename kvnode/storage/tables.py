@@ -15,7 +15,7 @@ _ESCAPED_BYTE_PATTERN: Final = re.compile(rb"\\x([0189a-f][0-9a-f]|7f)")
 class Table(NamedTuple):
     """The number, level and key range of one LevelDB table (SSTable)."""
 
-    number: int
+    file_number: int
     level: int
     first_key: bytes
     last_key: bytes

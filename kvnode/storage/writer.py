@@ -5,7 +5,7 @@ import queue
 import threading
 from typing import Any
 
-from kvnode.storage.commit import Changes
+from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import build_write_batch
 
 
@@ -25,7 +25,7 @@ class Writer:
         )
         self._thread.start()
 
-    def write(self, database: Any, changes: Changes, sync: bool) -> None:  # noqa: ANN401
+    def write(self, database: Any, changes: KeyValueChanges, sync: bool) -> None:  # noqa: ANN401
         """Start writing a batch."""
         # Build the batch here, in the event loop. plyvel releases the GIL for each change, so the
         # thread would compete with the loop to reacquire it.

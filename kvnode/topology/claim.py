@@ -72,26 +72,27 @@ from kvnode.topology.ring import Owners, stable_hash
 from kvnode.topology.settings import NodeSettings
 
 #: The holders of each partition, as node numbers.
-HoldersByPartition = tuple[tuple[int, ...], ...]
+OwnerNumbersByPartition = tuple[tuple[int, ...], ...]
 
 #: A set of nodes, as a bit mask.
 _NodeMask = int
-#: The node that gives up a replica slot in a move, or ``_EMPTY_SLOT`` if no node held the slot.
-_SourceNode = int
-_EMPTY_SLOT: Final = -1
+#: The node that gives up a replica slot in a move, or ``_EMPTY_REPLICA_SLOT`` if no node held the
+#: slot.
+_NodeGivingUpReplica = int
+_EMPTY_REPLICA_SLOT: Final = -1
 #: A move costs 1 if it copies a replica to a new node, -1 if it undoes such a move, and otherwise
 #: 0.
 _POSSIBLE_MOVE_COSTS: Final = (-1, 0, 1)
 #: The nodes that may take a replica slot at a cost of -1, 0 and 1, in that order.
-_CandidatesByCost = tuple[_NodeMask, _NodeMask, _NodeMask]
+_NodeMasksByMoveCost = tuple[_NodeMask, _NodeMask, _NodeMask]
 
 
-class _SpreadLimits(msgspec.Struct, frozen=True):
+class _ReplicaPlacementLimits(msgspec.Struct, frozen=True):
     """A partition's number of replicas, and how many of them may share a zone or a host."""
 
-    owners: int
-    zone_max: int
-    host_max: int
+    replicas_per_partition: int
+    replicas_per_zone_max: int
+    replicas_per_host_max: int
 
 
 def assign_owners(
@@ -146,7 +147,9 @@ def _node_locations(nodes: Sequence[NodeSettings]) -> _NodeLocations:
 
 
 @lru_cache(maxsize=8)
-def _initial_assignment(shape: _NodeLocations, partitions: int, copies: int) -> HoldersByPartition:
+def _initial_assignment(
+    shape: _NodeLocations, partitions: int, copies: int
+) -> OwnerNumbersByPartition:
     """Return the initial assignment of partitions to nodes for a new region.
 
     The result depends on the nodes' zones, hosts and weights (``shape``), but not on their names.
@@ -156,10 +159,10 @@ def _initial_assignment(shape: _NodeLocations, partitions: int, copies: int) -> 
 
 
 def _assign_partitions(
-    shape: _NodeLocations, copies: int, before: HoldersByPartition
-) -> HoldersByPartition:
-    limits = _spread_limits(shape, min(copies, len(shape)))
-    low, high = _quotas(shape, len(before), limits)
+    shape: _NodeLocations, copies: int, before: OwnerNumbersByPartition
+) -> OwnerNumbersByPartition:
+    limits = _replica_placement_limits(shape, min(copies, len(shape)))
+    low, high = _partition_quotas_per_node(shape, len(before), limits)
     in_zone, on_host = defaultdict[int, int](int), defaultdict[int, int](int)
     for number, location in enumerate(shape):
         in_zone[location.zone] |= 1 << number
@@ -171,25 +174,25 @@ def _assign_partitions(
         barred = 0
         for other, zone, host in zip(others, zones, hosts, strict=True):
             barred |= 1 << other
-            if zones.count(zone) >= limits.zone_max:
+            if zones.count(zone) >= limits.replicas_per_zone_max:
                 barred |= in_zone[zone]
-            if hosts.count(host) >= limits.host_max:
+            if hosts.count(host) >= limits.replicas_per_host_max:
                 barred |= on_host[host]
         return ~barred
 
-    owners = _Assignment(before, limits.owners, low, allowed_nodes)
-    owners.fill(low)
-    owners.fill(high)
+    owners = _Assignment(before, limits.replicas_per_partition, low, allowed_nodes)
+    owners.fill_empty_replica_slots(low)
+    owners.fill_empty_replica_slots(high)
     owning = [sum(1 << owner for owner in holders) for holders in owners.holders]
 
     def allowed_first_owners(partition: int, others: Sequence[int]) -> int:
         return owning[partition] & ~sum(1 << other for other in others)
 
-    low = [load // limits.owners for load in owners.partition_count_by_node]
-    high = [-(-load // limits.owners) for load in owners.partition_count_by_node]
+    low = [load // limits.replicas_per_partition for load in owners.partition_count_by_node]
+    high = [-(-load // limits.replicas_per_partition) for load in owners.partition_count_by_node]
     firsts = _Assignment(tuple(kept[:1] for kept in before), 1, low, allowed_first_owners)
-    firsts.fill(low)
-    firsts.fill(high)
+    firsts.fill_empty_replica_slots(low)
+    firsts.fill_empty_replica_slots(high)
     return tuple(
         (first, *_keep_previous_owner_order(old, [owner for owner in new if owner != first]))
         for (first,), old, new in zip(firsts.holders, before, owners.holders, strict=True)
@@ -200,7 +203,7 @@ def _keep_previous_owner_order(old: Sequence[int], new: Sequence[int]) -> list[i
     return [owner for owner in old if owner in new] + [owner for owner in new if owner not in old]
 
 
-def _spread_limits(shape: _NodeLocations, owners: int) -> _SpreadLimits:
+def _replica_placement_limits(shape: _NodeLocations, owners: int) -> _ReplicaPlacementLimits:
     """Return the limits on a partition's replicas per host and per zone.
 
     The limits are the lowest that still leave room for ``owners`` replicas. The host limit is
@@ -217,11 +220,11 @@ def _spread_limits(shape: _NodeLocations, owners: int) -> _SpreadLimits:
     bounds = range(1, owners + 1)
     host_max = next(bound for bound in bounds if replica_capacity(owners, bound) >= owners)
     zone_max = next(bound for bound in bounds if replica_capacity(bound, host_max) >= owners)
-    return _SpreadLimits(owners, zone_max, host_max)
+    return _ReplicaPlacementLimits(owners, zone_max, host_max)
 
 
-def _quotas(
-    shape: _NodeLocations, partitions: int, limits: _SpreadLimits
+def _partition_quotas_per_node(
+    shape: _NodeLocations, partitions: int, limits: _ReplicaPlacementLimits
 ) -> tuple[list[int], list[int]]:
     """Return the minimum and the maximum number of partitions for each node.
 
@@ -237,9 +240,9 @@ def _quotas(
     groups = [(("host", place.host), ("zone", place.zone), ("region", 0)) for place in shape]
     left = dict[tuple[str, int], int]()
     for host, zone, region in groups:
-        left[host] = limits.host_max * partitions
-        left[zone] = limits.zone_max * partitions
-        left[region] = limits.owners * partitions
+        left[host] = limits.replicas_per_host_max * partitions
+        left[zone] = limits.replicas_per_zone_max * partitions
+        left[region] = limits.replicas_per_partition * partitions
     quotas = [0] * len(shape)
     bids = [(load_per_weight(node, 1), node) for node in numbers]
     heapify(bids)
@@ -284,7 +287,7 @@ class _Assignment:
 
     def __init__(
         self,
-        before: HoldersByPartition,
+        before: OwnerNumbersByPartition,
         slots_per_partition: int,
         quotas: Sequence[int],
         allowed_nodes: Callable[[int, Sequence[int]], _NodeMask],
@@ -312,19 +315,21 @@ class _Assignment:
                 if fits and self.partition_count_by_node[node] < quotas[node]:
                     holders.append(node)
                     self.partition_count_by_node[node] += 1
-        #: The cached results of ``_candidates_by_cost`` for every partition. The partition whose
-        #: holders changed least recently comes first, so that it wins ties (rule 6).
-        self._candidate_cache_by_partition: dict[int, dict[_SourceNode, _CandidatesByCost]] = {
-            partition: {} for partition in range(len(before))
-        }
+        #: The cached results of ``_candidate_nodes_by_move_cost`` for every partition. The
+        #: partition whose holders changed least recently comes first, so that it wins ties (rule
+        #: 6).
+        self._candidate_cache_by_partition: dict[
+            int, dict[_NodeGivingUpReplica, _NodeMasksByMoveCost]
+        ] = {partition: {} for partition in range(len(before))}
         #: Maps each partition with an empty replica slot to the nodes that may take the slot. The
         #: least recently changed partition comes first.
         self._unfilled_partitions = {
-            partition: self._candidates_by_cost(partition, _EMPTY_SLOT)
+            partition: self._candidate_nodes_by_move_cost(partition, _EMPTY_REPLICA_SLOT)
             for partition, holders in enumerate(self.holders)
             if len(holders) < slots_per_partition
         }
-        #: The move cost for which ``_direct_candidates`` has cached the next three attributes.
+        #: The move cost for which ``_nodes_that_fill_slot_in_one_move`` has cached the next three
+        #: attributes.
         self._cost_of_cached_candidates = 0
         #: The nodes that can fill an empty slot directly, by the first partition that they can
         #: join.
@@ -336,7 +341,7 @@ class _Assignment:
         #: without moving another replica.
         self._nodes_unable_to_fill_slot: _NodeMask = 0
 
-    def fill(self, quotas: Sequence[int]) -> None:
+    def fill_empty_replica_slots(self, quotas: Sequence[int]) -> None:
         """Fill empty replica slots until none is left, or every node has reached its quota.
 
         The caller must pass quotas that can be met within the host and zone limits. This method
@@ -354,40 +359,42 @@ class _Assignment:
                 return
             # Costs never fall from one path to the next, so a single step at the last cost is a
             # cheapest path. Most paths are found in this way.
-            if found := self._direct_candidates(sinks, cost):
+            if found := self._nodes_that_fill_slot_in_one_move(sinks, cost):
                 end = _draw_weighted_node(
-                    missing if found == sinks else _replicas_below_quota(found, missing)
+                    missing if found == sinks else _quota_shortfall_per_node(found, missing)
                 )
                 first = next(
                     candidate
                     for candidate, nodes in self._cached_direct_candidates.items()
                     if nodes >> end & 1
                 )
-                last_steps = {end: (_EMPTY_SLOT, first)}
+                last_steps = {end: (_EMPTY_REPLICA_SLOT, first)}
             else:
-                labels, last_steps = self._cheapest_paths(sinks)
+                labels, last_steps = self._cheapest_replica_move_chains(sinks)
                 best = min(labels[node] for node in _nodes_in_mask(sinks) if node in labels)
                 found = sum(1 << node for node in _nodes_in_mask(sinks) if labels.get(node) == best)
-                end, cost = _draw_weighted_node(_replicas_below_quota(found, missing)), best[0]
-            self._apply_path(last_steps, end)
+                end, cost = _draw_weighted_node(_quota_shortfall_per_node(found, missing)), best[0]
+            self._apply_replica_move_chain(last_steps, end)
             missing[end] -= 1
             if not missing[end]:
                 sinks ^= 1 << end
 
-    def _candidates_by_cost(self, partition: int, source: _SourceNode) -> _CandidatesByCost:
+    def _candidate_nodes_by_move_cost(
+        self, partition: int, source: _NodeGivingUpReplica
+    ) -> _NodeMasksByMoveCost:
         known = self._candidate_cache_by_partition[partition]
         if source not in known:
             holders, before = self.holders[partition], self._previous_holder_masks[partition]
             others = [holder for holder in holders if holder != source]
             free = self._allowed_nodes(partition, others)
-            if source != _EMPTY_SLOT:
+            if source != _EMPTY_REPLICA_SLOT:
                 free &= ~(1 << source)
             home, away = free & before, free & ~before
-            was_there = source == _EMPTY_SLOT or before >> source & 1
+            was_there = source == _EMPTY_REPLICA_SLOT or before >> source & 1
             known[source] = (0, home, away) if was_there else (home, away, 0)
         return known[source]
 
-    def _direct_candidates(self, sinks: _NodeMask, cost: int) -> _NodeMask:
+    def _nodes_that_fill_slot_in_one_move(self, sinks: _NodeMask, cost: int) -> _NodeMask:
         """Return the nodes that can fill an empty replica slot directly, with a single move.
 
         Args:
@@ -416,21 +423,23 @@ class _Assignment:
         self._nodes_unable_to_fill_slot |= unknown
         return sinks & self._nodes_able_to_fill_slot
 
-    def _invalidate_partition(self, partition: int) -> None:
+    def _invalidate_partition_caches(self, partition: int) -> None:
         """Invalidate the cached results for a partition whose holders have changed."""
         del self._candidate_cache_by_partition[partition]
         self._candidate_cache_by_partition[partition] = {}
         self._nodes_able_to_fill_slot ^= self._cached_direct_candidates.pop(partition, 0)
         self._unfilled_partitions.pop(partition, None)
         if len(self.holders[partition]) < self._slots_per_partition:
-            takers = self._unfilled_partitions[partition] = self._candidates_by_cost(
-                partition, _EMPTY_SLOT
+            takers = self._unfilled_partitions[partition] = self._candidate_nodes_by_move_cost(
+                partition, _EMPTY_REPLICA_SLOT
             )
             self._nodes_unable_to_fill_slot &= ~takers[self._cost_of_cached_candidates + 1]
 
-    def _cheapest_paths(
+    def _cheapest_replica_move_chains(
         self, sinks: _NodeMask
-    ) -> tuple[dict[_SourceNode, tuple[int, int]], dict[int, tuple[_SourceNode, int]]]:
+    ) -> tuple[
+        dict[_NodeGivingUpReplica, tuple[int, int]], dict[int, tuple[_NodeGivingUpReplica, int]]
+    ]:
         """Find the cheapest ways to fill an empty replica slot, with the Bellman-Ford algorithm.
 
         A *path* is a chain of moves: one node takes the empty slot and passes another slot to a
@@ -440,24 +449,24 @@ class _Assignment:
         Returns two mappings, keyed by the node at which a path ends. The first gives the path's
         (cost, length). The second gives its last move, as (node that gives up the slot, partition).
         """
-        held = defaultdict[_SourceNode, list[int]](
-            list, {_EMPTY_SLOT: list(self._unfilled_partitions)}
+        held = defaultdict[_NodeGivingUpReplica, list[int]](
+            list, {_EMPTY_REPLICA_SLOT: list(self._unfilled_partitions)}
         )
         for partition in self._candidate_cache_by_partition:
             for source in self.holders[partition]:
                 held[source].append(partition)
         every = (1 << len(self.partition_count_by_node)) - 1
-        labels: dict[_SourceNode, tuple[int, int]] = {_EMPTY_SLOT: (0, 0)}
+        labels: dict[_NodeGivingUpReplica, tuple[int, int]] = {_EMPTY_REPLICA_SLOT: (0, 0)}
         labelled = defaultdict[tuple[int, int], _NodeMask](int)
-        last_steps: dict[int, tuple[_SourceNode, int]] = {}
-        frontier: list[_SourceNode] = [_EMPTY_SLOT]
+        last_steps: dict[int, tuple[_NodeGivingUpReplica, int]] = {}
+        frontier: list[_NodeGivingUpReplica] = [_EMPTY_REPLICA_SLOT]
         # One round per node is enough, because a cheapest path visits no node twice.
         for _ in range(len(self.partition_count_by_node) + 1):
-            improved: dict[_SourceNode, None] = {}
+            improved: dict[_NodeGivingUpReplica, None] = {}
             for source in frontier:
                 cost, steps = labels[source]
                 takers = [
-                    (candidate, self._candidates_by_cost(candidate, source))
+                    (candidate, self._candidate_nodes_by_move_cost(candidate, source))
                     for candidate in held[source]
                 ]
                 nearer = 0
@@ -487,16 +496,18 @@ class _Assignment:
         assert not frontier, "negative cycle: an earlier path was not the cheapest"
         return labels, last_steps
 
-    def _apply_path(self, last_steps: Mapping[int, tuple[_SourceNode, int]], end: int) -> None:
+    def _apply_replica_move_chain(
+        self, last_steps: Mapping[int, tuple[_NodeGivingUpReplica, int]], end: int
+    ) -> None:
         node = end
-        while node != _EMPTY_SLOT:
+        while node != _EMPTY_REPLICA_SLOT:
             source, partition = last_steps[node]
-            if source != _EMPTY_SLOT:
+            if source != _EMPTY_REPLICA_SLOT:
                 self.holders[partition].remove(source)
                 self.partition_count_by_node[source] -= 1
             self.holders[partition].append(node)
             self.partition_count_by_node[node] += 1
-            self._invalidate_partition(partition)
+            self._invalidate_partition_caches(partition)
             node = source
 
 
@@ -507,7 +518,7 @@ def _nodes_in_mask(nodes: _NodeMask) -> Iterator[int]:
         nodes ^= lowest
 
 
-def _replicas_below_quota(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
+def _quota_shortfall_per_node(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
     """Return how many replicas each node is below its quota, or 0 if it is not in ``nodes``.
 
     ``nodes`` is a bit mask, and ``missing`` has the counts of all nodes.

@@ -41,13 +41,13 @@ UUID7_RANDOM_BYTES: Final = 10
 _UUID7_RANDOM_BITS: Final = 8 * UUID7_RANDOM_BYTES
 #: The bits of an id that a tenant's mask may change: the random bits of a UUIDv7, except for the
 #: last 16, which select the partition (rule 5).
-_MASKABLE_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
+_ID_BITS_UNDER_TENANT_MASK: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
 #: The version and the variant of a UUIDv7.
 _UUID7_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 #: The HTTP header that identifies the cluster in admin API requests and responses.
-CLUSTER_HEADER: Final = "Stele-Cluster"
-_ID_TAIL_VALUE_COUNT: Final = 1 << 16
-_MASK_HMAC_LABEL: Final = b"stele tenant "
+CLUSTER_ID_HEADER: Final = "Stele-Cluster"
+_ID_LAST_16_BITS_VALUE_COUNT: Final = 1 << 16
+_TENANT_MASK_HMAC_LABEL: Final = b"stele tenant "
 _UUID_TEXT_LENGTH: Final = 36
 
 
@@ -72,11 +72,14 @@ def uuid7(
     The last 16 bits are chosen so that the id falls into ``partition``. A node can thus generate
     ids in its own partitions.
     """
-    width = _ID_TAIL_VALUE_COUNT // partitions
+    width = _ID_LAST_16_BITS_VALUE_COUNT // partitions
     drawn = int.from_bytes(random, "big")
     tail = partition * width + drawn % width
     number = (
-        wall_ms << _UUID7_RANDOM_BITS | drawn & _MASKABLE_BITS | _UUID7_VERSION_AND_VARIANT | tail
+        wall_ms << _UUID7_RANDOM_BITS
+        | drawn & _ID_BITS_UNDER_TENANT_MASK
+        | _UUID7_VERSION_AND_VARIANT
+        | tail
     )
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))
 
@@ -116,8 +119,8 @@ def mask_of_tenant(secret: bytes, tenant: str) -> int:
     """
     if not tenant:
         return 0
-    digest = hmac.digest(secret, _MASK_HMAC_LABEL + tenant.encode(), "sha256")
-    return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _MASKABLE_BITS
+    digest = hmac.digest(secret, _TENANT_MASK_HMAC_LABEL + tenant.encode(), "sha256")
+    return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _ID_BITS_UNDER_TENANT_MASK
 
 
 def apply_tenant_mask(document_id: bytes, mask: int) -> DocumentId:

@@ -49,7 +49,7 @@ from msgspec import Meta
 
 from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.ring import MoveRoles, Owners, Ring
+from kvnode.topology.ring import MovingPartitionOwners, Owners, Ring
 from kvnode.topology.settings import NODES_MAX, NodeSettings
 
 _DIGEST_BYTES: Final = 8
@@ -57,7 +57,7 @@ _OWNER_FIELD_NAMES: Final = ("old", "new", "target")
 _MemberIndex = Annotated[int, Meta(ge=0)]
 
 
-class Phase(IntEnum):
+class RebalancePhase(IntEnum):
     """The phases of one rebalancing step.
 
     The numbers are used on the wire and on disk. The names appear in the admin API's JSON.
@@ -86,7 +86,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     region: str
     #: Increases with each phase. A new cluster's layout has epoch 1.
     epoch: Annotated[int, Meta(ge=1, lt=1 << 62)]
-    phase: Phase
+    phase: RebalancePhase
     copies: Annotated[int, Meta(ge=1)]
     members: Annotated[tuple[NodeSettings, ...], Meta(min_length=1, max_length=NODES_MAX)]
     #: The owners of each partition before the current rebalancing step.
@@ -114,14 +114,14 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
                     raise ValueError(
                         f"partition {partition} is assigned to a node that is not a member"
                     )
-        if self.phase is Phase.STABLE and self.old != self.new:
+        if self.phase is RebalancePhase.STABLE and self.old != self.new:
             raise ValueError(
                 "the layout is marked as stable (not rebalancing), but its old and new partition "
                 "owners differ"
             )
 
     @property
-    def is_last_step(self) -> bool:
+    def is_last_rebalance_step(self) -> bool:
         """Whether the rebalancing is complete after the current step.
 
         That is so if each partition's new owners are its target owners, in any order.
@@ -144,7 +144,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
 
     @property
     def is_stable(self) -> bool:
-        return self.phase is Phase.STABLE
+        return self.phase is RebalancePhase.STABLE
 
     def sort_key(self) -> tuple[int, bytes]:
         """Return a sort key that orders layouts from old to new: the epoch, then the digest."""
@@ -177,24 +177,26 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return msgspec.msgpack.encode(plain)
 
     def partitions_gained_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _partitions_owned_only_in_first(self.new, self.old, node)
+        return _owned_partitions_difference(self.new, self.old, node)
 
     def partitions_lost_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _partitions_owned_only_in_first(self.old, self.new, node)
+        return _owned_partitions_difference(self.old, self.new, node)
 
-    def moves_left(self) -> int:
+    def replica_moves_left(self) -> int:
         """Return the number of replicas still to be moved, including those of this step."""
-        counted = self.old if self.phase in (Phase.FILL, Phase.LEVEL) else self.new
+        counted = (
+            self.old if self.phase in (RebalancePhase.FILL, RebalancePhase.LEVEL) else self.new
+        )
         pairs = zip(counted, self.target, strict=True)
         return sum(len(frozenset(target) - frozenset(replicas)) for replicas, target in pairs)
 
     def ring(self) -> Ring:
         """Build the ring that routes requests in this phase."""
-        if self.phase in (Phase.STABLE, Phase.RETIRE):
+        if self.phase in (RebalancePhase.STABLE, RebalancePhase.RETIRE):
             return Ring(self.epoch, self.partitions, self.copies, self.new)
-        filling, switched = self.phase is Phase.FILL, self.phase is Phase.SWITCH
+        filling, switched = self.phase is RebalancePhase.FILL, self.phase is RebalancePhase.SWITCH
         holders: list[tuple[NodeId, ...]] = []
-        moves: dict[int, MoveRoles] = {}
+        moves: dict[int, MovingPartitionOwners] = {}
         for partition, (old, new) in enumerate(zip(self.old, self.new, strict=True)):
             gained = tuple(node for node in new if node not in old)
             if not gained:
@@ -202,11 +204,11 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
                 continue
             readers = new if switched else old
             holders.append((*readers, *(n for n in (*old, *new) if n not in readers)))
-            moves[partition] = MoveRoles(readers, gained if filling else ())
+            moves[partition] = MovingPartitionOwners(readers, gained if filling else ())
         return Ring(self.epoch, self.partitions, self.copies, tuple(holders), moves)
 
 
-def _partitions_owned_only_in_first(
+def _owned_partitions_difference(
     here: Owners, there: Owners, node: NodeId
 ) -> tuple[PartitionId, ...]:
     """Return the partitions that ``node`` owns in ``here`` but not in ``there``."""
@@ -259,7 +261,7 @@ def build_initial_layout(
 ) -> Layout:
     """Return the layout of a new region."""
     owners = assign_owners(members, partitions, copies)
-    return Layout(region, 1, Phase.STABLE, copies, tuple(members), owners, owners, owners)
+    return Layout(region, 1, RebalancePhase.STABLE, copies, tuple(members), owners, owners, owners)
 
 
 def start_layout_change(
@@ -308,10 +310,12 @@ def start_layout_change(
         joining=tuple(node.node_id for node in add),
         leaving=tuple(dict.fromkeys(remove)),
     )
-    first = _next_step_layout(started)
+    first = _layout_of_next_rebalance_step(started)
     # A leaving node that owns nothing may still have hints and an outbox to hand over.
     if first.is_stable and started.leaving:
-        return msgspec.structs.replace(started, epoch=started.epoch + 1, phase=Phase.RETIRE)
+        return msgspec.structs.replace(
+            started, epoch=started.epoch + 1, phase=RebalancePhase.RETIRE
+        )
     return first
 
 
@@ -323,19 +327,21 @@ def next_phase_layout(layout: Layout, done: Container[NodeId]) -> Layout | None:
     """
     if layout.is_stable or not all(node in done for node in layout.ids):
         return None
-    if layout.phase is Phase.RETIRE:
-        return _next_step_layout(layout)
-    return msgspec.structs.replace(layout, epoch=layout.epoch + 1, phase=Phase(layout.phase + 1))
+    if layout.phase is RebalancePhase.RETIRE:
+        return _layout_of_next_rebalance_step(layout)
+    return msgspec.structs.replace(
+        layout, epoch=layout.epoch + 1, phase=RebalancePhase(layout.phase + 1)
+    )
 
 
-def _next_step_layout(layout: Layout) -> Layout:
+def _layout_of_next_rebalance_step(layout: Layout) -> Layout:
     """Return the layout that starts the next rebalancing step, or a stable one after the last."""
-    if layout.is_last_step:
+    if layout.is_last_rebalance_step:
         staying = tuple(member for member in layout.members if member.node_id not in layout.leaving)
         return msgspec.structs.replace(
             layout,
             epoch=layout.epoch + 1,
-            phase=Phase.STABLE,
+            phase=RebalancePhase.STABLE,
             members=staying,
             old=layout.target,
             new=layout.target,
@@ -344,7 +350,7 @@ def _next_step_layout(layout: Layout) -> Layout:
         )
     new = tuple(map(_move_one_owner, layout.new, layout.target))
     return msgspec.structs.replace(
-        layout, epoch=layout.epoch + 1, phase=Phase.FILL, old=layout.new, new=new
+        layout, epoch=layout.epoch + 1, phase=RebalancePhase.FILL, old=layout.new, new=new
     )
 
 

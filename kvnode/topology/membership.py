@@ -60,7 +60,7 @@ INTERVALS_UNTIL_SUSPECT: Final = 4.0
 INTERVALS_UNTIL_DEAD: Final = 30.0
 #: After a member has responded to a liveness query, it is not queried again for this many
 #: intervals.
-QUERY_COOLDOWN_INTERVALS: Final = 10.0
+LIVENESS_QUERY_COOLDOWN_INTERVALS: Final = 10.0
 #: If the gap between two timeout checks exceeds both this many gossip intervals and
 #: PROCESS_PAUSE_THRESHOLD_MIN_S, this process is assumed to have been paused.
 PROCESS_PAUSE_THRESHOLD_INTERVALS: Final = 5.0
@@ -119,7 +119,7 @@ class Member(MemberVersion, frozen=True, gc=False, array_like=True, forbid_unkno
 
 
 #: The types to which ``msgspec.convert`` validates incoming gossip messages.
-Digest = Annotated[tuple[MemberVersion, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
+GossipDigest = Annotated[tuple[MemberVersion, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
 MemberUpdates = Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
 LivenessQueries = Annotated[tuple[LivenessQuery, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
 
@@ -128,8 +128,8 @@ class MemberChanged(msgspec.Struct, frozen=True, gc=False):
     """A change of a member's status, and how long the member had been inactive by then."""
 
     node: NodeId
-    before: Status
-    after: Status
+    old_status: Status
+    new_status: Status
     inactive_for_s: float
 
 
@@ -268,7 +268,7 @@ class Membership:
             member for member in map(self._members.get, (self.node, peer)) if member is not None
         )
 
-    def receive(self, news: Iterable[Member], now_s: float) -> list[MemberChanged]:
+    def merge_gossip_updates(self, news: Iterable[Member], now_s: float) -> list[MemberChanged]:
         """Merge gossip updates, and immediately refute any suspicion of this node."""
         changes: list[MemberChanged] = []
         for row in news:
@@ -276,7 +276,7 @@ class Membership:
             if known is None or row.sort_key() <= known.sort_key():
                 continue
             if row.node == self.node:
-                self.refute(row.incarnation, row.heartbeat)
+                self.refute_suspicion_of_self(row.incarnation, row.heartbeat)
                 continue
             inactive_for_s = self.seconds_since_activity(row.node, now_s)
             is_refuted = self._restart_timeout_on_new_heartbeat(row, known, now_s)
@@ -300,7 +300,7 @@ class Membership:
         since_s = now_s
         if has_newer_heartbeat and is_queried:
             del self._queried_heartbeats[row.node]
-            since_s += QUERY_COOLDOWN_INTERVALS * self._interval_s
+            since_s += LIVENESS_QUERY_COOLDOWN_INTERVALS * self._interval_s
         if row.node in self._inactive_since_s:
             before_s = self._inactive_since_s[row.node]
             self._inactive_since_s[row.node] = (
@@ -308,7 +308,7 @@ class Membership:
             )
         return has_newer_heartbeat and is_queried
 
-    def refute(self, incarnation: int, heartbeat: int) -> None:
+    def refute_suspicion_of_self(self, incarnation: int, heartbeat: int) -> None:
         """Announce that this node is alive, with a heartbeat newer than the given one.
 
         This overrides any gossip that suspects this node at the given heartbeat.
@@ -360,7 +360,10 @@ class Membership:
         )
 
     def check_timeouts(self, now_s: float) -> list[MemberChanged]:
-        """Mark unresponsive peers suspect or dead. Call once per interval, after ``receive``."""
+        """Mark unresponsive peers suspect or dead.
+
+        Call once per interval, after ``merge_gossip_updates``.
+        """
         since_s = now_s - self._last_check_s
         self._last_check_s = now_s
         if since_s > max(

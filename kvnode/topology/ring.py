@@ -37,13 +37,13 @@ FALLBACK_NODES_MAX: Final = 99
 Owners = tuple[tuple[NodeId, ...], ...]
 
 
-class MoveRoles(msgspec.Struct, frozen=True):
+class MovingPartitionOwners(msgspec.Struct, frozen=True):
     """The roles of a partition's owners while the partition is being moved."""
 
     #: The owners that serve reads, in preference order. There are ``copies`` of them.
-    readers: tuple[NodeId, ...]
+    replicas_serving_reads: tuple[NodeId, ...]
     #: New owners that are still being filled, so their acknowledgements don't count yet.
-    filling: tuple[NodeId, ...]
+    replicas_still_copying: tuple[NodeId, ...]
 
 
 class Ring(msgspec.Struct, frozen=True, dict=True):
@@ -58,7 +58,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
     #: The primaries of each partition. During a move they include both the old and the new owner.
     owners: Owners
     #: The partitions that are being moved (``kvnode.topology.layout``).
-    moves: Mapping[int, MoveRoles] = {}
+    moving_partitions: Mapping[int, MovingPartitionOwners] = {}
 
     def primaries(self, partition: PartitionId) -> tuple[NodeId, ...]:
         """Return a partition's replicas in preference order.
@@ -67,35 +67,41 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         """
         return self.owners[partition]
 
-    def _move_roles(self, partition: PartitionId) -> MoveRoles:
-        return self.moves.get(partition) or MoveRoles(self.owners[partition], ())
+    def _owners_during_move(self, partition: PartitionId) -> MovingPartitionOwners:
+        return self.moving_partitions.get(partition) or MovingPartitionOwners(
+            self.owners[partition], ()
+        )
 
-    def readers(self, partition: PartitionId) -> tuple[NodeId, ...]:
-        return self._move_roles(partition).readers
+    def replicas_serving_reads(self, partition: PartitionId) -> tuple[NodeId, ...]:
+        return self._owners_during_move(partition).replicas_serving_reads
 
-    def filling_replicas(self, partition: PartitionId) -> tuple[NodeId, ...]:
+    def replicas_still_copying(self, partition: PartitionId) -> tuple[NodeId, ...]:
         """Return a partition's new replicas that are still copying its data.
 
         They receive writes, but their acknowledgements do not count towards a quorum yet.
         """
-        return self._move_roles(partition).filling
+        return self._owners_during_move(partition).replicas_still_copying
 
-    def voters(self, partition: PartitionId) -> tuple[NodeId, ...]:
+    def replicas_counted_in_quorum(self, partition: PartitionId) -> tuple[NodeId, ...]:
         """Return the replicas of a partition that count towards a quorum.
 
         This omits new replicas that are still copying the partition's data.
         """
-        filling = self.filling_replicas(partition)
+        filling = self.replicas_still_copying(partition)
         return tuple(node for node in self.owners[partition] if node not in filling)
 
-    def extra_acks(self, partition: PartitionId) -> int:
+    def extra_write_acks_during_move(self, partition: PartitionId) -> int:
         """Return how many extra acknowledgements a write needs while its partition is being moved.
 
         They are added to the write quorum. The write then reaches a quorum of the old replicas and
         also a quorum of the new ones.
         """
-        move = self.moves.get(partition)
-        return 0 if move is None else len(self.voters(partition)) - len(move.readers)
+        move = self.moving_partitions.get(partition)
+        return (
+            0
+            if move is None
+            else len(self.replicas_counted_in_quorum(partition)) - len(move.replicas_serving_reads)
+        )
 
     def partitions_of(self, node: NodeId) -> tuple[PartitionId, ...]:
         return tuple(self._partitions_by_node.get(node, ()))
@@ -118,8 +124,8 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         """
         served = 0
         for partition, primaries in enumerate(self.owners):
-            move = self.moves.get(partition)
-            readers = primaries if move is None else move.readers
+            move = self.moving_partitions.get(partition)
+            readers = primaries if move is None else move.replicas_serving_reads
             served += sum(map(is_up, readers)) >= min(required, len(readers))
         return served / self.partitions
 

@@ -19,8 +19,8 @@ class Rings:
     decisions, such as purging a tombstone or dropping a stale copy, which involve the replicas in
     all regions.
 
-    Layouts change while a node runs (``kvnode.topology.layout``). After ``adopt`` has installed a
-    new layout, callers must discard any results that they have cached.
+    Layouts change while a node runs (``kvnode.topology.layout``). After ``install_layout`` has
+    installed a new layout, callers must discard any results that they have cached.
 
     Args:
         region_of: The region of each node, including nodes that are not members yet.
@@ -34,12 +34,12 @@ class Rings:
         self.region_of: Final = dict(region_of)
         self._versions: dict[str, LayoutVersion] = {}
         for layout in list(self.layouts.values()):
-            self.adopt(layout)
+            self.install_layout(layout)
 
     def copy(self) -> "Rings":
         return Rings(self.layouts.values(), self.region_of)
 
-    def adopt(self, layout: Layout) -> None:
+    def install_layout(self, layout: Layout) -> None:
         """Replace a region's layout and ring, without checking that ``layout`` is newer."""
         self.layouts[layout.region] = layout
         self._versions[layout.region] = (layout.region, layout.epoch, layout.digest())
@@ -82,9 +82,9 @@ class Rings:
     def owners_in_region(self, region: str, partition: int) -> tuple[NodeId, ...]:
         return self.by_region[region].primaries(PartitionId(partition))
 
-    def nodes_with_readers_first(self, region: str, partition: int) -> list[NodeId]:
+    def nodes_with_read_replicas_first(self, region: str, partition: int) -> list[NodeId]:
         """Return all nodes of a region, starting with those that serve reads of a partition."""
-        readers = self.by_region[region].readers(PartitionId(partition))
+        readers = self.by_region[region].replicas_serving_reads(PartitionId(partition))
         return list(dict.fromkeys([*readers, *self.nodes_of(region)]))
 
     def partitions_of(self, node: NodeId) -> tuple[PartitionId, ...]:
@@ -94,7 +94,7 @@ class Rings:
         return [region for region in self.by_region if region != self.region_of[node]]
 
     @property
-    def versions(self) -> list[LayoutVersion]:
+    def layout_versions(self) -> list[LayoutVersion]:
         """The version of each region's layout. Nodes with equal versions agree on all owners."""
         return list(self._versions.values())
 

@@ -19,13 +19,13 @@ from kvnode.topology.ids import NodeId
 #: The limit for all regions together. A single region may have all of these nodes.
 NODES_MAX: Final = 1000
 #: The name of the load balancer among the processes of a local cluster. No node may have it.
-EDGE: Final = "edge"
+LOAD_BALANCER_NAME: Final = "edge"
 REGIONS_MAX: Final = 8
 PARTITIONS_MAX: Final = 4096
-WEIGHT_MAX: Final = 1000
+NODE_WEIGHT_MAX: Final = 1000
 
 _PositiveSeconds = Annotated[float, Meta(gt=0)]
-_Bytes = Annotated[int, Meta(ge=0)]
+_ByteCount = Annotated[int, Meta(ge=0)]
 _Port = Annotated[int, Meta(ge=1, le=65535)]
 _PortOrZero = Annotated[int, Meta(ge=0, le=65535)]
 _Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}\Z")]
@@ -73,9 +73,9 @@ class StorageSettings(_SettingsTable, frozen=True, kw_only=True):
     fsync: Literal["always", "interval", "os"] = "always"
     #: The ballast is reserved disk space. It must cover two write buffers of 64 MiB: LevelDB
     #: flushes one when it reopens after a full disk, and the deletes that follow need another.
-    ballast_bytes: _Bytes = 160 * 1024 * 1024
+    ballast_bytes: _ByteCount = 160 * 1024 * 1024
     #: A node with less free disk space than this rejects new documents.
-    disk_low_bytes: _Bytes = 256 * 1024 * 1024
+    disk_low_bytes: _ByteCount = 256 * 1024 * 1024
 
 
 class HintSettings(_SettingsTable, frozen=True, kw_only=True):
@@ -84,8 +84,8 @@ class HintSettings(_SettingsTable, frozen=True, kw_only=True):
     #: Hints that are older than this are dropped.
     window_s: _PositiveSeconds = 10_800.0
     #: The size limit of the hints that a node holds for one other node.
-    target_bytes_max: _Bytes = 256 * 1024 * 1024
-    total_bytes_max: _Bytes = 1024 * 1024 * 1024
+    target_bytes_max: _ByteCount = 256 * 1024 * 1024
+    total_bytes_max: _ByteCount = 1024 * 1024 * 1024
     rate_bytes_per_s: Annotated[int, Meta(ge=1024)] = 8 * 1024 * 1024
 
 
@@ -118,7 +118,7 @@ class AntiEntropySettings(_SettingsTable, frozen=True, kw_only=True):
 class RegionSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[regions]``: replication and repair between regions."""
 
-    outbox_bytes_max: _Bytes = 1024 * 1024 * 1024
+    outbox_bytes_max: _ByteCount = 1024 * 1024 * 1024
     #: The maximum is below the RPC frame size limit.
     batch_bytes_max: Annotated[int, Meta(ge=4096, le=512 * 1024)] = 192 * 1024
     #: How often a node sends new writes to the other regions.
@@ -212,7 +212,7 @@ class NodeSettings(_SettingsTable, frozen=True, kw_only=True, dict=True):
     region: _Name
     zone: _Name
     #: The node's share of the partitions, relative to the other nodes of its region.
-    weight: Annotated[float, Meta(gt=0, le=WEIGHT_MAX)] = 1.0
+    weight: Annotated[float, Meta(gt=0, le=NODE_WEIGHT_MAX)] = 1.0
     host: str = "127.0.0.1"
     http_port: _Port
     rpc_port: _Port
@@ -276,7 +276,7 @@ class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
             node.__dict__["cluster_id"] = self.cluster_id
 
     @property
-    def tables(self) -> dict[str, dict[str, Any]]:
+    def values_by_section(self) -> dict[str, dict[str, Any]]:
         """All cluster-wide settings as plain JSON values, by table and key."""
         found = ((name, getattr(self, name)) for name in self.__struct_fields__)
         return {

@@ -44,7 +44,7 @@ def cluster_closes_idle_links(node_count: int) -> bool:
     return node_count > FULL_MESH_NODES_MAX
 
 
-def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
+def neighbours_to_monitor(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
     """Return the peers that ``node`` monitors.
 
     The nodes are sorted by several different hashes of their ids. In each order, ``node`` monitors
@@ -52,13 +52,13 @@ def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
     """
     found: dict[NodeId, None] = {}
     for circle in range(NEIGHBOUR_HASH_CIRCLE_COUNT):
-        position = _position_on_circle(node, circle)
-        ordered = sorted(others, key=lambda other: _position_on_circle(other, circle))
+        position = _position_on_hash_circle(node, circle)
+        ordered = sorted(others, key=lambda other: _position_on_hash_circle(other, circle))
         after = next(
             (
                 index
                 for index, other in enumerate(ordered)
-                if _position_on_circle(other, circle) > position
+                if _position_on_hash_circle(other, circle) > position
             ),
             0,
         )
@@ -91,10 +91,10 @@ def remote_region_monitors(region: str, nodes: Collection[NodeId]) -> Collection
     return nsmallest(
         MONITORS_PER_REMOTE_REGION,
         nodes,
-        key=lambda node: _position_on_circle(NodeId(f"{region} {node}"), 0),
+        key=lambda node: _position_on_hash_circle(NodeId(f"{region} {node}"), 0),
     )
 
 
 @lru_cache(maxsize=16_384)
-def _position_on_circle(node: NodeId, circle: int) -> bytes:
+def _position_on_hash_circle(node: NodeId, circle: int) -> bytes:
     return hashlib.blake2b(node.encode(), digest_size=8, salt=bytes([circle])).digest()

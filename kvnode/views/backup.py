@@ -1,16 +1,16 @@
 """The messages that backup and restore exchange with nodes, and the format of a backed-up record.
 
-A backup stores each record as one line of JSON (``Line``). The fields have the meanings given in
-``kvnode.record``. Fields that do not apply are omitted. For example, a document that was never
+A backup stores each record as one line of JSON (``BackupLine``). The fields have the meanings given
+in ``kvnode.record``. Fields that do not apply are omitted. For example, a document that was never
 deleted has no ``deleted_at_ms``.
 
 The requests that read data for a backup use MessagePack, and so do their responses, because they
 consist mostly of digests and encoded records. Each response has one page of records, and the
 position at which the next page starts.
 
-A backup also holds token revocations and tenant quotas, as key-value pairs (``Entry``). Only nodes
-interpret these pairs (``kvnode.replica.access``). If two pairs have the same key, the greater value
-wins.
+A backup also holds token revocations and tenant quotas, as key-value pairs (``AccessEntry``). Only
+nodes interpret these pairs (``kvnode.replica.access``). If two pairs have the same key, the greater
+value wins.
 """
 
 import base64
@@ -22,13 +22,13 @@ import msgspec
 #: The record families of ``kvnode.codec``: documents without a TTL, with a TTL, and tombstones.
 LASTING, EXPIRING, DELETED = range(3)
 #: The limit on partitions per request for Merkle trees.
-TREES_PER_REQUEST_MAX: Final = 64
+MERKLE_TREES_PER_REQUEST_MAX: Final = 64
 #: The limit on ids per request for records.
 IDS_PER_REQUEST_MAX: Final = 128
 #: The limit on token and quota entries per restore request.
 ACCESS_ENTRIES_PER_REQUEST_MAX: Final = 1_000
 #: The limit on lines per restore batch.
-LINES_PER_BATCH_MAX: Final = 256
+RECORDS_PER_RESTORE_BATCH_MAX: Final = 256
 #: The size limit of a request body on the operations port. It fits a batch with one document of the
 #: largest size in Base64.
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -38,10 +38,10 @@ V1_CONTENT_BYTES_MAX: Final = 2048
 BACKUP_TIME_KEY: Final = b"b"
 
 #: A key-value pair that holds a token revocation, a tenant quota or the latest backup's time.
-Entry = tuple[bytes, bytes]
+AccessEntry = tuple[bytes, bytes]
 
 
-class Line(msgspec.Struct, frozen=True, omit_defaults=True):
+class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
     """One document's record, as a line of JSON in a backup file.
 
     If a backup has several lines for one document id, the last line applies.
@@ -71,7 +71,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
     erased: bool = False
 
     @property
-    def data(self) -> bytes:
+    def content_bytes(self) -> bytes:
         """The content's bytes. Raises ValueError if the Base64 is invalid."""
         text = self.content or ""
         return base64.b64decode(text, validate=True) if self.encoding else text.encode()
@@ -82,7 +82,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
 
         Releases before 0.2.0 support only version 1.
         """
-        is_large = len(self.data) > V1_CONTENT_BYTES_MAX
+        is_large = len(self.content_bytes) > V1_CONTENT_BYTES_MAX
         return 2 if self.attributes or self.erased or is_large else 1
 
     @property
@@ -97,7 +97,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.expires_at_ms
         return 0 if self.erased else self.delete_at_ms
 
-    def with_base64_content(self, data: bytes) -> "Line":
+    def with_base64_content(self, data: bytes) -> "BackupLine":
         """Return this line with ``data`` as its content, in Base64."""
         text = base64.b64encode(data).decode()
         return msgspec.structs.replace(self, content=text, encoding="base64")
@@ -123,14 +123,14 @@ class BackupInfo(msgspec.Struct, frozen=True):
     #: The node's clock.
     now_ms: int
     #: The node's token and quota entries; None from older releases.
-    access_entries: list[Entry] | None = msgspec.field(default=None, name="access")
+    access_entries: list[AccessEntry] | None = msgspec.field(default=None, name="access")
     #: The newest record version that the cluster may store.
     record_version: int = 1
     #: The setting ``documents.content_bytes_max``.
     content_bytes_max: int = V1_CONTENT_BYTES_MAX
 
 
-def merge_access_entries(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
+def merge_access_entries(*entry_lists: Iterable[AccessEntry] | None) -> list[AccessEntry] | None:
     """Merge lists of token and quota entries, keeping the greatest value for each key.
 
     Returns None if every list is None.
@@ -142,7 +142,7 @@ def merge_access_entries(*entry_lists: Iterable[Entry] | None) -> list[Entry] | 
     return sorted(newest.items()) if known else None
 
 
-class TreeRange(msgspec.Struct, frozen=True, array_like=True, order=True):
+class MerkleTreeRange(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A part of a partition's Merkle tree: either some adjacent leaves, or one time bucket.
 
     Leaves cover the documents that never expire. Expiring and deleted records are grouped into time
@@ -153,20 +153,23 @@ class TreeRange(msgspec.Struct, frozen=True, array_like=True, order=True):
     #: The kind of records in the range: LASTING, EXPIRING or DELETED.
     family: int
     #: The number of the first leaf, or of the bucket.
-    number: int
+    first_leaf_or_bucket: int
     #: The number of adjacent leaves.
     count: int = 1
 
 
-class TreesRequest(msgspec.Struct, tag="trees", frozen=True):
-    """A request for the Merkle tree digests of some partitions. The response is ``Trees``."""
+class MerkleTreesRequest(msgspec.Struct, tag="trees", frozen=True):
+    """A request for the Merkle tree digests of some partitions.
 
-    partitions: Annotated[list[int], msgspec.Meta(max_length=TREES_PER_REQUEST_MAX)]
+    The response is ``MerkleTreesResponse``.
+    """
+
+    partitions: Annotated[list[int], msgspec.Meta(max_length=MERKLE_TREES_PER_REQUEST_MAX)]
     #: Whether to include the leaves' digests, which make up most of a response.
     include_leaves: bool = msgspec.field(name="leaves")
 
 
-class Tree(msgspec.Struct, frozen=True, array_like=True):
+class MerkleTreeDigests(msgspec.Struct, frozen=True, array_like=True):
     """The Merkle tree digests of one partition on one node."""
 
     partition: int
@@ -180,34 +183,34 @@ class Tree(msgspec.Struct, frozen=True, array_like=True):
     #: The digest of each leaf, 8 bytes each.
     leaf_digests: bytes = b""
     #: The record family, number and digest of each time bucket that is not yet due for removal.
-    buckets: list[tuple[int, int, int]] = []
+    time_bucket_digests: list[tuple[int, int, int]] = []
     #: The number of the first time bucket whose documents have not all expired.
     first_unexpired_ttl_bucket: int = 0
     #: The number of the first time bucket whose tombstones are not all due for purging.
     first_unpurged_tombstone_bucket: int = 0
 
 
-class Trees(msgspec.Struct, frozen=True):
-    """The response to ``TreesRequest``."""
+class MerkleTreesResponse(msgspec.Struct, frozen=True):
+    """The response to ``MerkleTreesRequest``."""
 
     #: The Merkle tree digests of each requested partition.
-    trees: list[Tree]
+    trees: list[MerkleTreeDigests]
 
 
-class PageRequest(msgspec.Struct, tag="page", frozen=True):
-    """Requests a page of the records in some Merkle tree ranges. The response is ``Rows``."""
+class BackupPageRequest(msgspec.Struct, tag="page", frozen=True):
+    """Requests a page of the records in some Merkle tree ranges. The response is ``BackupPage``."""
 
-    tree_ranges: list[TreeRange] = msgspec.field(name="places")
+    tree_ranges: list[MerkleTreeRange] = msgspec.field(name="places")
     #: Continue after this id, in the first of ``tree_ranges``.
     after: bytes = b""
     #: Whether to include each record's line, or only its digest.
-    include_lines: bool = msgspec.field(default=False, name="lines")
+    include_json_lines: bool = msgspec.field(default=False, name="lines")
     #: The newest record version that the sender understands.
     record_version: int = 1
 
 
 class HintedWritesRequest(msgspec.Struct, tag="hinted", frozen=True):
-    """Requests the writes that a node stores for hinted handoff. The response is ``Rows``."""
+    """Requests the writes that a node stores for hinted handoff. The response is ``BackupPage``."""
 
     partition: int
     #: The target node of the last hint on the previous page.
@@ -217,20 +220,23 @@ class HintedWritesRequest(msgspec.Struct, tag="hinted", frozen=True):
 
 
 class RecordsRequest(msgspec.Struct, tag="records", frozen=True):
-    """A request for some records, merged from all their replicas. The response is ``Rows``."""
+    """A request for some records, merged from all their replicas.
+
+    The response is ``BackupPage``.
+    """
 
     ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_PER_REQUEST_MAX)]
     #: A Unix time at which, according to the backup, these documents existed (0 = unknown).
     known_live_at_ms: int = msgspec.field(default=0, name="alive_ms")
     #: The newest record format version that the sender can read. A sender that specifies 2 or more
-    #: must also handle ``Rows.skipped_id_count``.
+    #: must also handle ``BackupPage.skipped_id_count``.
     record_version: int = 1
 
 
-BackupRequest = TreesRequest | PageRequest | HintedWritesRequest | RecordsRequest
+BackupRequest = MerkleTreesRequest | BackupPageRequest | HintedWritesRequest | RecordsRequest
 
 
-class Row(msgspec.Struct, frozen=True, array_like=True):
+class BackupRow(msgspec.Struct, frozen=True, array_like=True):
     """One record's id and digest, and its position in the partition's Merkle tree."""
 
     id: bytes
@@ -238,22 +244,22 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     #: The kind of record: LASTING, EXPIRING or DELETED.
     family: int
     #: The number of the Merkle tree leaf or time bucket that contains the record.
-    number: int
-    #: The record as a ``Line`` in JSON, if lines were requested.
-    line: bytes = b""
+    leaf_or_bucket_number: int
+    #: The record as a ``BackupLine`` in JSON, if lines were requested.
+    json_line: bytes = b""
 
 
-class Rows(msgspec.Struct, frozen=True):
+class BackupPage(msgspec.Struct, frozen=True):
     """One page of records, and the position at which to continue."""
 
-    rows: list[Row]
+    rows: list[BackupRow]
     #: Ids for which no record was found, as confirmed by a majority of the replicas in each region.
     absent_ids: list[bytes] = msgspec.field(default_factory=list, name="absent")
     #: Ids of documents that were lost. No replica has a record of them. A delete cannot explain
     #: that, because no tombstone was purged since ``RecordsRequest.known_live_at_ms``.
-    lost_ids: list[bytes] = msgspec.field(default_factory=list, name="lost")
+    lost_document_ids: list[bytes] = msgspec.field(default_factory=list, name="lost")
     #: The Merkle tree ranges to request next.
-    remaining_ranges: list[TreeRange] = msgspec.field(default_factory=list, name="places")
+    remaining_ranges: list[MerkleTreeRange] = msgspec.field(default_factory=list, name="places")
     #: The value for ``target`` in the next ``HintedWritesRequest``.
     target: str = ""
     #: The document id after which the next page starts.
@@ -263,7 +269,7 @@ class Rows(msgspec.Struct, frozen=True):
     skipped_id_count: int = msgspec.field(default=0, name="skipped")
 
 
-def encode_backup_time_entry(complete_to_ms: int) -> Entry:
+def encode_backup_time_entry(complete_to_ms: int) -> AccessEntry:
     """Encode the time of the latest backup as a key-value pair, for the nodes to store.
 
     That backup contains all writes made before the Unix time ``complete_to_ms``.
@@ -277,7 +283,7 @@ def encode_backup_time_entry(complete_to_ms: int) -> Entry:
 class RestoreBatch(msgspec.Struct, frozen=True):
     """Body of ``POST /admin/restore``: documents to restore, sent to one of their replicas."""
 
-    lines: list[Line]
+    lines: list[BackupLine]
     #: The backup contains every delete that was acknowledged before this Unix time (0 = no such
     #: guarantee).
     complete_to_ms: int = 0
@@ -297,7 +303,7 @@ class RestoreResult(msgspec.Struct):
     #: Documents whose TTL has passed, and tombstones that may already be purged.
     expired: int = msgspec.field(default=0, name="ended")
     #: Documents that were not restored, because this cluster may have deleted and purged them.
-    possibly_deleted: int = msgspec.field(default=0, name="held_back")
+    skipped_as_possibly_deleted: int = msgspec.field(default=0, name="held_back")
     #: Documents that too few replicas accepted. The same batch may be sent again.
     failed: int = msgspec.field(default=0, name="missed")
     #: Why documents failed.
@@ -312,4 +318,4 @@ class RestoreResult(msgspec.Struct):
         self.deletions += other.deletions
         self.still_deleted += other.still_deleted
         self.expired += other.expired
-        self.possibly_deleted += other.possibly_deleted
+        self.skipped_as_possibly_deleted += other.skipped_as_possibly_deleted

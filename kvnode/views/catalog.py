@@ -2,20 +2,20 @@
 
 Each finding has a code, for which the catalog gives the severity, symptom, advice and cause.
 
-Codes are public and never change. To add a finding, add its code to ``Code`` and its entry to
-``FINDING_TYPES_BY_HEADING``, declare any new value in ``kvnode.views.templates.FindingValues``, and
-run ``make reference`` to update docs/troubleshooting.md.
+Codes are public and never change. To add a finding, add its code to ``FindingCode`` and its entry
+to ``FINDING_TYPES_BY_HEADING``, declare any new value in ``kvnode.views.templates.FindingValues``,
+and run ``make reference`` to update docs/troubleshooting.md.
 """
 
 from collections.abc import Mapping
 from typing import Final, Literal
 
-from kvnode.views.rejections import remedy
+from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import (
     FindingType,
     Severity,
     first_value,
-    format_arguments,
+    format_command_arguments,
     format_counts,
     format_durations,
     format_numbers,
@@ -24,7 +24,7 @@ from kvnode.views.templates import (
     format_values,
 )
 
-Code = Literal[
+FindingCode = Literal[
     "down", "taken", "hangs", "silent", "barred", "moved", "swallowed", "unreachable",
     "unknown-host", "no-route", "broken-off", "heard", "not-ready", "draining", "drained",
     "stopping", "outside", "edge-idle", "edge-skips", "disk", "commits", "lag", "connections",
@@ -39,7 +39,7 @@ Code = Literal[
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
-FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[Code, FindingType]]] = {
+FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[FindingCode, FindingType]]] = {
     "A node's process, seen from outside": {
         "down": FindingType(
             Severity.CRITICAL,
@@ -74,7 +74,7 @@ FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "barred": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: f"cannot be queried: {format_values(v['why'])}",
-            advice=lambda v: remedy(first_value(v["why"])),
+            advice=lambda v: advice_for_rejection(first_value(v["why"])),
             cause="The node and your operator file do not trust each other.",
         ),
         "moved": FindingType(
@@ -466,7 +466,9 @@ FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             symptom=lambda v: (
                 f"cannot connect to {format_values(v['others'])}: {format_values(v['why'])}"
             ),
-            advice=lambda v: remedy(first_value(v["why"]), first_value(v.get("rejection", ""))),
+            advice=lambda v: advice_for_rejection(
+                first_value(v["why"]), first_value(v.get("rejection", ""))
+            ),
             cause=(
                 "The handshake fails because secrets, cluster files, certificates or releases "
                 "differ."
@@ -721,7 +723,7 @@ FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             symptom="was declared gone: the other regions do not wait for it",
             advice=lambda v: (
                 "if it is permanently lost, remove it from the cluster file with `stele forget "
-                f"{format_arguments(v['names'])}`; run `stele region back "
+                f"{format_command_arguments(v['names'])}`; run `stele region back "
                 f"{format_values(v['region'])}` once it has nodes again"
             ),
             cause="An operator ran `stele region gone`.",
@@ -752,8 +754,8 @@ FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 f"cannot continue its layout change without {format_values(v['names'])}"
             ),
             advice=lambda v: (
-                f"run `stele start {format_arguments(v['names'])}`, or `stele replace "
-                f"{format_arguments(v['names'])}` if the disk is lost"
+                f"run `stele start {format_command_arguments(v['names'])}`, or `stele replace "
+                f"{format_command_arguments(v['names'])}` if the disk is lost"
             ),
             cause="A layout change needs every member of the region, and a member is down.",
             degrades_cluster=False,
@@ -843,6 +845,6 @@ FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[Code, FindingType]]] = {
     },
 }
 
-CATALOG: Final[Mapping[str, FindingType]] = {
+FINDING_TYPES_BY_CODE: Final[Mapping[str, FindingType]] = {
     code: entry for section in FINDING_TYPES_BY_HEADING.values() for code, entry in section.items()
 }

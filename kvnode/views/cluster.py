@@ -78,7 +78,7 @@ def node_view_from_status(
     if status.ready:
         return NodeView(node, NodeState.READY, status, process=process)
     state, trouble = NodeState.NOT_READY, make_finding("not-ready", node.id, reasons=status.reasons)
-    if status.layout is not None and node.id not in status.layout.own_layout.ids:
+    if status.layout is not None and node.id not in status.layout.own_region_layout.ids:
         state, trouble = NodeState.NOT_MEMBER, make_finding("outside", node.id, region=node.region)
     elif status.drain_state is not DrainState.SERVING and len(status.reasons) == 1:
         # It is not ready only because it was taken out of service.
@@ -104,7 +104,7 @@ class LoadBalancerView(msgspec.Struct, frozen=True):
     problem: Finding | None = None
 
 
-def gone_regions(views: Sequence[NodeView]) -> list[str]:
+def regions_declared_gone(views: Sequence[NodeView]) -> list[str]:
     """Return the regions that an operator has declared lost, according to any responding node."""
     return list(
         dict.fromkeys(
@@ -113,7 +113,7 @@ def gone_regions(views: Sequence[NodeView]) -> list[str]:
     )
 
 
-class RegionPair(msgspec.Struct, frozen=True):
+class RegionReplicationState(msgspec.Struct, frozen=True):
     """The state of replication from one region to another."""
 
     source: str
@@ -129,22 +129,22 @@ class RegionPair(msgspec.Struct, frozen=True):
     #: How full the fullest node's queue of writes for ``target`` is (1 = at its limit).
     outbox_fullness: float = msgspec.field(name="fullness")
     #: Partitions with a pending anti-entropy repair, because queued writes were dropped.
-    pending_repairs: int = msgspec.field(name="comparisons_owed")
+    partitions_awaiting_repair: int = msgspec.field(name="comparisons_owed")
     #: Since when no node of ``source`` can reach ``target``; None if some node can.
     cut_off_since_ms: int | None
     #: The nodes of ``source`` that cannot reach any node of ``target``.
     cut_off_nodes: list[str] = msgspec.field(name="cut_off")
 
     @property
-    def is_behind(self) -> bool:
+    def is_lagging_or_cut_off(self) -> bool:
         """Whether replication to the ``target`` region lags, is disconnected, or needs repair."""
         is_late = self.lag_s is None or self.lag_s > REPLICATION_LAG_WARNING_S
-        return is_late or self.cut_off_since_ms is not None or self.pending_repairs > 0
+        return is_late or self.cut_off_since_ms is not None or self.partitions_awaiting_repair > 0
 
 
-def region_pairs(views: Sequence[NodeView]) -> list[RegionPair]:
+def region_replication_states(views: Sequence[NodeView]) -> list[RegionReplicationState]:
     """Return the replication state from each active region to each other active region."""
-    gone = gone_regions(views)
+    gone = regions_declared_gone(views)
     # By region and node, that node's view of the other regions.
     reports: dict[str, dict[str, Mapping[str, RegionLinkView]]] = {}
     for view in views:
@@ -164,7 +164,7 @@ def _replication_state(
     target: str,
     at_source: Mapping[str, Mapping[str, RegionLinkView]],
     at_target: Mapping[str, Mapping[str, RegionLinkView]],
-) -> RegionPair:
+) -> RegionReplicationState:
     inbound = (regions[source] for regions in at_target.values() if source in regions)
     latest = max(inbound, key=lambda link: link.watermark_ms or 0, default=None)
     outbound = {node: regions[target] for node, regions in at_source.items() if target in regions}
@@ -173,7 +173,7 @@ def _replication_state(
         for node, link in outbound.items()
         if link.cut_off_since_ms is not None
     }
-    return RegionPair(
+    return RegionReplicationState(
         source,
         target,
         watermark_ms=latest.watermark_ms if latest else None,
@@ -181,7 +181,9 @@ def _replication_state(
         slowest_node=latest.slowest_node if latest else None,
         queued_writes=sum(link.queued_writes for link in outbound.values()),
         outbox_fullness=max((link.outbox_fullness for link in outbound.values()), default=0.0),
-        pending_repairs=sum(link.pending_repairs for link in outbound.values()),
+        partitions_awaiting_repair=sum(
+            link.partitions_awaiting_repair for link in outbound.values()
+        ),
         cut_off_since_ms=max(cut_off.values())
         if cut_off and len(cut_off) == len(outbound)
         else None,

@@ -28,15 +28,15 @@ from typing import Any, Final
 from msgspec import UNSET
 
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.catalog import Code
+from kvnode.views.catalog import FindingCode
 from kvnode.views.cluster import (
     REPLICATION_LAG_WARNING_S,
     LoadBalancerView,
     NodeState,
     NodeView,
-    RegionPair,
-    gone_regions,
-    region_pairs,
+    RegionReplicationState,
+    region_replication_states,
+    regions_declared_gone,
 )
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.formatting import format_count
@@ -56,14 +56,14 @@ _BACKUP_AGE_WARNING_S: Final = 26 * 3600.0
 #: Two disconnected nodes are reported after this time. A normal reconnect is faster.
 DISCONNECTED_WARNING_S: Final = 3.0
 #: A node's queue of writes for another region is reported when it reaches this share of its limit.
-_OUTBOX_FULLNESS_WARNING: Final = 0.5
+_OUTBOX_FULLNESS_WARNING_RATIO: Final = 0.5
 #: A layout change is reported as stuck after this long without progress.
 LAYOUT_STUCK_AFTER_S: Final = 300.0
 #: Tables of the cluster file that may differ between machines.
 _MACHINE_SPECIFIC_SETTINGS_TABLES: Final = frozenset({"storage", "http", "trace", "log", "edge"})
 #: Settings that are file paths. The paths may differ, but either all hosts or none must set them.
 #: ``jwks`` may also be a URL, which must be the same everywhere.
-_PATH_SETTINGS: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
+_FILE_PATH_SETTINGS: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
 
 
 class ClusterState(Enum):
@@ -83,7 +83,9 @@ def cluster_state(views: Sequence[NodeView], edge: LoadBalancerView | None = Non
     """
     if not any(view.status for view in views):
         return ClusterState.UNREACHABLE
-    findings = diagnose_subset([view for view in views if view.state is not NodeState.NOT_MEMBER])
+    findings = diagnose_node_subset(
+        [view for view in views if view.state is not NodeState.NOT_MEMBER]
+    )
     is_edge_ready = edge is None or edge.state is NodeState.READY
     if is_edge_ready and not any(finding.degrades_cluster for finding in findings):
         return ClusterState.OK
@@ -126,15 +128,15 @@ def diagnose(
         *_node_findings(views, stuck),
         *region_findings(settings, views),
         *layout_findings(views),
-        *_zone_findings(settings, views),
-        *_hint_findings(views),
+        *_zone_redundancy_findings(settings, views),
+        *_pending_hint_findings(views),
         # A local cluster is for experiments, and needs no backups.
         *_backup_findings(views if settings.secure else []),
     ]
     return _sort_by_severity([*findings, *_suspected_peer_findings(views, findings)])
 
 
-def diagnose_subset(
+def diagnose_node_subset(
     views: Sequence[NodeView], extra_findings: Sequence[Finding] = ()
 ) -> list[Finding]:
     """Diagnose some of a cluster's nodes, and return the findings, most severe first.
@@ -203,7 +205,7 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
             "not ready" finding would repeat that report, so it is omitted unless the node has a
             second reason for not being ready.
     """
-    reported_regions = {*gone_regions(views), *unreachable_regions(views)}
+    reported_regions = {*regions_declared_gone(views), *unreachable_regions(views)}
     order = [*reversed(NodeState)]
     # Several nodes may report the same finding about another node.
     distinct: dict[tuple[str, ...], Finding] = {}
@@ -227,7 +229,7 @@ def _fenced_partition_findings(
 
     Partitions that have no healthy replica to rebuild from are reported first.
     """
-    gone = gone_regions(views)
+    gone = regions_declared_gone(views)
     # A region that was declared gone rebuilds nothing, and is no source for the others.
     statuses = {
         view.node.id: view.status
@@ -248,17 +250,17 @@ def _fenced_partition_findings(
             name: statuses[name].documents_estimate or 0 for name in owners if name in statuses
         }
         fullest = max(documents, key=lambda name: documents[name])
-        code: Code = "copies-silent" if silent else "copies-doubted"
+        code: FindingCode = "copies-silent" if silent else "copies-doubted"
         yield make_finding(code, *(silent or owners), count=len(partitions), fullest=fullest)
     for name, fenced_here in fenced.items():
         rebuilding, layout = fenced_here.difference(*stuck.values()), statuses[name].layout
         # Partitions that a layout change has yet to copy to the node are fenced too.
-        is_filling = layout and layout.own_layout.phase == "fill"
+        is_filling = layout and layout.own_region_layout.phase == "fill"
         if len(rebuilding) > (layout.total - layout.done if layout and is_filling else 0):
             yield make_finding("rebuild", name, count=len(rebuilding))
 
 
-def _hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
+def _pending_hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report each node that has missed writes and is waiting for hinted handoff."""
     counts: dict[str, dict[str, int]] = {}
     for view in views:
@@ -268,7 +270,9 @@ def _hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         yield make_finding("hints", target, count=sum(by_holder.values()), others=list(by_holder))
 
 
-def _zone_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
+def _zone_redundancy_findings(
+    settings: ClusterSettings, views: Sequence[NodeView]
+) -> Iterator[Finding]:
     """Report each region in which losing one zone would leave some documents without a quorum.
 
     Regions with only one zone are skipped, because they are not meant to survive its loss.
@@ -279,7 +283,7 @@ def _zone_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iter
     for region in settings.region_names:
         node_zones = [node.zone for node in members if node.region == region]
         zones = sorted(set(node_zones))
-        if len(zones) < 2 or region in gone_regions(views):
+        if len(zones) < 2 or region in regions_declared_gone(views):
             continue
         copies = min(settings.replication.copies, len(node_zones))
         shared = max_copies_per_zone(len(zones), copies)
@@ -376,7 +380,7 @@ def _disconnected_peers_by_node(views: Sequence[NodeView]) -> _DisconnectedPeers
 def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report network partitions, with one finding for all nodes that lost the same peers."""
     unready = {view.node.id for view in views if view.state is NodeState.NOT_READY}
-    for group, peers in _disconnected_group_pairs(_disconnected_peers_by_node(views)):
+    for group, peers in _disconnected_node_group_pairs(_disconnected_peers_by_node(views)):
         involved = dict.fromkeys((*group, *peers))
         nodes = [view.node for view in views if view.node.id in involved]
         is_mutual = group == peers or len(involved) == 2
@@ -390,7 +394,7 @@ def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         )
 
 
-def _disconnected_group_pairs(
+def _disconnected_node_group_pairs(
     disconnected: _DisconnectedPeers,
 ) -> Iterator[tuple[list[str], list[str]]]:
     """Group the nodes by the peers that they cannot reach, and yield the disconnected groups.
@@ -432,15 +436,18 @@ def unreachable_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
     silent = {
         region: list(by_node)
         for region, by_node in states.items()
-        if set(by_node.values()) == {NodeState.UNRESPONSIVE} and region not in gone_regions(views)
+        if set(by_node.values()) == {NodeState.UNRESPONSIVE}
+        and region not in regions_declared_gone(views)
     }
     return silent if len(silent) < len(states) else {}
 
 
-def disconnected_regions(views: Sequence[NodeView]) -> dict[frozenset[str], list[RegionPair]]:
+def disconnected_regions(
+    views: Sequence[NodeView],
+) -> dict[frozenset[str], list[RegionReplicationState]]:
     """Return the replication state of each pair of regions that cannot reach each other."""
-    cut: dict[frozenset[str], list[RegionPair]] = {}
-    for pair in region_pairs(views):
+    cut: dict[frozenset[str], list[RegionReplicationState]] = {}
+    for pair in region_replication_states(views):
         if pair.cut_off_since_ms is not None:
             cut.setdefault(frozenset((pair.source, pair.target)), []).append(pair)
     return cut
@@ -471,7 +478,7 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
                 count=sum(pair.queued_writes for pair in pairs),
                 ports=list(dict.fromkeys(node.rpc_port for node in nodes)),
             )
-    for pair in region_pairs(views):
+    for pair in region_replication_states(views):
         source, is_cut = f"region {pair.source}", frozenset((pair.source, pair.target)) in cut
         if pair.lag_s is not None and pair.lag_s > REPLICATION_LAG_WARNING_S and not is_cut:
             slowest, lag_s = pair.slowest_node or source, pair.lag_s
@@ -479,13 +486,13 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
             yield make_finding(
                 "region-behind", about, region=pair.source, slowest=slowest, lag_s=lag_s
             )
-        if pair.outbox_fullness >= _OUTBOX_FULLNESS_WARNING:
+        if pair.outbox_fullness >= _OUTBOX_FULLNESS_WARNING_RATIO:
             yield make_finding(
                 "region-log", source, region=pair.target, fullness=pair.outbox_fullness
             )
-        if pair.pending_repairs:
+        if pair.partitions_awaiting_repair:
             yield make_finding(
-                "region-owed", source, region=pair.target, count=pair.pending_repairs
+                "region-owed", source, region=pair.target, count=pair.partitions_awaiting_repair
             )
 
 
@@ -494,7 +501,7 @@ def _gone_region_findings(
 ) -> Iterator[Finding]:
     """Report the regions that an operator has declared lost with ``stele region gone``."""
     statuses = [view.status for view in views if view.status]
-    gone = gone_regions(views)
+    gone = regions_declared_gone(views)
     if gone and set(settings.region_names) <= set(gone):
         yield make_finding("regions-gone", *(f"region {name}" for name in gone), region=gone[0])
         return
@@ -506,7 +513,9 @@ def _gone_region_findings(
             if region in status.gone_regions and status.region != region
         ]
         if unaware := list(
-            dict.fromkeys(node for status in informed for node in status.outdated_nodes)
+            dict.fromkeys(
+                node for status in informed for node in status.nodes_unaware_of_gone_regions
+            )
         ):
             yield make_finding("region-gone-unheard", about, names=unaware)
         elif running := [status.node for status in statuses if status.node in names]:
@@ -522,12 +531,14 @@ def layout_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         in_region = [
             layout
             for layout in layouts
-            if layout.region == region and layout.node in layout.own_layout.ids
+            if layout.region == region and layout.node in layout.own_region_layout.ids
         ]
-        newest = max(in_region, key=lambda layout: layout.own_layout.epoch, default=None)
-        if newest is not None and not newest.own_layout.is_stable:
+        newest = max(in_region, key=lambda layout: layout.own_region_layout.epoch, default=None)
+        if newest is not None and not newest.own_region_layout.is_stable:
             current = [
-                layout for layout in in_region if layout.own_layout.epoch == newest.own_layout.epoch
+                layout
+                for layout in in_region
+                if layout.own_region_layout.epoch == newest.own_region_layout.epoch
             ]
             yield _layout_change_finding(
                 newest, current, [view.node.id for view in views if view.status]
@@ -543,22 +554,29 @@ def _layout_change_finding(
     these reports. ``responding`` has the ids of all nodes that responded.
     """
     about = f"region {newest.region}"
-    missing = [name for name in newest.own_layout.ids if name not in responding]
+    missing = [name for name in newest.own_region_layout.ids if name not in responding]
     if newest.wait_reason_by_node and missing:
         return make_finding("layout-waits", about, names=missing)
-    longest = max(current, key=lambda layout: layout.stalled_s)
-    if longest.stalled_s >= LAYOUT_STUCK_AFTER_S:
-        left = [format_count(longest.total - longest.done, "partition"), *longest.pending_handover]
-        left += [f"the new layout to send to {name}" for name in longest.outdated_nodes]
+    longest = max(current, key=lambda layout: layout.since_last_progress_s)
+    if longest.since_last_progress_s >= LAYOUT_STUCK_AFTER_S:
+        left = [
+            format_count(longest.total - longest.done, "partition"),
+            *longest.data_left_to_hand_over,
+        ]
+        left += [f"the new layout to send to {name}" for name in longest.nodes_with_outdated_layout]
         return make_finding(
-            "layout-stuck", about, for_s=longest.stalled_s, slowest=longest.node, left=left
+            "layout-stuck",
+            about,
+            for_s=longest.since_last_progress_s,
+            slowest=longest.node,
+            left=left,
         )
     return make_finding(
         "layout",
         about,
         left=newest.moves_total - count_moved_replicas(current),
         count=newest.moves_total,
-        phase=newest.own_layout.phase_description,
+        phase=newest.own_region_layout.phase_description,
         others=list(newest.wait_reason_by_node),
     )
 
@@ -566,7 +584,7 @@ def _layout_change_finding(
 # Settings
 
 
-def settings_findings(tables_by_node: Mapping[str, SettingsTables]) -> Iterator[Finding]:
+def settings_mismatch_findings(tables_by_node: Mapping[str, SettingsTables]) -> Iterator[Finding]:
     """Yield one finding for each node whose settings differ from the majority's."""
     flattened = {name: _settings_that_must_match(tables) for name, tables in tables_by_node.items()}
     shared = (
@@ -592,7 +610,7 @@ def _settings_that_must_match(tables: SettingsTables) -> dict[tuple[str, str], s
         if table not in _MACHINE_SPECIFIC_SETTINGS_TABLES
         for key, value in settings.items()
     }
-    for name in _PATH_SETTINGS.intersection(values):
+    for name in _FILE_PATH_SETTINGS.intersection(values):
         if "://" not in values[name]:
             values[name] = str(bool(tables[name[0]][name[1]]))
     return values

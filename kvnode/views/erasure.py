@@ -17,7 +17,7 @@ class EraseRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tru
     erased_at_ms: int | None = None
 
 
-class NodeReceipt(msgspec.Struct):
+class NodeErasureReceipt(msgspec.Struct):
     """The progress or result of an erasure on one node."""
 
     node: str
@@ -36,7 +36,7 @@ class NodeReceipt(msgspec.Struct):
     reason: str = ""
 
 
-class Receipt(msgspec.Struct):
+class ErasureReceipt(msgspec.Struct):
     """Response to ``POST /admin/erase``: the state of an erasure on all nodes."""
 
     cluster_id: str
@@ -46,6 +46,6 @@ class Receipt(msgspec.Struct):
     erased_at: str
     erased_at_ms: int
     #: Every member of every region.
-    nodes: list[NodeReceipt]
+    nodes: list[NodeErasureReceipt]
     #: The time up to which the latest backup is complete; None if the cluster knows of none.
     last_backup_at: str | None

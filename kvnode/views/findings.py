@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple, Unpack, cast
 
 import msgspec
 
-from kvnode.views.catalog import CATALOG, Code
+from kvnode.views.catalog import FINDING_TYPES_BY_CODE, FindingCode
 from kvnode.views.formatting import LISTED_NAMES_MAX, format_list
-from kvnode.views.pasting import CommandStyle, rewrite_commands_for_cluster
+from kvnode.views.pasting import CommandRewriter, rewrite_commands_for_cluster
 from kvnode.views.templates import (
     FindingValues,
     Severity,
@@ -24,10 +24,17 @@ from kvnode.views.templates import (
     first_value,
 )
 
-__all__ = ["Finding", "Message", "Severity", "describe", "group_findings", "make_finding"]
+__all__ = [
+    "Finding",
+    "FindingMessage",
+    "Severity",
+    "describe_finding",
+    "group_findings",
+    "make_finding",
+]
 
 #: A suggested command names up to this many nodes, enough for all processes of ``stele up``.
-_NODES_IN_COMMAND_MAX: Final = 9
+_NODES_IN_SUGGESTED_COMMAND_MAX: Final = 9
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -45,40 +52,45 @@ class Finding(msgspec.Struct, frozen=True):
     @property
     def degrades_cluster(self) -> bool:
         """Whether this finding makes the cluster's state "degraded" instead of "ok"."""
-        entry = CATALOG.get(self.code)
+        entry = FINDING_TYPES_BY_CODE.get(self.code)
         if entry is None or entry.degrades_cluster is None:
             return self.severity is not Severity.NOTE
         return entry.degrades_cluster
 
 
-class Message(NamedTuple):
+class FindingMessage(NamedTuple):
     """A finding as text: the affected nodes, the symptom, and the advice on what to do."""
 
-    subject: str
+    affected_nodes_text: str
     symptom: str
     advice: str
     #: Whether the symptom applies to each of several nodes.
     applies_to_each_node: bool = False
 
     @property
-    def command(self) -> str:
+    def suggested_command(self) -> str:
         """The first command in the advice, or an empty string."""
         return next(iter(self.advice.split("`")[1::2]), "")
 
     @property
     def summary(self) -> str:
         """The affected nodes and the symptom as one sentence, without the advice."""
-        return f"{self.subject}{':' * self.applies_to_each_node} {self.symptom}"
+        return f"{self.affected_nodes_text}{':' * self.applies_to_each_node} {self.symptom}"
 
     def __str__(self) -> str:
         return "; ".join(filter(None, (self.summary, self.advice)))
 
 
 def make_finding(
-    code: Code, *nodes: str, severity: Severity | None = None, **values: Unpack[FindingValues]
+    code: FindingCode,
+    *nodes: str,
+    severity: Severity | None = None,
+    **values: Unpack[FindingValues],
 ) -> Finding:
     """Create a finding about some nodes. The severity defaults to that in the catalog."""
-    return Finding(code, severity or CATALOG[code].severity, list(nodes), dict(values))
+    return Finding(
+        code, severity or FINDING_TYPES_BY_CODE[code].severity, list(nodes), dict(values)
+    )
 
 
 def group_findings(findings: Iterable[Finding]) -> list[Finding]:
@@ -124,7 +136,7 @@ def _distinct_values_or_single_value(values: Iterable[object]) -> object:
     return distinct[0] if len(distinct) == 1 else distinct
 
 
-def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
+def describe_finding(finding: Finding, style: CommandRewriter | None = None) -> FindingMessage:
     """Format a finding as a message for people.
 
     ``style`` rewrites the commands in the advice for a particular cluster. Without it, the commands
@@ -136,7 +148,9 @@ def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
         # A node of another release sent an unknown code, or different values.
         values = ", ".join(f"{name}={value}" for name, value in finding.values.items())
         advice = "use a newer release of stele to see the details"
-        message = Message(format_list(finding.nodes), f"reports {finding.code} ({values})", advice)
+        message = FindingMessage(
+            format_list(finding.nodes), f"reports {finding.code} ({values})", advice
+        )
     return (
         message._replace(advice=rewrite_commands_for_cluster(message.advice, style))
         if style
@@ -144,10 +158,10 @@ def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
     )
 
 
-def _render_message(finding: Finding) -> Message:
-    nodes, entry = finding.nodes, CATALOG[finding.code]
+def _render_message(finding: Finding) -> FindingMessage:
+    nodes, entry = finding.nodes, FINDING_TYPES_BY_CODE[finding.code]
     applies_to_each_node = len(nodes) > 1 and not entry.describes_nodes_as_group
-    named = nodes if len(nodes) <= _NODES_IN_COMMAND_MAX else nodes[:1]
+    named = nodes if len(nodes) <= _NODES_IN_SUGGESTED_COMMAND_MAX else nodes[:1]
     context = cast(
         "TemplateContext", {"nodes": " ".join(named), "node": nodes[0], **finding.values}
     )
@@ -157,7 +171,7 @@ def _render_message(finding: Finding) -> Message:
     if applies_to_each_node and nodes[0] in mentioned and nodes[-1] not in mentioned:
         advice += "; repeat for the others"
     symptom = f"{'each ' * applies_to_each_node}{_fill_template(entry.symptom, context)}"
-    return Message(format_list(nodes), symptom, advice, applies_to_each_node)
+    return FindingMessage(format_list(nodes), symptom, advice, applies_to_each_node)
 
 
 def _fill_template(template: Template, context: TemplateContext) -> str:

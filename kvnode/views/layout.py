@@ -14,17 +14,17 @@ import msgspec
 from msgspec.structs import replace
 
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Layout, Phase
+from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.ring import Owners
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import format_list
 
-PHASE_DESCRIPTIONS: Final[Mapping[Phase, str]] = {
-    Phase.STABLE: "stable",
-    Phase.FILL: "copying data to the new replicas",
-    Phase.LEVEL: "comparing the new replicas with the old ones",
-    Phase.SWITCH: "switching reads to the new replicas",
-    Phase.RETIRE: "old replicas are handing over and deleting their data",
+PHASE_DESCRIPTIONS: Final[Mapping[RebalancePhase, str]] = {
+    RebalancePhase.STABLE: "stable",
+    RebalancePhase.FILL: "copying data to the new replicas",
+    RebalancePhase.LEVEL: "comparing the new replicas with the old ones",
+    RebalancePhase.SWITCH: "switching reads to the new replicas",
+    RebalancePhase.RETIRE: "old replicas are handing over and deleting their data",
 }
 
 
@@ -58,7 +58,7 @@ class RegionLayout(msgspec.Struct, frozen=True):
     @property
     def is_stable(self) -> bool:
         """Whether no layout change is in progress."""
-        return self.phase == Phase.STABLE.name.lower()
+        return self.phase == RebalancePhase.STABLE.name.lower()
 
     @property
     def ids(self) -> list[str]:
@@ -105,7 +105,7 @@ class LayoutView(msgspec.Struct):
     node: str
     region: str
     #: The only node that can start a layout change in this region.
-    initiating_node: str = msgspec.field(name="begins_at")
+    change_initiator_node: str = msgspec.field(name="begins_at")
     #: Why this node is not an active member: it is joining or leaving. Empty if it is active.
     membership_problem: str = msgspec.field(name="outside")
     regions: dict[str, RegionLayout]
@@ -120,19 +120,19 @@ class LayoutView(msgspec.Struct):
     #: By node id, why a member has not finished the phase.
     wait_reason_by_node: dict[str, str] = msgspec.field(name="waits_for")
     #: Descriptions of the data that this node has yet to hand over.
-    pending_handover: list[str] = msgspec.field(name="held_back")
+    data_left_to_hand_over: list[str] = msgspec.field(name="held_back")
     #: Nodes of other regions that may not know this region's layout yet.
-    outdated_nodes: list[str] = msgspec.field(name="unaware")
+    nodes_with_outdated_layout: list[str] = msgspec.field(name="unaware")
     #: Seconds since this node last saw progress (0 = the change is progressing).
-    stalled_s: float = msgspec.field(name="still_s")
+    since_last_progress_s: float = msgspec.field(name="still_s")
     staged: StagedChanges = StagedChanges()
 
     @property
-    def own_layout(self) -> RegionLayout:
+    def own_region_layout(self) -> RegionLayout:
         return self.regions[self.region]
 
 
-class PlanView(msgspec.Struct, frozen=True):
+class LayoutPlanView(msgspec.Struct, frozen=True):
     """Response to ``POST /admin/layout/plan``: the effects of committing the staged changes."""
 
     region: str
@@ -147,7 +147,7 @@ class PlanView(msgspec.Struct, frozen=True):
     nodes: list[MemberPartitionCounts]
 
 
-class CommitRequest(msgspec.Struct, forbid_unknown_fields=True):
+class LayoutCommitRequest(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST /admin/layout/commit``."""
 
     epoch: int
@@ -160,14 +160,14 @@ def to_region_layout(layout: Layout) -> RegionLayout:
         epoch=layout.epoch,
         phase=layout.phase.name.lower(),
         phase_description=PHASE_DESCRIPTIONS[layout.phase],
-        moves_left=0 if layout.is_stable else layout.moves_left(),
+        moves_left=0 if layout.is_stable else layout.replica_moves_left(),
         members=_member_partition_counts(
             layout, layout.new if layout.is_stable else layout.ring().owners
         ),
     )
 
 
-def plan_change(before: Layout, first: Layout) -> PlanView:
+def plan_layout_change(before: Layout, first: Layout) -> LayoutPlanView:
     """Compute how many replicas a layout change would move, in total and for each node.
 
     Args:
@@ -183,7 +183,7 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
         gained.update(gaining)
         lost.update(node for node in current if node not in target)
         moves_by_partition.append(len(gaining))
-    return PlanView(
+    return LayoutPlanView(
         region=before.region,
         epoch=before.epoch,
         replica_move_count=sum(moves_by_partition),
@@ -200,7 +200,7 @@ def plan_change(before: Layout, first: Layout) -> PlanView:
     )
 
 
-def uneven_load_note(view: PlanView) -> str:
+def uneven_load_note(view: LayoutPlanView) -> str:
     """Return a note if the planned new nodes would reduce the load only in their own zones.
 
     This happens if the number of zones equals the replication factor. Each zone then has one copy
@@ -259,13 +259,17 @@ def zone_loss_warning(members: Sequence[MemberPartitionCounts], copies: int) -> 
 
 def count_moved_replicas(views: Sequence[LayoutView]) -> int:
     """Count the partition replicas that the current layout change has moved so far."""
-    newest = max(views, key=lambda view: view.own_layout.epoch)
-    done = max(view.moves_total for view in views) - newest.own_layout.moves_left
-    current = [view for view in views if view.own_layout.epoch == newest.own_layout.epoch]
-    if newest.own_layout.phase == "fill":
+    newest = max(views, key=lambda view: view.own_region_layout.epoch)
+    done = max(view.moves_total for view in views) - newest.own_region_layout.moves_left
+    current = [
+        view for view in views if view.own_region_layout.epoch == newest.own_region_layout.epoch
+    ]
+    if newest.own_region_layout.phase == "fill":
         return done + sum(view.done for view in current)
     return (
-        done + sum(view.total for view in current) if newest.own_layout.phase == "level" else done
+        done + sum(view.total for view in current)
+        if newest.own_region_layout.phase == "level"
+        else done
     )
 
 
@@ -276,7 +280,7 @@ def describe_phase(view: LayoutView) -> str:
         f"{why}: {format_list([name for name, reason in reasons.items() if reason == why])}"
         for why in dict.fromkeys(reasons.values())
     )
-    return view.own_layout.phase_description + (f" ({waits})" if waits else "")
+    return view.own_region_layout.phase_description + (f" ({waits})" if waits else "")
 
 
 def _member_partition_counts(layout: Layout, owners: Owners) -> list[MemberPartitionCounts]:

@@ -22,7 +22,7 @@ EVENTS_PER_RESPONSE_MAX: Final = 500
 #: The maximum length of a DNS name.
 HOST_LENGTH_MAX: Final = 253
 #: If a node's health check has this header, Envoy uses the node only as a last resort.
-DEGRADED_HEADER: Final = "x-envoy-degraded"
+ENVOY_DEGRADED_HEADER: Final = "x-envoy-degraded"
 
 
 class DrainState(Enum):
@@ -119,7 +119,7 @@ class CapacityView(msgspec.Struct):
     #: Idle connections that were closed to admit new ones.
     closed_idle_connections: int = msgspec.field(name="made_room")
     #: Why clients were rejected recently, phrased to follow the node's name; empty if none were.
-    problem: str = msgspec.field(name="trouble")
+    client_rejection_reason: str = msgspec.field(name="trouble")
     #: The exhausted resources: "connections" or "memory".
     exhausted_resources: list[str] = msgspec.field(name="short_of")
 
@@ -134,7 +134,7 @@ class RegionLinkView(msgspec.Struct):
     #: The node of the other region whose writes arrive with the longest lag.
     slowest_node: str = msgspec.field(name="slowest")
     queued_writes: int = msgspec.field(name="waiting")
-    pending_repairs: int = msgspec.field(name="comparisons_owed")
+    partitions_awaiting_repair: int = msgspec.field(name="comparisons_owed")
     #: All of the region's writes before this time have arrived; None if unknown since start-up.
     watermark_ms: int | None = None
     #: Since when this node has had no connection to the region; None while it has one.
@@ -191,10 +191,10 @@ class NodeStatus(msgspec.Struct):
     #: Regions that an operator has declared gone (``stele region gone``).
     gone_regions: list[str] = msgspec.field(default_factory=list, name="gone")
     #: Nodes that may not know yet which regions were declared gone.
-    outdated_nodes: list[str] = msgspec.field(default_factory=list, name="unaware")
+    nodes_unaware_of_gone_regions: list[str] = msgspec.field(default_factory=list, name="unaware")
     #: The Unix time at which the node detected that its data files were copied, and so may be out
     #: of date. 0 if they were not copied, or if they have since been confirmed as current.
-    disk_copy_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
+    copied_data_files_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
     capacity: CapacityView | None = None
     #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
@@ -223,7 +223,7 @@ class HintsView(msgspec.Struct):
     #: By the id of the hints' target node.
     targets: dict[str, PendingHints]
     #: By node id, the partitions with a pending anti-entropy repair because hints were dropped.
-    pending_repairs: dict[str, int] = msgspec.field(name="comparisons_owed")
+    partitions_to_repair_by_node: dict[str, int] = msgspec.field(name="comparisons_owed")
     #: The number of hints created. This counter and the next three start at 0 when the node starts.
     created: int = 0
     delivered: int = 0
@@ -239,14 +239,16 @@ class RegionsView(msgspec.Struct):
     #: Regions that an operator has declared gone (``stele region gone``).
     gone_regions: list[str] = msgspec.field(default_factory=list, name="gone")
     #: Nodes that may not know yet which regions were declared gone.
-    outdated_nodes: list[str] = msgspec.field(default_factory=list, name="unaware")
+    nodes_unaware_of_gone_regions: list[str] = msgspec.field(default_factory=list, name="unaware")
     #: The node's own region.
     region: str = ""
     #: The state of replication with each other region.
     regions: dict[str, RegionLinkView] = {}
     #: A counter for each region that was ever declared gone. It increases when the region is
     #: declared gone or back, so it is odd while the region is gone.
-    revision_by_region: dict[str, int] = msgspec.field(default_factory=dict, name="words")
+    gone_status_version_by_region: dict[str, int] = msgspec.field(
+        default_factory=dict, name="words"
+    )
 
 
 class BlockedPurgeView(msgspec.Struct):
@@ -262,7 +264,7 @@ class RepairProgress(msgspec.Struct):
     """The progress of anti-entropy repair with one peer."""
 
     #: Seconds since the start of the last repair round that completed; None if none has completed.
-    since_last_complete_s: float | None = msgspec.field(name="last_complete_s")
+    since_last_completed_round_s: float | None = msgspec.field(name="last_complete_s")
     partitions_left: int
     partitions: int
 
@@ -277,18 +279,18 @@ class ClockView(msgspec.Struct):
     #: The unconfirmed jump of the node's clock: negative if backwards, 0 if there is none.
     jump_s: float
     #: Seconds until the jump is accepted without an operator's confirmation.
-    seconds_until_confirmed: float = msgspec.field(name="confirmed_in_s")
+    seconds_until_jump_accepted: float = msgspec.field(name="confirmed_in_s")
     #: Why the node distrusts its clock; empty if it does not.
     problem: str = msgspec.field(name="trouble")
 
 
-class LifecycleView(msgspec.Struct):
+class RecordLifecycleView(msgspec.Struct):
     """Response to ``GET /admin/lifecycle``: expiry, purging, anti-entropy and scrubbing."""
 
     #: Removed documents that a replica was found to still serve. Any value above 0 indicates a bug.
-    surviving_copy_count: int = msgspec.field(name="contradicted")
+    removed_but_still_served_count: int = msgspec.field(name="contradicted")
     blocked_purges: list[BlockedPurgeView] = msgspec.field(name="vetoes")
-    blocked_partition_count: int = msgspec.field(name="vetoed_partitions")
+    purge_blocked_partition_count: int = msgspec.field(name="vetoed_partitions")
     #: Partitions that the node does not serve until they are rebuilt, because they may lack writes.
     fenced_partitions: list[int] = msgspec.field(name="fenced")
     #: The progress of anti-entropy repair, by peer.
@@ -309,7 +311,7 @@ class LifecycleView(msgspec.Struct):
     #: The number of expired documents removed since the node started.
     expired: int = 0
     #: The number of removed documents that were sampled and confirmed to be gone from all replicas.
-    verified_removals: int = msgspec.field(default=0, name="verified")
+    removals_verified_on_replicas: int = msgspec.field(default=0, name="verified")
     #: Records that anti-entropy repair has sent (``pushed``) and fetched (``pulled``).
     repaired: dict[str, int] | None = None
 
@@ -321,7 +323,7 @@ class QuarantineView(msgspec.Struct):
     """
 
     #: The number of stale copies that are being checked with their document's replicas.
-    pending_check_count: int = msgspec.field(name="asked")
+    copies_being_checked_count: int = msgspec.field(name="asked")
     #: The number of stale copies of documents that no replica knows.
     orphan_count: int = msgspec.field(name="orphans")
     #: A limited list of the quarantined copies, without their content.
@@ -395,13 +397,13 @@ class ReplicaView(msgspec.Struct):
     record: RecordView | None = None
     is_corrupt: bool = msgspec.field(default=False, name="damaged")
     #: The nodes for which this node stores a write of the document, for hinted handoff.
-    hint_targets: list[str] = msgspec.field(default_factory=list, name="hints_for")
+    holds_hints_for_nodes: list[str] = msgspec.field(default_factory=list, name="hints_for")
     #: Set if the node has quarantined a stale copy of the document: "asked" while it checks the
     #: copy with the replicas, or "orphan" if no replica knows the document.
     quarantine_state: str | None = msgspec.field(default=None, name="quarantined")
 
 
-class OwnersView(msgspec.Struct):
+class DocumentReplicasView(msgspec.Struct):
     """Response to ``GET /admin/owners/ID`` and ``GET /admin/tenants/NAME/owners/ID``."""
 
     id: str
@@ -450,23 +452,23 @@ class LogLine(msgspec.Struct, frozen=True):
     line: str
 
 
-class HistoryStep(msgspec.Struct, frozen=True, array_like=True):
+class TrafficHistoryStep(msgspec.Struct, frozen=True, array_like=True):
     """One node's traffic and replication lag in one time interval, for the console's plots."""
 
     #: The wall time at which the step ended, divided by the step length.
-    number: int
+    interval_number: int
     elapsed_s: float
     traffic: Traffic
     #: The replication lag from each other region to the node's region.
-    lag_s: dict[str, float]
+    replication_lag_s_by_region: dict[str, float]
 
 
-class Snapshot(msgspec.Struct, frozen=True):
+class NodeStatusSnapshot(msgspec.Struct, frozen=True):
     """Response to ``GET /ui/glance``, which the console and live commands poll."""
 
     status: NodeStatus
     hints: HintsView
-    lifecycle: LifecycleView
+    lifecycle: RecordLifecycleView
     quarantine: QuarantineView
     #: All requests since the node started.
     traffic: Traffic
@@ -475,7 +477,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     #: The events after the id in the request's ``after`` parameter.
     events: list[LogLine]
     #: The history steps after the request's ``step`` parameter. Older releases send none.
-    steps: list[HistoryStep] = []
+    steps: list[TrafficHistoryStep] = []
 
 
 # Tokens, tenant quotas and node addresses
@@ -499,7 +501,7 @@ class Quota(msgspec.Struct, frozen=True):
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 
 
-class Address(msgspec.Struct, frozen=True):
+class NodeAddress(msgspec.Struct, frozen=True):
     """The host and ports of a node that was added or has moved."""
 
     host: Annotated[str, msgspec.Meta(min_length=1, max_length=HOST_LENGTH_MAX)]
@@ -509,13 +511,13 @@ class Address(msgspec.Struct, frozen=True):
 
 
 class Revocation(msgspec.Struct):
-    """A revocation of all tokens named ``name`` that were issued up to ``issued_until``."""
+    """A revocation of all tokens named ``name`` issued up to ``revokes_tokens_issued_until``."""
 
     name: str
-    issued_until: str = msgspec.field(name="until")
+    revokes_tokens_issued_until: str = msgspec.field(name="until")
 
 
-class IssuedTokens(msgspec.Struct):
+class IssuedTokensSummary(msgspec.Struct):
     """A summary of the tokens that were issued under one name."""
 
     name: str
@@ -527,12 +529,12 @@ class IssuedTokens(msgspec.Struct):
     expires_at: str
 
 
-class AccessView(msgspec.Struct):
+class TokensAndQuotasView(msgspec.Struct):
     """Response to ``GET /admin/tokens``: issued tokens, revocations, quotas and node addresses."""
 
-    issued: list[IssuedTokens] = []
+    issued: list[IssuedTokensSummary] = []
     revoked: list[Revocation] = []
     #: By tenant.
     quotas: dict[str, Quota] = {}
     #: By node id, the addresses of nodes that were added or have moved.
-    addresses: dict[str, Address] = {}
+    addresses: dict[str, NodeAddress] = {}

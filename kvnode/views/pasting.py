@@ -20,14 +20,14 @@ _CLUSTER_OPTION_PATTERN: Final = re.compile(r"--var|--cluster")
 WholeClusterCommand = Literal["up", "down", "clean"]
 
 
-class CommandStyle(Protocol):
+class CommandRewriter(Protocol):
     """Rewrites a ``stele`` command so that it addresses one particular cluster."""
 
-    def command(self, text: str) -> str:
+    def command_for_cluster(self, text: str) -> str:
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
 
 
-def rewrite_commands_for_cluster(text: str, style: CommandStyle) -> str:
+def rewrite_commands_for_cluster(text: str, style: CommandRewriter) -> str:
     """Rewrite each ``stele`` command in a text, unless it already names a cluster."""
 
     def rewrite(match: re.Match[str]) -> str:
@@ -36,7 +36,7 @@ def rewrite_commands_for_cluster(text: str, style: CommandStyle) -> str:
         is_rewritten = (
             program == "stele" and rest and not any(map(_CLUSTER_OPTION_PATTERN.match, rest))
         )
-        return style.command(command) if is_rewritten else match[0]
+        return style.command_for_cluster(command) if is_rewritten else match[0]
 
     return _BACKQUOTED_COMMAND_PATTERN.sub(rewrite, text)
 
@@ -69,7 +69,7 @@ _SYSTEMD_COMMANDS: Final = {
     "logs": "journalctl -u stele -n 20",
 }
 #: The commands that interrupt a node's service.
-_INTERRUPTING_COMMANDS: Final = ("stop", "restart", "replace")
+_NODE_STOPPING_COMMANDS: Final = ("stop", "restart", "replace")
 #: The DNS name of a pod, as the Helm chart writes it.
 _POD_DNS_NAME_PATTERN: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)\.svc")
 
@@ -83,7 +83,7 @@ def host_part_of_node_id(node: str) -> str:
     return host if number.isdecimal() else ""
 
 
-class RemoteCommandStyle:
+class RemoteCommandRewriter:
     """Rewrites ``stele`` commands for a cluster whose nodes run on other hosts."""
 
     def __init__(self, program: str, directory: str, nodes: Sequence[NodeSettings]) -> None:
@@ -92,7 +92,7 @@ class RemoteCommandStyle:
         self._host_by_name = {host_part_of_node_id(node.id): node.host for node in nodes}
         self._host_by_name |= {node.id: node.host for node in nodes}
 
-    def command(self, text: str) -> str:
+    def command_for_cluster(self, text: str) -> str:
         """Return the command with ``--cluster``, or its equivalent for ssh or kubectl.
 
         If the equivalent does more than the original command, a remark in parentheses follows.
@@ -101,12 +101,14 @@ class RemoteCommandStyle:
         if verb not in _SYSTEMD_COMMANDS or not rest:
             return f"`{' '.join((self._command_prefix, verb, *rest))}`"
         hosts = dict.fromkeys(self._host_by_name.get(name, "HOST") for name in rest)
-        commands = "; ".join(_remote_command(verb, host) for host in hosts)
-        return f"`{commands}`{self._side_effect_remark(verb, rest, hosts)}"
+        commands = "; ".join(_ssh_or_kubectl_command(verb, host) for host in hosts)
+        return f"`{commands}`{self._describe_command_side_effects(verb, rest, hosts)}"
 
-    def _side_effect_remark(self, verb: str, names: Sequence[str], hosts: Collection[str]) -> str:
+    def _describe_command_side_effects(
+        self, verb: str, names: Sequence[str], hosts: Collection[str]
+    ) -> str:
         """Describe what the remote equivalent of ``stele VERB NAMES`` does in addition."""
-        if verb not in _INTERRUPTING_COMMANDS:
+        if verb not in _NODE_STOPPING_COMMANDS:
             return ""
         if any(map(_POD_DNS_NAME_PATTERN.fullmatch, hosts)):
             return " (Kubernetes then restarts the node)" if verb == "stop" else ""
@@ -120,7 +122,7 @@ class RemoteCommandStyle:
         ]
         return f" (this also affects {format_list(others)})" if others else ""
 
-    def whole_cluster_advice(self, verb: WholeClusterCommand) -> str:
+    def advice_for_up_down_or_clean(self, verb: WholeClusterCommand) -> str:
         """Return a sentence on what to do instead of ``stele up``, ``down`` or ``clean``."""
         pods = (_POD_DNS_NAME_PATTERN.fullmatch(node.host) for node in self._nodes)
         # The chart creates one StatefulSet for each region.
@@ -128,7 +130,10 @@ class RemoteCommandStyle:
             (pod["namespace"], host_part_of_node_id(pod["name"])) for pod in pods if pod
         )
         if not stateful_sets:
-            start, stop = self.command("stele start NODE"), self.command("stele stop NODE")
+            start, stop = (
+                self.command_for_cluster("stele start NODE"),
+                self.command_for_cluster("stele stop NODE"),
+            )
             return {
                 "up": f"Start each host's nodes with {start}.",
                 "down": f"Stop each host's nodes with {stop}.",
@@ -145,7 +150,7 @@ class RemoteCommandStyle:
         }[verb]
 
 
-def _remote_command(verb: str, host: str) -> str:
+def _ssh_or_kubectl_command(verb: str, host: str) -> str:
     """Return the ssh or kubectl command that does the work of ``stele VERB`` on a host or pod.
 
     A pod is restarted by deleting it, because Kubernetes then recreates it.

@@ -23,12 +23,12 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.cluster import NodeState, NodeView, node_view_from_status
 from kvnode.views.findings import Finding, make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
-from kvnode.views.nodes import Snapshot
+from kvnode.views.nodes import NodeStatusSnapshot
 from kvnode.views.rates import Rates, Traffic
 
-SNAPSHOT_PATH: Final = "/ui/glance"
+STATUS_SNAPSHOT_URL_PATH: Final = "/ui/glance"
 #: What a node reported about its peers is ignored after this time.
-_PEER_REPORT_TTL_S: Final = 3.0
+_PEER_LIVENESS_REPORT_TTL_S: Final = 3.0
 #: Keeps rates finite if two responses arrive at the same clock reading.
 _RATE_INTERVAL_MIN_S: Final = 0.001
 
@@ -38,49 +38,57 @@ class PolledNode(msgspec.Struct):
 
     node: NodeSettings
     #: The response to the latest poll; None if the poll failed or there was none yet.
-    snapshot: Snapshot | None = None
+    snapshot: NodeStatusSnapshot | None = None
     #: Why the latest poll failed.
     failure: Finding | None = None
     #: The requests that the node served between its last two responses.
-    interval_traffic: Traffic | None = None
+    traffic_between_responses: Traffic | None = None
     #: The time between the node's last two responses.
-    interval_s: float = 0.0
+    time_between_responses_s: float = 0.0
     #: Whether the console requests the node's traffic history, and may fail over to the node. In a
     #: large cluster, this is true only for an evenly spread sample of at most
     #: LARGE_CLUSTER_THRESHOLD nodes.
-    is_in_cluster_sample: bool = True
-    #: Whether ``Poller.views`` last found a problem with the node.
+    is_sampled_for_traffic_history: bool = True
+    #: Whether ``Poller.node_views`` last found a problem with the node.
     is_unhealthy: bool = False
     last_event_id: str = ""
-    last_history_step: int = 0
+    last_traffic_history_step: int = 0
     #: When ``Poller.choose_nodes_to_poll`` last chose the node, on the monotonic clock.
-    last_chosen_at_s: float = 0.0
+    last_polled_at_s: float = 0.0
     #: When the node last responded, on the monotonic clock.
     last_response_at_s: float = 0.0
 
     @property
     def rates(self) -> Rates | None:
         """The node's request rates between its last two responses."""
-        return self.interval_traffic.to_rates(self.interval_s) if self.interval_traffic else None
+        return (
+            self.traffic_between_responses.to_rates(self.time_between_responses_s)
+            if self.traffic_between_responses
+            else None
+        )
 
-    def record(self, snapshot: Snapshot, now_s: float) -> None:
+    def record_snapshot(self, snapshot: NodeStatusSnapshot, now_s: float) -> None:
         """Store a node's response to a poll.
 
         This also saves the positions reached in the node's log and traffic history, so that the
         next poll requests only newer entries.
         """
         if self.snapshot is not None:
-            self.interval_traffic = snapshot.traffic.since(self.snapshot.traffic)
-            self.interval_s = max(now_s - self.last_response_at_s, _RATE_INTERVAL_MIN_S)
+            self.traffic_between_responses = snapshot.traffic.minus_earlier_counts(
+                self.snapshot.traffic
+            )
+            self.time_between_responses_s = max(
+                now_s - self.last_response_at_s, _RATE_INTERVAL_MIN_S
+            )
         self.snapshot, self.failure, self.last_response_at_s = snapshot, None, now_s
         if snapshot.events:
             self.last_event_id = snapshot.events[-1].id
         if snapshot.steps:
-            self.last_history_step = snapshot.steps[-1].number
+            self.last_traffic_history_step = snapshot.steps[-1].interval_number
 
-    def clear(self, failure: Finding | None = None) -> None:
+    def discard_snapshot(self, failure: Finding | None = None) -> None:
         """Discard the latest response, because a poll has failed or polling was paused."""
-        self.snapshot = self.interval_traffic = None
+        self.snapshot = self.traffic_between_responses = None
         self.failure = failure
 
 
@@ -111,7 +119,7 @@ class Poller:
                 node.ops_port,
             ):
                 polled = PolledNode(node)
-            polled.is_in_cluster_sample = index % stride == 0
+            polled.is_sampled_for_traffic_history = index % stride == 0
             self.nodes[node.id] = polled
 
     def choose_nodes_to_poll(self, now_s: float) -> list[PolledNode]:
@@ -119,14 +127,14 @@ class Poller:
 
         Up to half of them are picked from the unhealthy nodes, so that a recovery is noticed soon.
         """
-        by_age = sorted(self.nodes.values(), key=lambda polled: polled.last_chosen_at_s)
+        by_age = sorted(self.nodes.values(), key=lambda polled: polled.last_polled_at_s)
         urgent = [polled for polled in by_age if polled.is_unhealthy][
             : LARGE_CLUSTER_THRESHOLD // 2
         ]
         others = [polled for polled in by_age if polled not in urgent]
         chosen = [*urgent, *others[: LARGE_CLUSTER_THRESHOLD - len(urgent)]]
         for polled in chosen:
-            polled.last_chosen_at_s = now_s
+            polled.last_polled_at_s = now_s
         return chosen
 
     def request_path(self, polled: PolledNode, *, with_history: bool = False) -> str:
@@ -136,13 +144,13 @@ class Poller:
         cluster, only a sample of the nodes is asked for it.
         """
         query = {"after": polled.last_event_id}
-        if with_history and polled.is_in_cluster_sample:
-            query["step"] = str(polled.last_history_step)
+        if with_history and polled.is_sampled_for_traffic_history:
+            query["step"] = str(polled.last_traffic_history_step)
         if self.is_large_cluster:
             query["brief"] = ""
-        return f"{SNAPSHOT_PATH}?{urlencode(query)}"
+        return f"{STATUS_SNAPSHOT_URL_PATH}?{urlencode(query)}"
 
-    def views(self, now_s: float) -> list[NodeView]:
+    def node_views(self, now_s: float) -> list[NodeView]:
         """Return each node's state, derived from the latest responses.
 
         This also updates ``is_unhealthy`` on each polled node.
@@ -150,7 +158,7 @@ class Poller:
         suspected = {
             member.id
             for polled in self.nodes.values()
-            if polled.snapshot and now_s - polled.last_response_at_s <= _PEER_REPORT_TTL_S
+            if polled.snapshot and now_s - polled.last_response_at_s <= _PEER_LIVENESS_REPORT_TTL_S
             for member in polled.snapshot.status.members
             if member.state != "alive"
         }

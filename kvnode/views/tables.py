@@ -5,9 +5,9 @@ from heapq import nlargest
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from kvnode.views.cluster import RegionPair
+from kvnode.views.cluster import RegionReplicationState
 from kvnode.views.formatting import format_duration, format_size, format_time
-from kvnode.views.nodes import HintsView, OwnersView, ReplicaView
+from kvnode.views.nodes import DocumentReplicasView, HintsView, ReplicaView
 from kvnode.views.traces import TraceView, walk_spans
 
 #: A longer table shows only this many of its most important rows.
@@ -30,7 +30,7 @@ class Table(NamedTuple):
     #: The headings of the numeric columns.
     numeric_columns: Sequence[str] = ()
     #: Headings of the columns that a narrow screen may omit, least important first.
-    optional_columns: Sequence[str] = ()
+    columns_hidden_when_narrow: Sequence[str] = ()
     #: How many rows were omitted.
     omitted_row_count: int = 0
 
@@ -49,7 +49,7 @@ def table_of_top_rows(
     return Table(head, [row for _, row in shown], numeric_columns, optional_columns, omitted)
 
 
-def replicas_table(document: OwnersView) -> Table:
+def replicas_table(document: DocumentReplicasView) -> Table:
     """Tabulate what each node stores for a document.
 
     The document's replicas are always listed. Another node is listed only if it has a record for
@@ -62,11 +62,18 @@ def replicas_table(document: OwnersView) -> Table:
             for replica in document.replicas
             if replica.node in document.owners or replica.record or _replica_remarks(replica)
         ],
-        optional_columns=("region", "checksum", "created", "purged after", "expires", "deleted"),
+        columns_hidden_when_narrow=(
+            "region",
+            "checksum",
+            "created",
+            "purged after",
+            "expires",
+            "deleted",
+        ),
     )
 
 
-def _replica_cells(document: OwnersView, replica: ReplicaView) -> Sequence[str]:
+def _replica_cells(document: DocumentReplicasView, replica: ReplicaView) -> Sequence[str]:
     record, role = replica.record, "owner" if replica.node in document.owners else "other"
     if record is None:
         unknown = replica.is_corrupt or not replica.has_responded
@@ -91,7 +98,7 @@ def _replica_remarks(replica: ReplicaView) -> list[str]:
         f"no response ({replica.failure_reason})": not replica.has_responded,
         f"not serving yet: {replica.not_serving_reason}": replica.not_serving_reason,
         "its copy is corrupt": replica.is_corrupt,
-        f"hint for {', '.join(replica.hint_targets)}": replica.hint_targets,
+        f"hint for {', '.join(replica.holds_hints_for_nodes)}": replica.holds_hints_for_nodes,
         f"has a stale copy in quarantine: {replica.quarantine_state}": replica.quarantine_state,
     }
     return [remark for remark, applies in remarks.items() if applies]
@@ -127,7 +134,7 @@ def hints_table(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Ta
     )
 
 
-def replication_lag_table(pairs: Sequence[RegionPair]) -> Table:
+def replication_lag_table(pairs: Sequence[RegionReplicationState]) -> Table:
     """Tabulate the replication lag between regions."""
     numbers = ("lag", "queued", "outbox", "to repair")
     return table_of_top_rows(
@@ -142,7 +149,9 @@ def replication_lag_table(pairs: Sequence[RegionPair]) -> Table:
                     else f"{format_time(pair.watermark_ms)[11:]} UTC",
                     "unknown" if pair.lag_s is None else f"{pair.lag_s:.1f} s",
                     *(f"{pair.queued_writes:,}", f"{pair.outbox_fullness:.0%}"),
-                    f"{pair.pending_repairs:,}" if pair.pending_repairs else "",
+                    f"{pair.partitions_awaiting_repair:,}"
+                    if pair.partitions_awaiting_repair
+                    else "",
                 ),
             )
             for pair in pairs
@@ -169,7 +178,7 @@ def traces_table(views: Iterable[TraceView]) -> Table:
             for trace in views
         ],
         numeric_columns=("took", "spans"),
-        optional_columns=("document", "spans", "nodes", "started"),
+        columns_hidden_when_narrow=("document", "spans", "nodes", "started"),
     )
 
 

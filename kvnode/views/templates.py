@@ -35,7 +35,7 @@ class FindingValues(TypedDict, total=False):
     kind: TextOrList
     #: The reason, as text.
     why: TextOrList
-    #: The ``Rejection`` code of a failed handshake. ``why`` has the same reason as text.
+    #: The ``HandshakeRejection`` code of a failed handshake. ``why`` has the same reason as text.
     rejection: TextOrList
     #: The reasons why a node is not ready.
     reasons: TextOrList
@@ -139,7 +139,7 @@ def first_value(value: TextOrList) -> str:
     return value if isinstance(value, str) else value[0]
 
 
-def format_arguments(names: TextOrList) -> str:
+def format_command_arguments(names: TextOrList) -> str:
     """Format names as command arguments. The list is never shortened, so it can be pasted."""
     return names if isinstance(names, str) else " ".join(names)
 

@@ -23,7 +23,7 @@ from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.security.contexts import client_context
 from kvnode.security.tokens import Grant, Scope, Signer
-from kvnode.topology.settings import EDGE
+from kvnode.topology.settings import LOAD_BALANCER_NAME
 from scripts.bench.kinds import KEY_PREFIX, TOKENS
 from scripts.bench.load import Endpoint
 from scripts.bench.requests import Material
@@ -99,7 +99,7 @@ class Stele(LocalCluster):
         if name == ENVOY:
             balancer = Balancer(ENVOY, self.var.settings())
             balancer.wait_for(self.nodes)
-            yield Servers([self.running()[EDGE]]), self._endpoint(balancer.url)
+            yield Servers([self.running()[LOAD_BALANCER_NAME]]), self._endpoint(balancer.url)
             return
         # Envoy already listens on the ports in the cluster file.
         balancer = Balancer(HAPROXY, self.second_edge)

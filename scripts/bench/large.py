@@ -19,7 +19,7 @@ from typing import Final
 
 import uvloop
 
-from docservice.http.bodies import OPERATIONS_MAX
+from docservice.http.bodies import BULK_OPERATIONS_MAX
 from kvnode.record import CONTENT_BYTES_MAX
 from kvnode.topology.settings import HttpSettings
 from scripts.bench.clusters import Stele
@@ -108,7 +108,7 @@ def _bulk_read(cluster: Stele, pids: Sequence[int], stored: int) -> str:
         Path(f"/proc/{pid}/clear_refs").write_text("5", encoding="ascii")
     before = [_memory_bytes(pid) for pid in pids]
     left, requests = (
-        [{"op": "get", "key": str(index % stored)} for index in range(OPERATIONS_MAX)],
+        [{"op": "get", "key": str(index % stored)} for index in range(BULK_OPERATIONS_MAX)],
         0,
     )
     while left:
@@ -119,8 +119,8 @@ def _bulk_read(cluster: Stele, pids: Sequence[int], stored: int) -> str:
         left, requests = rest, requests + 1
     growth = max(_memory_bytes(pid) - old for pid, old in zip(pids, before, strict=True))
     return (
-        f"A bulk read of {OPERATIONS_MAX:,} large documents took {requests} requests, and raised a "
-        f"node's peak memory by at most {growth // _MIB} MiB; http.memory_bytes_max is "
+        f"A bulk read of {BULK_OPERATIONS_MAX:,} large documents took {requests} requests, and "
+        f"raised a node's peak memory by at most {growth // _MIB} MiB; http.memory_bytes_max is "
         f"{HttpSettings().memory_bytes_max // _MIB} MiB."
     )
 

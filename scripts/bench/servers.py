@@ -19,7 +19,7 @@ from secrets import token_hex
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from docservice.http.bodies import OPERATIONS_MAX
+from docservice.http.bodies import BULK_OPERATIONS_MAX
 from scripts.bench.load import Endpoint, Load, Responses, connected
 from scripts.bench.requests import BARE, Material, Request, Row, all_succeed, bulk
 from scripts.stage.cluster import ClusterError, LocalCluster, call
@@ -172,7 +172,7 @@ async def fill(
         return succeeded
 
     def requests() -> Iterator[Request]:
-        while batch := list(islice(remaining, OPERATIONS_MAX)):
+        while batch := list(islice(remaining, BULK_OPERATIONS_MAX)):
             creates = [{"op": "create", "content": text} for text in batch]
             if keyed:
                 creates = [create | {"idempotency_key": next(keys)} for create in creates]

@@ -21,7 +21,7 @@ check FILE` validates a file. A name ends in its unit: `_s` is seconds, `_ms` mi
 def blocks() -> list[str]:
     """Return the Markdown blocks of the settings reference."""
     page = ["# Settings reference", paragraph(_INTRODUCTION)]
-    for name, defaults in ClusterSettings(cluster_id="0" * 32, node=()).tables.items():
+    for name, defaults in ClusterSettings(cluster_id="0" * 32, node=()).values_by_section.items():
         rows = [
             (f"`{name}.{key}`", _format_default(key, value), SETTING_DESCRIPTIONS[f"{name}.{key}"])
             for key, value in defaults.items()

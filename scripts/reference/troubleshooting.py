@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvnode.views.catalog import CATALOG, FINDING_TYPES_BY_HEADING, Code
-from kvnode.views.findings import describe, make_finding
-from kvnode.views.rejections import REMEDIES, Rejection
+from kvnode.views.catalog import FINDING_TYPES_BY_CODE, FINDING_TYPES_BY_HEADING, FindingCode
+from kvnode.views.findings import describe_finding, make_finding
+from kvnode.views.rejections import ADVICE_BY_REJECTION, HandshakeRejection
 from kvnode.views.templates import FindingType, FindingValues
 from scripts.reference.markdown import paragraph, table
 
@@ -52,14 +52,17 @@ def blocks() -> list[str]:
         table(("situation", "see"), _COMMON_SITUATIONS),
     ]
     tolerated = ", ".join(
-        f"`{code}`" for code, entry in CATALOG.items() if entry.degrades_cluster is False
+        f"`{code}`"
+        for code, entry in FINDING_TYPES_BY_CODE.items()
+        if entry.degrades_cluster is False
     )
     page += ["## Findings", paragraph(_DEGRADED.format(tolerated=tolerated))]
     for title, entries in FINDING_TYPES_BY_HEADING.items():
         rows = [row for code, entry in entries.items() for row in _finding_rows(code, entry)]
         page += [f"### {title}", table(("code", "severity", "symptom", "cause", "fix"), rows)]
     fixes = [
-        (kind.name.lower().replace("_", " "), _as_sentence(fix)) for kind, fix in REMEDIES.items()
+        (kind.name.lower().replace("_", " "), _as_sentence(fix))
+        for kind, fix in ADVICE_BY_REJECTION.items()
     ]
     return [
         *page,
@@ -72,10 +75,10 @@ def blocks() -> list[str]:
     ]
 
 
-def _finding_rows(code: Code, entry: FindingType) -> Iterator[tuple[str, ...]]:
-    message = describe(make_finding(code, "a1", **_EXAMPLE_VALUES))
+def _finding_rows(code: FindingCode, entry: FindingType) -> Iterator[tuple[str, ...]]:
+    message = describe_finding(make_finding(code, "a1", **_EXAMPLE_VALUES))
     advice = _as_sentence(message.advice) or "None needed."
-    if message.advice == REMEDIES[Rejection.OTHER]:
+    if message.advice == ADVICE_BY_REJECTION[HandshakeRejection.OTHER]:
         advice = "See [rejected connections](#rejected-connections)."
     yield f"`{code}`", entry.severity.value, message.symptom, entry.cause, advice
     for kind in entry.advice_by_kind:
@@ -86,7 +89,7 @@ def _finding_rows(code: Code, entry: FindingType) -> Iterator[tuple[str, ...]]:
             "",
             f"with kind `{kind}`",
             "",
-            _as_sentence(describe(make_finding(code, "a1", **values)).advice),
+            _as_sentence(describe_finding(make_finding(code, "a1", **values)).advice),
         )
 
 

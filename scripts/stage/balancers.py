@@ -17,7 +17,7 @@ from cluster.admin.api import NoResponse
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
 from cluster.edge.policy import READY_PATH, EdgeTlsFiles, backend_name
-from cluster.local.balancer import edge_url, envoy_command, find_envoy, nodes_in_rotation
+from cluster.local.balancer import envoy_command, find_envoy, load_balancer_url, nodes_in_rotation
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 
@@ -34,7 +34,7 @@ class Balancer(msgspec.Struct, frozen=True):
 
     @property
     def url(self) -> str:
-        return edge_url(self.settings)
+        return load_balancer_url(self.settings)
 
     def rotation(self) -> list[str]:
         """Return the nodes to which the load balancer currently sends requests."""

@@ -205,7 +205,7 @@ class LocalCluster:
 
     def initialise(self, node: str) -> None:
         """Create an empty database for a node whose data directory was deleted."""
-        self._run(processes.storage_command(self.var, [node], self.var.cluster_file), 0)
+        self._run(processes.storage_tool_command_line(self.var, [node], self.var.cluster_file), 0)
 
     def close(self) -> None:
         """Kill all processes and release the ports. The files are kept for debugging."""

@@ -50,7 +50,7 @@ class ProxiedCluster(LocalCluster):
             port_base=self.port_base,
             config=self._config,
         )
-        with self.var.locked(create=True):
+        with self.var.lock_local_cluster(create=True):
             self.var.create(
                 self.settings,
                 lambda file: startup.initialise_nodes(self.var, self.settings.node, file),

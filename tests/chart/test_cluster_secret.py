@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan
+from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart import cli
 from deploy.helm.stele_chart.errors import Blocked
 from deploy.helm.stele_chart.release import Release, ordinal_of, zone_name
@@ -30,7 +30,9 @@ IDLE = {"http": {"idle_timeout_s": 80}}
 def files(tmp_path_factory):
     """The Secret of PROD, as the first chart version wrote it."""
     root = tmp_path_factory.mktemp("chart") / "docs"
-    settings, hosts = plan("ab" * 16, [parse_host_spec(PROD.place(n, "z")) for n in range(3)])
+    settings, hosts = plan_secure_cluster(
+        "ab" * 16, [parse_host_spec(PROD.place(n, "z")) for n in range(3)]
+    )
     create_cluster_directory(root, settings, hosts, "cd" * 32)
     return {path.name: path.read_text() for path in root.iterdir()}
 
@@ -183,7 +185,9 @@ def test_config_round_trips_through_toml(table):
 @pytest.mark.parametrize("machine", ["eu-west-1a", "ip-10-0-0-1.ec2.internal", "M" * 63])
 def test_any_release_name_and_kubernetes_node_name_give_valid_node_settings(name, machine):
     release = replace(PROD, name=name)
-    settings, _ = plan("ab" * 16, [parse_host_spec(release.place(12, zone_name(machine)))])
+    settings, _ = plan_secure_cluster(
+        "ab" * 16, [parse_host_spec(release.place(12, zone_name(machine)))]
+    )
     assert ordinal_of(settings.node[0].id) == 12
     assert zone_name("eu-west-1a") == "eu-west-1a"
     assert zone_name("a.b") != zone_name("a_b")

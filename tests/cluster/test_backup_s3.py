@@ -84,16 +84,16 @@ def download(bucket, directory):
 def test_lock_excludes_other_writers_and_expires(bucket, monkeypatch):
     first, second = storage_at(URL), storage_at(URL)
     with pytest.raises(OSError, match="lock could not be renewed"):
-        first.replace("manifest.json", b"")
+        first.write_or_replace_file("manifest.json", b"")
     with first.lock():
         with pytest.raises(Locked), second.lock():
             pass
         bucket.create_multipart_upload(Bucket="backups", Key="prod/1.records/000.jsonl.zst")
-        first.remove_layer_files(keep=())
+        first.remove_unused_layer_files(keep=())
         assert not bucket.list_multipart_uploads(Bucket="backups").get("Uploads")
         monkeypatch.setattr("cluster.backup.s3.LOCK_TTL_S", -1.0)
         with second.lock(), pytest.raises(OSError, match="lock could not be renewed"):
-            first.replace("manifest.json", b"")
+            first.write_or_replace_file("manifest.json", b"")
     assert "Contents" not in bucket.list_objects_v2(Bucket="backups")
     with pytest.raises(OSError, match="check the bucket"):
         storage_at("s3://missing").open("manifest.json")

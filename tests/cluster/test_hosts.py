@@ -296,7 +296,7 @@ def test_remote_cluster_can_be_backed_up_to_a_directory_or_a_stream(hosts, tmp_p
         assert unread.wait(WITHIN_S) == 1
     unpack_tar_backup(BufferedReader(BytesIO(packed)), tmp_path / "unpacked")
     for place in (target, tmp_path / "unpacked"):
-        contents = {line.id: line.content for line in open_backup(place).newest_lines()}
+        contents = {line.id: line.content for line in open_backup(place).newest_records()}
         assert (contents[first], contents[second]) == ("first", "second")
     restored = json.loads(hosts.stele("restore", str(target), "-o", "json"))
     assert (restored["known"], restored["restored"]) == (taken["documents"], 0)

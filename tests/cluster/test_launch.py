@@ -86,7 +86,7 @@ def test_documents_survive_stele_down_and_stele_up(single):
     """After a reboot a pid file may name an unrelated process, which must be left alone."""
     created = call("POST", f"{single.http_url('a1')}/documents?w=all", {"content": "kept"})
     single.stele("down")
-    assert (single.running(), single.var.names_with_pid_file()) == ({}, [])
+    assert (single.running(), single.var.process_names_with_pid_file()) == ({}, [])
     assert "no node is running" in single.stele("down").stdout
     single.var.pid_file("a1").write_text(f"{os.getpid()}\n")
     single.up()
@@ -239,10 +239,10 @@ def test_interrupted_first_stele_up_stops_all_nodes_and_can_be_repeated(
 
 
 def _kill_supervisor(cluster):
-    supervisor = processes.lock_holder(cluster.var.supervisor_lock_file)
+    supervisor = processes.file_lock_holder_pid(cluster.var.supervisor_lock_file)
     assert supervisor
     os.kill(supervisor, signal.SIGKILL)
-    wait_until(lambda: not processes.lock_holder(cluster.var.supervisor_lock_file))
+    wait_until(lambda: not processes.file_lock_holder_pid(cluster.var.supervisor_lock_file))
 
 
 def test_supervisor_restarts_a_crashed_node(single):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.loading.documents import Document
-from cluster.loading.files import find_sources, read_items
+from cluster.loading.files import find_input_files, parse_input_files
 from cluster.loading.formats import InputOptions
 from kvnode.topology.ids import format_document_id, uuid8_of_key
 from scripts.stage.cluster import call, wait_until
@@ -53,7 +53,9 @@ def _is_stored(cluster, document):
 
 def _documents(path):
     return [
-        one for one in read_items(find_sources([path]), InputOptions()) if isinstance(one, Document)
+        one
+        for one in parse_input_files(find_input_files([path]), InputOptions())
+        if isinstance(one, Document)
     ]
 
 

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from kvnode.topology.ids import format_document_id, uuid7
-from kvnode.views.backup import Line
+from kvnode.views.backup import BackupLine
 from scripts.stage.cluster import call
 from tests.support.backups import write_backup
 
@@ -26,8 +26,8 @@ def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path
     """
     chance, now_ms = Random(1), int(time.time() * 1000)
     ids = [format_document_id(uuid7(now_ms - 90_000, chance.randbytes(10))) for _ in range(_COUNT)]
-    lines = [Line(one, f"document {number}", now_ms) for number, one in enumerate(ids)]
-    gone = Line(ids[0], deleted_at_ms=now_ms, delete_at_ms=now_ms + 10**9)
+    lines = [BackupLine(one, f"document {number}", now_ms) for number, one in enumerate(ids)]
+    gone = BackupLine(ids[0], deleted_at_ms=now_ms, delete_at_ms=now_ms + 10**9)
     backup = write_backup(tmp_path / "backup", lines, [gone], complete_to_ms=now_ms)
 
     restored = json.loads(cluster.stele("restore", str(backup), "-o", "json").stdout)

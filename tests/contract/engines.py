@@ -76,7 +76,7 @@ class Bench(ABC):
     def settle(self):
         async def durable():
             done = asyncio.Event()
-            self.engine.barrier(done.set)
+            self.engine.call_when_durable(done.set)
             await done.wait()
 
         self.run(durable())

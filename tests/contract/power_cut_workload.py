@@ -47,7 +47,7 @@ async def _commit_all(directory):
                 engine.delete(key)
             else:
                 engine.put(key, value)
-        await engine.durable()
+        await engine.wait_until_durable()
         acknowledge(count)
         if count == _COMPACT_AFTER:
             await engine.compact(b"", b"\xff")

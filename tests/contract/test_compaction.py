@@ -7,7 +7,7 @@ from kvnode.codec import encode, lifetime_of
 from kvnode.record import Create, Record
 from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.sweep import Sweep
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 from tests.contract.engines import LevelDBBench
@@ -57,7 +57,7 @@ def test_disk_space_of_expired_documents_is_reclaimed(tmp_path):
     """Half of the documents expire, and the directory shrinks by half."""
     bench, clock = LevelDBBench(tmp_path), StoppedWallClock()
     # Time really passes. A jump of the wall clock alone would delay the removal.
-    clock.elapsed_s = lambda: clock.now_ms / 1000
+    clock.monotonic_with_suspend_s = lambda: clock.now_ms / 1000
     lifecycle = LifecycleSettings(purge_bucket_s=BUCKET_S, clock_skew_max_s=0.0)
     replica = new_replica(bench.engine, clock, partitions=PARTITIONS, lifecycle=lifecycle)
     for ttl_ms in (0, 1000):
@@ -84,7 +84,7 @@ def services_of(replica, clock):
 
 
 async def until_idle(service):
-    while await service.run_once() is not Work.IDLE:
+    while await service.run_once() is not RunOutcome.IDLE:
         pass
 
 

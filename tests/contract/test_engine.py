@@ -15,8 +15,8 @@ from kvnode.storage.commit import (
     COMMIT_INTERVAL_S,
     DEFERRED_COMMIT_INTERVAL_S,
     PENDING_BYTES_MAX,
-    Changes,
     Engine,
+    KeyValueChanges,
 )
 from tests.contract.engines import Bench, LevelDBBench, MemoryBench
 from tests.support.handcranked import HandCrankedLoop
@@ -40,7 +40,9 @@ def test_barrier_callbacks_run_in_order_once_earlier_writes_are_durable(bench):
     fired: list[tuple[int, bytes | None]] = []
 
     def barrier(number):
-        bench.engine.barrier(lambda: fired.append((number, bench.engine.get(b"%d" % number))))
+        bench.engine.call_when_durable(
+            lambda: fired.append((number, bench.engine.get(b"%d" % number)))
+        )
 
     for number in range(6):
         bench.engine.put(b"%d" % number, b"v")
@@ -55,7 +57,7 @@ def test_barrier_callbacks_run_in_order_once_earlier_writes_are_durable(bench):
 def test_barrier_callback_is_asynchronous_even_without_pending_writes(bench):
     """Callers need not be prepared for a callback during the call."""
     fired: list[bool] = []
-    bench.engine.barrier(lambda: fired.append(True))
+    bench.engine.call_when_durable(lambda: fired.append(True))
     assert fired == []
     bench.tick()
     bench.tick()
@@ -155,7 +157,7 @@ class EngineLife(RuleBasedStateMachine):
                 self.confirmed[key] = max(self.confirmed[key], goal)
             self.values_are_durable_and_none_is_older_than_confirmed()
 
-        self.bench.engine.barrier(fire, deferrable=deferrable)
+        self.bench.engine.call_when_durable(fire, deferrable=deferrable)
 
     @rule()
     def tick(self):
@@ -192,7 +194,7 @@ class EngineLife(RuleBasedStateMachine):
     @invariant()
     def the_latest_is_what_was_put_last(self):
         for key, history in self.histories.items():
-            assert self.bench.engine.latest(key) == history[-1]
+            assert self.bench.engine.get_including_uncommitted(key) == history[-1]
 
     @invariant()
     def values_are_durable_and_none_is_older_than_confirmed(self):
@@ -225,7 +227,9 @@ test_the_leveldb_engine_behaves_like_its_model = LevelDBLife.TestCase
 class Commit(Engine):
     """An engine that leaves the writing to a test."""
 
-    get = salvage = compact = expunge = size_bytes = _close_files = _start_writing_batch = None
+    get = scan_skipping_corruption = compact = erase_deleted_from_disk = size_bytes = (
+        _close_files
+    ) = _start_writing_batch = None
 
     def __init__(self, loop, begin, failed):
         super().__init__(loop, failed)
@@ -237,7 +241,7 @@ class Committed:
 
     def __init__(self):
         self.loop = HandCrankedLoop()
-        self.begun: list[Changes] = []
+        self.begun: list[KeyValueChanges] = []
         self.failures: list[BaseException] = []
         self.fired: list[str] = []
         self.commit = Commit(self.loop.as_loop, self.begun.append, self.failures.append)
@@ -251,7 +255,7 @@ class Committed:
     def put(self, key):
         self.records += 1
         self.commit.put(key, b"v")
-        self.commit.barrier(lambda: self.fired.append(key.decode()))
+        self.commit.call_when_durable(lambda: self.fired.append(key.decode()))
 
 
 def test_writes_made_during_a_commit_are_batched_into_the_next_commit():
@@ -347,7 +351,7 @@ def test_commit_of_deferrable_writes_is_delayed_until_an_urgent_write_or_a_timeo
     disk.commit.on_commit_finished(None)
     start_s = disk.loop.now_s
     disk.commit.put(b"e", b"v")
-    disk.commit.barrier(lambda: None, deferrable=True)
+    disk.commit.call_when_durable(lambda: None, deferrable=True)
     disk.loop.run_until(start_s + 2 * COMMIT_INTERVAL_S)
     assert len(disk.begun) == 1
     disk.put(b"f")
@@ -361,7 +365,7 @@ def test_commit_of_deferrable_writes_is_delayed_until_an_urgent_write_or_a_timeo
     disk.commit.on_commit_finished(None)
     start_s = disk.loop.now_s
     disk.commit.put(b"k", b"v")
-    disk.commit.barrier(lambda: None, deferrable=True)
+    disk.commit.call_when_durable(lambda: None, deferrable=True)
     disk.loop.run_until(start_s + DEFERRED_COMMIT_INTERVAL_S)
     assert disk.begun[-1] == {b"k": b"v"}
 
@@ -371,7 +375,7 @@ def test_deferrable_writes_are_batched_without_delaying_urgent_writes():
 
     def replicate(key):
         disk.commit.put(key, b"v")
-        disk.commit.barrier(lambda: None, deferrable=True)
+        disk.commit.call_when_durable(lambda: None, deferrable=True)
 
     replicate(b"a")
     disk.loop.run_until(0.0)

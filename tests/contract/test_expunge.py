@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvnode.storage.commit import NotExpunged
+from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.tables import live_tables
 from scripts.erasure.search import search
 from tests.contract.engines import PLYVEL, LevelDBBench
@@ -54,7 +54,7 @@ def test_expunge_removes_an_old_value_that_normal_compaction_keeps(bench):
     for _ in range(2):
         bench.run(bench.engine.compact(b"a", b"z"))
     assert holders(bench) == [".ldb"]
-    bench.run(bench.engine.expunge(b"m", b"m\x00"))
+    bench.run(bench.engine.erase_deleted_from_disk(b"m", b"m\x00"))
     assert holders(bench) == []
     assert bench.engine.get(b"m") == b"erased"
 
@@ -71,7 +71,7 @@ def test_expunge_removes_an_old_table_once_its_reader_closes(bench):
         assert holders(bench) == [".ldb"]
 
     engine._rewrite_tables = rewrite_while_reading
-    bench.run(engine.expunge(b"a", b"z"))
+    bench.run(engine.erase_deleted_from_disk(b"a", b"z"))
     assert holders(bench) == []
 
 
@@ -80,10 +80,10 @@ def test_expunge_fails_while_a_reader_keeps_an_old_table_open(bench):
     bench.reopen()
     with (
         closing(bench.engine._database.raw_iterator()),
-        pytest.raises(NotExpunged, match="did not remove"),
+        pytest.raises(DiskErasureFailed, match="did not remove"),
     ):
-        bench.run(bench.engine.expunge(b"a", b"z"))
-    bench.run(bench.engine.expunge(b"a", b"z"))
+        bench.run(bench.engine.erase_deleted_from_disk(b"a", b"z"))
+    bench.run(bench.engine.erase_deleted_from_disk(b"a", b"z"))
     assert holders(bench) == []
 
 
@@ -101,10 +101,10 @@ def test_expunge_fails_if_leveldb_silently_skips_the_compaction(bench, skips, re
             await compact_range(start, stop)
 
     engine._compact_range = compact_forgetfully
-    with pytest.raises(NotExpunged, match=f"did not {reason}"):
-        bench.run(engine.expunge(b"a", b"z"))
+    with pytest.raises(DiskErasureFailed, match=f"did not {reason}"):
+        bench.run(engine.erase_deleted_from_disk(b"a", b"z"))
     engine._compact_range = compact_range
-    bench.run(engine.expunge(b"a", b"z"))
+    bench.run(engine.erase_deleted_from_disk(b"a", b"z"))
     assert holders(bench) == []
 
 
@@ -112,15 +112,15 @@ def test_expunge_does_not_rewrite_tables_outside_its_range(bench):
     for key in (b"a", b"x"):
         bench.engine.put(key, b"value")
         bench.settle()
-        bench.run(bench.engine.expunge(key, key + b"\x00"))
+        bench.run(bench.engine.erase_deleted_from_disk(key, key + b"\x00"))
     (before,) = [one for one in live_tables(bench.engine._database) if one.last_key == b"x"]
-    bench.run(bench.engine.expunge(b"a", b"b"))
+    bench.run(bench.engine.erase_deleted_from_disk(b"a", b"b"))
     assert before in live_tables(bench.engine._database)
 
 
 def test_table_listing_parses_keys_that_contain_any_bytes(bench):
     keys = (b"\x00' @ 1 : 1\\\n", b"\xfe\\x41\x7f]")
-    bench.run(bench.engine.expunge(b"", b"\xff"))
+    bench.run(bench.engine.erase_deleted_from_disk(b"", b"\xff"))
     for key in keys:
         bench.engine.put(key, b"")
     bench.reopen()
@@ -148,7 +148,7 @@ def test_expunge_leaves_only_current_values_after_any_write_sequence(bench, seed
             bench.engine.put(key, current[key])
 
     async def expunge_while_writing(start, stop):
-        expunging = asyncio.ensure_future(bench.engine.expunge(start, stop))
+        expunging = asyncio.ensure_future(bench.engine.erase_deleted_from_disk(start, stop))
         while not expunging.done():
             change()
             await asyncio.wait([expunging], timeout=0.001)

@@ -8,14 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvnode.__main__ import _open_engine
+from kvnode.__main__ import _open_storage_engine
 from kvnode.errors import CannotStart
 from kvnode.native import leveldb
 from kvnode.replica.cluster_state import Incarnation, Incarnations
 from kvnode.storage.database import create_database, open_database
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import begin_incarnation
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.ids import NodeId
@@ -63,7 +63,7 @@ class Writer:
             key, value = b"k%05d" % number, Random(number).randbytes(10_240)
             durable = asyncio.get_running_loop().create_future()
             self.engine.put(key, value)
-            self.engine.barrier(lambda durable=durable: durable.set_result(None))
+            self.engine.call_when_durable(lambda durable=durable: durable.set_result(None))
             async with asyncio.timeout(PATIENCE_S):
                 ends = [durable, self.failed, self._ran_out]
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -203,12 +203,12 @@ async def test_startup_on_a_full_disk_frees_the_ballast_file(disk, monkeypatch, 
     if is_damaged:
         (directory / "CURRENT").unlink()
     guard = DiskGuard(directory, ballast_bytes=4 * MIB, low_bytes=0)
-    guard.check()
+    guard.refresh_free_space()
     fill(disk / "others")
-    writer.engine = _open_engine(directory, OWN, StorageSettings(), guard, Mock())
+    writer.engine = _open_storage_engine(directory, OWN, StorageSettings(), guard, Mock())
     assert not writer.engine.out_of_space
     if is_damaged:
-        assert writer.engine.get(REPLACEMENT_MARKER_KEY)
+        assert writer.engine.get(REPLACED_DATABASE_MARKER_KEY)
     else:
         writer.check()
     await writer.engine.close()
@@ -246,7 +246,7 @@ async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tm
             writer.confirmed = crashed
             writer.check()
             incarnations, remembered = Incarnations(writer.engine), asyncio.Event()
-            incarnations.check_in(peer, met, [])
+            incarnations.record_peer_start_unless_stale(peer, met, [])
             incarnations.when_peer_start_is_durable(peer, remembered.set)
             await asyncio.wait_for(remembered.wait(), PATIENCE_S)
             await writer.engine.close()
@@ -254,7 +254,7 @@ async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tm
     writer, number = await started(tmp_path, b"third id")
     incarnations = Incarnations(writer.engine)
     incarnations.restore()
-    await writer.engine.durable()
+    await writer.engine.wait_until_durable()
     assert incarnations.has_own_incarnation(Incarnation(number - 2, b"first id"))
     assert incarnations.has_own_incarnation(Incarnation(number - 1, b"secondid"))
     assert incarnations.newest_peer_incarnations() == [(peer, met)]

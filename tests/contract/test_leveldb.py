@@ -34,7 +34,7 @@ def _fail(error):
 
 async def durable(engine):
     done = asyncio.Event()
-    engine.barrier(done.set)
+    engine.call_when_durable(done.set)
     async with asyncio.timeout(PATIENCE_S):
         await done.wait()
 
@@ -109,13 +109,13 @@ async def test_failed_write_is_reported_once_and_never_acknowledged(database, ki
     disk.error = error = kind("injected")
     for key in (b"a", b"b"):
         engine.put(key, b"v")
-        engine.barrier(lambda key=key: fired.append(key))
+        engine.call_when_durable(lambda key=key: fired.append(key))
         await asyncio.sleep(0)
     async with asyncio.timeout(PATIENCE_S):
         await reported.wait()
     disk.error = None
     engine.put(b"c", b"v")
-    engine.barrier(lambda: fired.append(b"c"))
+    engine.call_when_durable(lambda: fired.append(b"c"))
     async with asyncio.timeout(PATIENCE_S):
         await engine.close()
     assert (failures, fired) == ([error], [])

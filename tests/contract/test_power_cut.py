@@ -11,7 +11,7 @@ import pytest
 from kvnode.native import leveldb
 from kvnode.storage.database import create_database, open_database
 from kvnode.storage.identity import Identity
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import (
     mark_corrupt,
@@ -55,7 +55,7 @@ def test_power_loss_loses_at_most_the_batch_in_flight(*, begun):
             for size_bytes in chance.choices(SIZES_BYTES, k=chance.randint(0, 5))
         }
         found = found_after_power_cut(rows, batch, chance, begun=begun)
-        assert REPLACEMENT_MARKER_KEY not in found, f"seed {seed}: the database was put aside"
+        assert REPLACED_DATABASE_MARKER_KEY not in found, f"seed {seed}: the database was put aside"
         if changed(rows, batch) != rows:
             kept += found != rows
             lost += found == rows

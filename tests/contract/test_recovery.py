@@ -26,8 +26,8 @@ from kvnode.storage.database import (
     open_database,
 )
 from kvnode.storage.disk import BALLAST_FILE_NAME
-from kvnode.storage.identity import Identity, decode_identity, decode_replacement_marker
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
+from kvnode.storage.identity import Identity, decode_identity, decode_replaced_database_marker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.mapped import (
@@ -61,12 +61,12 @@ def build(directory, rounds, seed):
 def check_replaced(directory, before):
     """Check that the new database is marked as a replacement, and that the old files are intact."""
     with closing(open_database(directory)) as opened:
-        replaced = decode_replacement_marker(opened.get(REPLACEMENT_MARKER_KEY))
+        replaced = decode_replaced_database_marker(opened.get(REPLACED_DATABASE_MARKER_KEY))
         assert decode_identity(opened.get(IDENTITY_KEY)) == OWN
         assert len(rows_in(opened)) == 2
-    assert replaced.at_ms == NOW_MS
+    assert replaced.replaced_at_ms == NOW_MS
     assert replaced.reason
-    aside = files_of(directory / replaced.aside)
+    aside = files_of(directory / replaced.old_database_directory)
     assert {name: aside.get(name) for name in before} == before
     assert not (directory / replacement.CORRUPTION_MARKER_NAME).exists()
     assert replace_if_corrupt(directory, OWN, NOW_MS) is None, "once is enough"
@@ -101,7 +101,7 @@ def test_flipped_bit_never_causes_silent_corruption(rounds, seed, number, place,
                 assert engine.get(key) == value
             except CorruptBlock:
                 continue
-        pairs, _ = engine.salvage(b"r", b"s", 999)
+        pairs, _ = engine.scan_skipping_corruption(b"r", b"s", 999)
         assert dict(pairs).items() <= held.items()
         loop.run_until_complete(engine.close())
         loop.close()
@@ -145,7 +145,7 @@ def test_database_with_a_missing_or_truncated_file_is_replaced(tmp_path, name):
     (tmp_path / "lost+found").mkdir()  # it belongs to root, so a node could not even move it
     replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
     assert replaced is not None
-    assert replaced.aside == "damaged-20260101T000000Z"
+    assert replaced.old_database_directory == "damaged-20260101T000000Z"
     check_replaced(tmp_path, before)
     assert (tmp_path / BALLAST_FILE_NAME).read_bytes() == b"ballast"
     assert (tmp_path / "lost+found").is_dir()
@@ -191,7 +191,7 @@ def test_databases_replaced_in_the_same_second_are_kept_in_separate_directories(
         (tmp_path / "CURRENT").unlink()
         replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
         assert replaced is not None
-        assert replaced.aside == name
+        assert replaced.old_database_directory == name
 
 
 @pytest.mark.parametrize("step", range(9))
@@ -227,7 +227,7 @@ def test_interrupted_database_replacement_resumes_at_the_next_start(tmp_path, mo
         aside = files_of(directory) | aside
     assert {name: aside.get(name) for name in before} == before
     with closing(open_database(tmp_path)) as opened:
-        assert opened.get(REPLACEMENT_MARKER_KEY) is not None
+        assert opened.get(REPLACED_DATABASE_MARKER_KEY) is not None
 
 
 @pytest.mark.parametrize("name", ["missing", "empty", "strangers"])

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvnode.errors import CorruptRecord
 from kvnode.native import leveldb
-from kvnode.ports import SalvageResult
+from kvnode.ports import CorruptionTolerantScanResult
 from kvnode.storage.database import create_database
 from kvnode.storage.leveldb import LevelDBEngine
 from tests.support.torn import changed, memory_directory, write
@@ -35,8 +35,12 @@ def test_salvage_returns_the_same_rows_as_scan_on_an_intact_database(bench):
     """So callers need not know in advance whether to scan or to salvage."""
     for limit in range(8):
         found = bench.engine.scan(b"k1", b"k5", limit)
-        assert bench.engine.salvage(b"k1", b"k5", limit) == SalvageResult(found, [])
-    assert bench.engine.salvage(b"k5", b"k1", 9) == SalvageResult([], [])
+        assert bench.engine.scan_skipping_corruption(
+            b"k1", b"k5", limit
+        ) == CorruptionTolerantScanResult(found, [])
+    assert bench.engine.scan_skipping_corruption(b"k5", b"k1", 9) == CorruptionTolerantScanResult(
+        [], []
+    )
 
 
 def test_salvage_scan_reports_the_corrupt_key_range_and_returns_all_other_rows(bench):
@@ -45,11 +49,11 @@ def test_salvage_scan_reports_the_corrupt_key_range_and_returns_all_other_rows(b
     with pytest.raises(CorruptRecord):
         bench.engine.get(b"k2")
     with pytest.raises(CorruptRecord):
-        bench.engine.latest(b"k2")
+        bench.engine.get_including_uncommitted(b"k2")
     with pytest.raises(CorruptRecord):
         bench.engine.scan(b"k", b"l", 9)
     assert bench.engine.scan(b"k3", b"l", 9) == list(LARGE.items())[3:]
-    pairs, gaps = bench.engine.salvage(b"k", b"l", 9)
+    pairs, gaps = bench.engine.scan_skipping_corruption(b"k", b"l", 9)
     assert pairs == [pair for pair in LARGE.items() if pair[0] != b"k2"]
     assert len(gaps) == 1
     assert gaps[0][0] <= b"k2" < gaps[0][1]
@@ -68,7 +72,7 @@ def test_key_in_a_corrupt_block_can_be_overwritten(bench):
 def test_corrupt_first_or_last_block_is_reported_as_a_gap(bench, damaged):
     """A plain iterator would mistake a corrupt last block for the end of the range."""
     bench.damage(damaged)
-    pairs, gaps = bench.engine.salvage(b"k", b"l", 9)
+    pairs, gaps = bench.engine.scan_skipping_corruption(b"k", b"l", 9)
     assert pairs == [pair for pair in LARGE.items() if pair[0] != damaged]
     assert [start <= damaged < stop for start, stop in gaps] == [True]
 
@@ -88,15 +92,15 @@ def _built(directory, rounds):
 
 def _paged(engine, limit):
     """Read the whole range page by page, as every caller does."""
-    whole = SalvageResult([], [])
+    whole = CorruptionTolerantScanResult([], [])
     start = b""
     for _ in range(PAGES_MAX):
-        page = engine.salvage(start, b"\xff", limit)
-        whole.pairs.extend(page.pairs)
-        whole.gaps.extend(page.gaps)
-        if len(page.pairs) < limit:
+        page = engine.scan_skipping_corruption(start, b"\xff", limit)
+        whole.key_value_pairs.extend(page.key_value_pairs)
+        whole.lost_key_ranges.extend(page.lost_key_ranges)
+        if len(page.key_value_pairs) < limit:
             return whole
-        start = page.pairs[-1][0] + b"\x00"
+        start = page.key_value_pairs[-1][0] + b"\x00"
     raise AssertionError("no end")
 
 

@@ -11,7 +11,7 @@ from kvnode.errors import CannotStart
 from kvnode.replica import takeback
 from kvnode.replica.takeback import find_recoverable_databases, recover_old_databases
 from kvnode.storage.database import open_database
-from kvnode.storage.keys import vote_key
+from kvnode.storage.keys import idempotency_vote_key
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import replace_if_corrupt
@@ -20,7 +20,7 @@ from tests.contract.test_recovery import NOW_MS, OWN, build
 from tests.support.torn import files_of, write
 
 #: Rows that are taken over as they are.
-BEFORE, SINCE = vote_key(bytes(16)), vote_key(b"\1" * 16)
+BEFORE, SINCE = idempotency_vote_key(bytes(16)), idempotency_vote_key(b"\1" * 16)
 A1 = NodeSettings(id="a1", region="a", zone="z", http_port=1, rpc_port=2, ops_port=3)
 SETTINGS = ClusterSettings(cluster_id=OWN.cluster_id, node=(A1,))
 
@@ -40,7 +40,7 @@ def aside(tmp_path):
     replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
     assert replaced is not None
     put(tmp_path, SINCE)
-    return tmp_path / replaced.aside
+    return tmp_path / replaced.old_database_directory
 
 
 def check_taken_back(aside, before):

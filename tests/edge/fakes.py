@@ -11,9 +11,9 @@ from math import inf
 
 import msgspec
 
-from cluster.edge.policy import IDEMPOTENCY_KEY_HEADER, READY_PATH, SERVING_PATH
+from cluster.edge.policy import IDEMPOTENCY_KEY_HEADER, READY_PATH, SERVING_HEALTH_CHECK_PATH
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
-from kvnode.views.nodes import DEGRADED_HEADER
+from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
 from scripts.stage.cluster import claim_edge_ports, edge_ports
 
 #: Longer than any load balancer waits.
@@ -100,8 +100,8 @@ def _handler(node):
 
         def answer(self):
             self.rfile.read(int(self.headers.get("Content-Length") or 0))
-            if self.path in {READY_PATH, SERVING_PATH}:
-                serves = node.serves and self.path == SERVING_PATH
+            if self.path in {READY_PATH, SERVING_HEALTH_CHECK_PATH}:
+                serves = node.serves and self.path == SERVING_HEALTH_CHECK_PATH
                 self.say(200 if node.ready or serves else 503, degraded=not node.ready)
                 return
             node.received[self.command, IDEMPOTENCY_KEY_HEADER in self.headers] += 1
@@ -119,7 +119,7 @@ def _handler(node):
             self.send_header("Content-Length", str(len(body)))
             self.send_header("Location", "/documents/x")
             if degraded:
-                self.send_header(DEGRADED_HEADER, "true")
+                self.send_header(ENVOY_DEGRADED_HEADER, "true")
             with suppress(ConnectionError):  # whoever asked may have lost its patience
                 self.end_headers()
                 self.wfile.write(body)

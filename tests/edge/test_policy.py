@@ -26,7 +26,7 @@ from cluster.edge.policy import (
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
 from kvnode.config.ports import load_balancer_listeners
 from kvnode.security.authority import new_authority
-from kvnode.security.contexts import NodeContexts
+from kvnode.security.contexts import NodeTlsContexts
 from scripts.failover import REPEATABLE as REPEATABLE_KINDS
 from scripts.failover import prepare, watch
 from scripts.stage.balancers import ENVOY, running_balancer
@@ -347,7 +347,7 @@ def test_load_balancer_terminates_tls_and_verifies_node_certificates(program, tm
 
     def tls(name):
         signer = theirs if name == "a3" else ours
-        return NodeContexts(signer.certificate, certified(signer, name)).http_server_context
+        return NodeTlsContexts(signer.certificate, certified(signer, name)).http_server_context
 
     with (
         fake_cluster("a1", "a2", "a3", tls=tls) as (settings, nodes),

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from docservice.http.openapi import openapi_json
-from docservice.http.problems import CATALOGUE, SECURE_ONLY_CODES
+from docservice.http.problems import CATALOGUE, SECURE_CLUSTER_ERROR_CODES
 from docservice.http.replies import (
     BULK_ROUTE,
     DOCUMENT_BY_ID_ROUTE,
@@ -180,7 +180,7 @@ async def test_docs_page_lists_every_error_code(served):
         described = (await secure.call("GET", "/openapi.json")).body
     listed = re.compile(r'href="/problems/([a-z0-9-]+)"')
     assert set(listed.findall(text)) == set(CATALOGUE)
-    assert set(listed.findall(plain)) == set(CATALOGUE) - set(SECURE_ONLY_CODES)
+    assert set(listed.findall(plain)) == set(CATALOGUE) - set(SECURE_CLUSTER_ERROR_CODES)
     assert ('id="token"' in plain, 'id="token"' in text) == (False, True)
     assert "secure -->" not in plain + text
     assert json.loads(described) == OPENAPI

@@ -294,7 +294,7 @@ async def test_x_forwarded_for_is_used_only_from_trusted_proxies():
                 ("10.0.0.8", ["192.0.2.7"], "10.0.0.8"),
                 ("", ["192.0.2.7"], ""),
             ]:
-                exchange = Mock(**{"address.return_value": came_from})
+                exchange = Mock(**{"client_address.return_value": came_from})
                 exchange.request.headers = {"x-forwarded-for": "\n".join(said)} if said else {}
                 found = TrustedProxies(proxies).client_address(exchange)
                 assert found == (client if proxies else came_from)

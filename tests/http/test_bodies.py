@@ -13,8 +13,8 @@ from msgspec import UNSET
 
 from docservice.client.arguments import TTL_SECONDS_MAX
 from docservice.http.bodies import (
+    BULK_OPERATIONS_MAX,
     JSON_DEPTH_MAX,
-    OPERATIONS_MAX,
     BodyReader,
     BulkRequest,
     CreateOperation,
@@ -24,7 +24,7 @@ from docservice.http.bodies import (
     document_json,
 )
 from docservice.http.server.messages import RequestRefused
-from kvnode.record import NEVER_MS, Create
+from kvnode.record import NEVER_EXPIRES_MS, Create
 from tests.support.http import one_loop, request
 
 READER = BodyReader()
@@ -278,8 +278,8 @@ def test_invalid_bulk_operation_does_not_affect_the_others(operation):
         (b"[]", "invalid-document"),
         (b'{"operations":{}}', "invalid-document"),
         (b'{"operations":[],"more":1}', "invalid-document"),
-        (bulk(*[READ] * (OPERATIONS_MAX + 1)), "body-too-large"),
-        (bulk(b"5", *[READ] * OPERATIONS_MAX), "body-too-large"),
+        (bulk(*[READ] * (BULK_OPERATIONS_MAX + 1)), "body-too-large"),
+        (bulk(b"5", *[READ] * BULK_OPERATIONS_MAX), "body-too-large"),
     ],
 )
 def test_malformed_json_rejects_the_entire_bulk_request(body, code):
@@ -304,7 +304,7 @@ def test_response_timestamps_are_rfc_3339_with_milliseconds(wall_ms):
     """This holds up to the year 9999, the last that the format allows."""
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=wall_ms)
     expected = moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    create = Create(b"", wall_ms, wall_ms or NEVER_MS, bytes(32))
+    create = Create(b"", wall_ms, wall_ms or NEVER_EXPIRES_MS, bytes(32))
     document = msgspec.json.decode(document_json(bytes(16), create), type=Document)
     assert document.created_at == expected
     assert document.delete_at == (expected if wall_ms else None)

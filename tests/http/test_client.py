@@ -39,7 +39,7 @@ from docservice.client.wire import Request
 from kvnode.errors import Unavailable as StoreUnavailable
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.authority import Authority, new_authority
-from kvnode.security.contexts import NodeContexts
+from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.tokens import Scope
 from tests.support.http import CLUSTER_ID, NOW_MS, PATIENCE_S, bearer, one_loop, serving
 from tests.support.names import KEYS
@@ -357,7 +357,7 @@ async def over_tls(signer, days=1):
     own = signer.issue_credentials(
         "node", CLUSTER, "a1", ["127.0.0.1"], now_s=time.time(), days=days
     )
-    context = NodeContexts(signer.certificate, own).http_server_context
+    context = NodeTlsContexts(signer.certificate, own).http_server_context
     async with serving(book=AccessRegistry(), tls=context) as served:
         yield served, f"https://127.0.0.1:{served.port}"
 

@@ -341,12 +341,12 @@ async def test_draining_server_closes_keep_alive_connections(monkeypatch):
             told = await idle.receive()
             assert (told.status, told.problem.outcome) == (408, "not_applied")
             assert await idle.ends()
-        assert served.listener.lingering_addresses(60.0) == []
+        assert served.listener.clients_active_during_drain(60.0) == []
         async with await served.connect() as again:
             response = await again.ask(GET)
             assert (response.status, response.headers["connection"]) == (404, "close")
             assert await again.ends()
-        assert served.listener.lingering_addresses(60.0) == ["127.0.0.1"]
+        assert served.listener.clients_active_during_drain(60.0) == ["127.0.0.1"]
         served.listener.shed_clients_while(lambda: False)
         async with asyncio.timeout(PATIENCE_S):
             while "connection" in (await served.ask(GET)).headers:

@@ -157,4 +157,4 @@ async def test_bulk_read_stops_fetching_once_the_response_is_full():
 
 
 def test_bulk_read_of_the_maximum_number_of_2_kib_documents_fits_the_response_size_limit():
-    assert bulks.OPERATIONS_MAX * (6 * 2048 + 2048) < bulks.RESPONSE_BYTES_MAX
+    assert bulks.BULK_OPERATIONS_MAX * (6 * 2048 + 2048) < bulks.RESPONSE_BYTES_MAX

@@ -12,8 +12,8 @@ from docservice.http.bodies import Document
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
+    IdempotencyKeyReused,
     KeyDeleted,
-    KeyReused,
     Overloaded,
     ReadTimeout,
     Unavailable,
@@ -252,7 +252,7 @@ async def test_store_errors_keep_their_status_outcome_and_retryability(served):
         (ReadTimeout("0 of 2 answered in time", acked=0, required=2), 504, (0, 2)),
         (Overloaded("the write queue is full"), 429, (None, None)),
         (DiskLow("12 MiB are free"), 507, (None, None)),
-        (KeyReused("another body"), 422, (None, None)),
+        (IdempotencyKeyReused("another body"), 422, (None, None)),
         (KeyDeleted("deleted"), 410, (None, None)),
         (CorruptRecord("checksum"), 503, (None, None)),
     ]:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from docservice.http import conditions
 from docservice.http import headers as parse
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, RequestRefused
-from kvnode.record import NEVER_MS, Create, Record, merge
-from kvnode.store import Fetched, ReadOptions
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, merge
+from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ids import parse_document_id
 from tests.support.http import NOW_MS, one_loop
 from tests.support.stores import MemoryStore
@@ -174,7 +174,7 @@ def test_consistency_query_is_rejected_unless_every_parameter_is_understood(quer
 
 CHECKSUM = hashlib.sha256(b"hello")
 ETAG = f'"{CHECKSUM.hexdigest()}"'
-HELLO = Create(b"hello", NOW_MS, NEVER_MS, CHECKSUM.digest(), bytes(16))
+HELLO = Create(b"hello", NOW_MS, NEVER_EXPIRES_MS, CHECKSUM.digest(), bytes(16))
 UNKNOWN = "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
 THEN = "Thu, 01 Jan 2026 00:00:00 GMT"
 BEFORE = "Wed, 31 Dec 2025 23:59:59 GMT"
@@ -272,8 +272,8 @@ class Differing(MemoryStore):
     async def read(self, document_id, options, deadline_s):
         fetched, required = await super().read(document_id, options, deadline_s), options.quorum
         if required > 1 and self.first is not None and fetched.record is not None:
-            return Fetched(merge(self.first, fetched.record), required, required, 3)
-        return Fetched(self.first, required, required, 3)
+            return ReadResult(merge(self.first, fetched.record), required, required, 3)
+        return ReadResult(self.first, required, required, 3)
 
 
 async def test_conditional_delete_fails_if_only_a_stale_replica_matches_the_etag(served):
@@ -283,7 +283,7 @@ async def test_conditional_delete_fails_if_only_a_stale_replica_matches_the_etag
     later = hashlib.sha256(b"later")
     store = Differing()
     store.records = served.store.records
-    store.first = Record(Create(b"later", NOW_MS + 5, NEVER_MS, later.digest(), bytes(16)))
+    store.first = Record(Create(b"later", NOW_MS + 5, NEVER_EXPIRES_MS, later.digest(), bytes(16)))
     served.store.read = store.read
     assert (await served.call("GET", target)).headers["etag"] == f'"{later.hexdigest()}"'
     refused = await served.call("DELETE", target, If_Match=f'"{later.hexdigest()}"')

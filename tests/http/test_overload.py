@@ -76,7 +76,7 @@ async def test_active_connection_is_never_evicted():
             async with await served.connect() as new:
                 refused = await new.receive()
                 assert (refused.status, refused.problem.code) == (503, "too-many-connections")
-            assert "all 2 connections were in use" in served.capacity.warning_text
+            assert "all 2 connections were in use" in served.capacity.shortage_warning_text
             served.store.gate.set()
             assert (await busy.receive()).status == 204
             assert (await half.ask(GET[-2:])).status == 410
@@ -99,7 +99,7 @@ async def test_low_memory_reduces_the_connection_limit():
         served.capacity.read_available_memory = lambda: 10 * MIB
         served.capacity.measure_memory()
         assert served.capacity.effective_connections_max == 128
-        assert "only 10 MiB of memory are left" in served.capacity.warning_text
+        assert "only 10 MiB of memory are left" in served.capacity.shortage_warning_text
         ask = bulk({"op": "get", "id": TARGET[11:]}, 100)
         refused = await first.ask(ask + GET)
         assert (refused.status, refused.problem.code) == (503, "short-of-memory")

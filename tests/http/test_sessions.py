@@ -48,7 +48,7 @@ async def test_every_document_response_carries_an_updated_session_token(served):
     for answer in (deleted, gone):
         known = known_of(answer, document_id)
         assert known.deleted
-        assert known.until_ms == NOW_MS + RETENTION_S * 1000
+        assert known.id_reuse_cutoff_ms == NOW_MS + RETENTION_S * 1000
     assert gone.problem.code == "deleted"
 
 

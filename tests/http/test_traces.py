@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from docservice.http.bodies import CreatedDocument
 from kvnode.errors import WriteTimeout
-from kvnode.log import Sampler
+from kvnode.log import LogRateLimiter
 from kvnode.replica.access import AccessRegistry
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import LogSettings, TraceSettings
@@ -232,7 +232,7 @@ async def test_document_events_are_rate_limited(served):
 @given(st.lists(st.floats(0, 3), max_size=60), st.integers(1, 5))
 def test_suppressed_events_are_counted_in_the_next_logged_event(gaps, per_s):
     """The counts add up, and no second has more lines than the limit."""
-    sampler, now_s = Sampler(per_s), 0.0
+    sampler, now_s = LogRateLimiter(per_s), 0.0
     let_through = []
     counted, waiting = 0, 0
     for gap_s in gaps:

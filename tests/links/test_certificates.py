@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.credentials import read_credentials
-from kvnode.config.nodefile import read_trust_bundle, sole_credentials_name
+from kvnode.config.nodefile import credentials_owner_name, read_trust_bundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.security.contexts import client_context
@@ -213,11 +213,11 @@ def test_certificate_expiry_is_reported_a_month_ahead(files):
 
 def test_node_file_without_credentials_is_rejected_with_advice(files):
     """Somebody has copied the cluster file alone, or another node's file."""
-    assert sole_credentials_name(files.path) == "a1"
+    assert credentials_owner_name(files.path) == "a1"
     bare = files.path.with_name("cluster.toml")
     text = files.path.read_text().partition("\n# The cluster's CA certificate")[0]
     bare.write_text(text)
-    assert sole_credentials_name(bare) is None
+    assert credentials_owner_name(bare) is None
     secret = files.path.with_name("secret")
     secret.write_text("00" * 32)
     secret.chmod(0o600)

@@ -10,9 +10,14 @@ import time
 import pytest
 
 from kvnode.security import listener
-from kvnode.security.contexts import NodeContexts
+from kvnode.security.contexts import NodeTlsContexts
 from kvnode.topology.ids import NodeId
-from kvnode.views.rejections import REMEDIES, Rejection, classify_rejection, remedy
+from kvnode.views.rejections import (
+    ADVICE_BY_REJECTION,
+    HandshakeRejection,
+    advice_for_rejection,
+    classify_rejection,
+)
 from tests.support.peers import HOST, RawPeer, echo
 from tests.support.trusted import authority, contexts, credentials
 
@@ -35,7 +40,7 @@ def link(new_peer):
 
 
 def showing(own, believing=OURS):
-    return NodeContexts(believing, own)
+    return NodeTlsContexts(believing, own)
 
 
 EXPIRED = credentials("a1", age_days=2)
@@ -53,11 +58,11 @@ REFUSED = {
     ),
     "another cluster": (
         contexts("a1", cluster_id=OTHER_CLUSTER), contexts("a2"),
-        listener.FOREIGN_CERTIFICATE, listener.HANDSHAKE_ABORTED,
+        listener.CERTIFICATE_OF_OTHER_CLUSTER, listener.HANDSHAKE_ABORTED,
     ),
     "another cluster's certificate": (
         showing(FOREIGN), contexts("a2"),
-        listener.OWN_CERTIFICATE_REJECTED, listener.FOREIGN_CERTIFICATE,
+        listener.OWN_CERTIFICATE_REJECTED, listener.CERTIFICATE_OF_OTHER_CLUSTER,
     ),
     "another node's certificate": (
         contexts("a3"), contexts("a2"),
@@ -68,10 +73,12 @@ REFUSED = {
         "a1 shows the certificate of operator anna", "a1 shows the certificate of operator anna",
     ),
     "only the one that is called speaks TLS": (
-        None, contexts("a2"), listener.TLS_MISMATCH_REASON, listener.TLS_MISMATCH_REASON
+        None, contexts("a2"),
+        listener.TLS_PLAINTEXT_MISMATCH_REASON, listener.TLS_PLAINTEXT_MISMATCH_REASON,
     ),
     "only the one that calls speaks TLS": (
-        contexts("a1"), None, listener.TLS_MISMATCH_REASON, listener.TLS_MISMATCH_REASON
+        contexts("a1"), None,
+        listener.TLS_PLAINTEXT_MISMATCH_REASON, listener.TLS_PLAINTEXT_MISMATCH_REASON,
     ),
 }  # fmt: skip
 
@@ -90,7 +97,7 @@ async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
         "a2": (said_by_first, classify_rejection(said_by_first))
     }
     assert not acceptor.changes
-    assert remedy(said_by_first) != REMEDIES[Rejection.OTHER]
+    assert advice_for_rejection(said_by_first) != ADVICE_BY_REJECTION[HandshakeRejection.OTHER]
 
 
 async def test_connection_stays_open_if_the_same_peer_is_dialled_again_under_a_wrong_node_id(link):

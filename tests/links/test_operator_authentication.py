@@ -26,8 +26,8 @@ from kvnode.admin.traces import TraceEndpoints
 from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.contexts import client_context
-from kvnode.security.identity import operator_revocation_name
-from kvnode.security.listener import CERTIFICATE_EXPIRED, FOREIGN_CERTIFICATE
+from kvnode.security.identity import operator_name_in_revocation_list
+from kvnode.security.listener import CERTIFICATE_EXPIRED, CERTIFICATE_OF_OTHER_CLUSTER
 from kvnode.security.tokens import Grant, Scope, Signer, Verifier
 from kvnode.services.jobs import Jobs
 from kvnode.system import SystemClock, SystemEntropy
@@ -53,18 +53,18 @@ class Listening:
         operators = OperatorAuthenticator(settings, SECRET, verifier, self.book, clock)
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         self.operations = AdminListenerConfig(
-            registry=CollectorRegistry(),
-            checks=list,
+            metrics_registry=CollectorRegistry(),
+            run_health_checks=list,
             routes=[
                 Route("GET", "status", lambda: {"shown": True}),
                 Route("POST", "repair", lambda: {"done": True}),
             ],
             jobs=Jobs(clock),
-            events=EventRing("b00t"),
-            traces=TraceEndpoints(tracer, None, list),  # type: ignore[arg-type]
-            add_pages=SignInPage(operators, "a1").add_routes,
+            log_event_buffer=EventRing("b00t"),
+            trace_endpoints=TraceEndpoints(tracer, None, list),  # type: ignore[arg-type]
+            add_console_routes=SignInPage(operators, "a1").add_routes,
             cluster_id=CLUSTER,
-            operators=operators,
+            operator_authenticator=operators,
             tls=contexts("a1").ops_server_context,
         )
         self.port = 0
@@ -133,7 +133,7 @@ async def test_console_token_request_for_an_invalid_tenant_name_lists_the_valid_
     listening,
 ):
     with pytest.raises(ValueError, match="not a valid tenant name; use 1 to 64 letters"):
-        listening.operations.operators.token_for_documents(GRANT, "my shop")
+        listening.operations.operator_authenticator.issue_document_api_token(GRANT, "my shop")
 
 
 async def test_metrics_token_grants_no_other_access(listening):
@@ -219,7 +219,7 @@ async def test_foreign_or_expired_certificate_fails_the_handshake(listening):
                 await client.get("/admin/status", ssl=client_context(OURS, shown))
     # A browser only says that the connection was reset.
     assert list(dict.fromkeys(listening.refused)) == [
-        ("127.0.0.1", FOREIGN_CERTIFICATE),
+        ("127.0.0.1", CERTIFICATE_OF_OTHER_CLUSTER),
         ("127.0.0.1", CERTIFICATE_EXPIRED),
     ]
 
@@ -247,7 +247,9 @@ async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
             assert (sent or "<b>") not in await answer.text()
 
         # Providers name people as they like; only the cluster's own tokens have plain names.
-        provided = Signer(SECRET, CLUSTER).sign_unvalidated(replace(GRANT, name="auth0|5f7c8ec7"))
+        provided = Signer(SECRET, CLUSTER).sign_without_validating_grant(
+            replace(GRANT, name="auth0|5f7c8ec7")
+        )
         for given in (provided, f" {token()}\n"):
             sent = {"token": given}
             answer = await client.post(SIGN_IN_PATH, ssl=tls, data=sent, allow_redirects=False)
@@ -288,7 +290,7 @@ async def test_operator_certificate_can_be_revoked(listening):
     """This is for a stolen laptop. A token with the same name is not affected."""
     listening.book.revoke("anna", NOW_S, 5)
     assert (await listening.ask(as_="operator"))[0] == 200
-    listening.book.revoke(operator_revocation_name("anna"), int(time.time()), 5)
+    listening.book.revoke(operator_name_in_revocation_list("anna"), int(time.time()), 5)
     status, text = await listening.ask(as_="operator")
     assert (status, text) == (403, "The operator file for anna was revoked.\n")
 

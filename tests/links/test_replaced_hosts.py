@@ -7,12 +7,12 @@ import pytest
 from kvnode.replica.access import AccessRegistry
 from kvnode.rpc import links
 from kvnode.rpc.operations import Op
-from kvnode.security.contexts import NodeContexts
-from kvnode.services.access import AccessSync
+from kvnode.security.contexts import NodeTlsContexts
+from kvnode.services.access import AccessRegistrySync
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
-from kvnode.views.nodes import Address
-from kvnode.views.rejections import HOST_REPLACED_SUFFIX, NAME_IN_USE_SUFFIX
+from kvnode.views.nodes import NodeAddress
+from kvnode.views.rejections import HOST_REPLACED_REASON_SUFFIX, NAME_IN_USE_REASON_SUFFIX
 from tests.support.context import context_of
 from tests.support.peers import echo
 from tests.support.trusted import CLUSTER, authority, contexts
@@ -24,13 +24,15 @@ def at(name, host, age_s=0.0):
     """Return TLS contexts with a certificate for this host, issued ``age_s`` seconds ago."""
     now_s = time.time() - age_s
     own = authority().issue_credentials("node", CLUSTER, name, [host], now_s=now_s, days=1)
-    return NodeContexts(authority().certificate, own)
+    return NodeTlsContexts(authority().certificate, own)
 
 
 def replaced(peer, name):
     """Tell a node that another node has moved to the address NEW."""
-    news = AccessSync(context_of(transport=peer.transport, clock=SystemClock()), AccessRegistry())
-    news.set_address(name, Address(NEW, 1, 2, 3))
+    news = AccessRegistrySync(
+        context_of(transport=peer.transport, clock=SystemClock()), AccessRegistry()
+    )
+    news.set_node_address(name, NodeAddress(NEW, 1, 2, 3))
     return news
 
 
@@ -39,7 +41,7 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
     new_peer, monkeypatch, name
 ):
     """Node a1 dials a2. Node a3 waits to be dialled, which never happens at its old address."""
-    monkeypatch.setattr(links, "DIAL_BACK_WAIT_S", 0.01)
+    monkeypatch.setattr(links, "WAIT_FOR_PEER_TO_DIAL_S", 0.01)
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     news = replaced(a2, name)
     address = await a2.listen()
@@ -47,15 +49,15 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
     former.transport.dial_all()
     await former.until(lambda: bool(former.requests and former.refusals))
 
-    reason = f"{name} is at {NEW} {HOST_REPLACED_SUFFIX}"
+    reason = f"{name} is at {NEW} {HOST_REPLACED_REASON_SUFFIX}"
     assert former.refusals == [("a2", reason)]
     assert former.transport.handshake_failures == {"a2": (reason, "host_replaced")}
     (_, _, message), *_ = former.requests
     assert (message[0], message[3]) == (
         Op.ACCESS,
-        [list(one) for one in news._access_registry.page()],
+        [list(one) for one in news._access_registry.page_of_entries()],
     )
-    assert news.reconnecting_replaced_hosts == {name: OLD}
+    assert news.replaced_hosts_still_dialling == {name: OLD}
     # The rejection is not counted against the replacement.
     assert a2.transport.handshake_failures == {}
     assert not a2.transport.connected(NodeId(name))
@@ -98,7 +100,7 @@ async def test_duplicate_node_process_is_rejected_while_the_first_is_alive(new_p
     await a2.until(lambda: a2.transport.connected(NodeId("a1")))
     second.transport.dial_all()
     await second.until(lambda: bool(second.refusals))
-    assert second.refusals == [("a2", f"a1 {NAME_IN_USE_SUFFIX}")]
+    assert second.refusals == [("a2", f"a1 {NAME_IN_USE_REASON_SUFFIX}")]
     assert first.transport.connected(a2.name)
 
     await first.transport.close()

@@ -11,7 +11,7 @@ from docservice.http.server.messages import RequestRefused
 from docservice.http.server.parser import (
     HEADER_LINE_BYTES_MAX,
     HEADER_LINES_MAX,
-    TARGET_BYTES_MAX,
+    REQUEST_TARGET_BYTES_MAX,
     Parser,
     ParserConfig,
 )
@@ -133,7 +133,7 @@ def test_the_core_recognises_a_header_name_in_upper_case(name):
 @pytest.mark.parametrize("excess", [-1, 0, 1])
 def test_both_parsers_have_the_same_limits(excess):
     heads = [
-        b"GET /%b HTTP/1.1\r\nHost: a" % (b"a" * (TARGET_BYTES_MAX - 1 + excess)),
+        b"GET /%b HTTP/1.1\r\nHost: a" % (b"a" * (REQUEST_TARGET_BYTES_MAX - 1 + excess)),
         b"GET / HTTP/1.1\r\nHost: a\r\nA:" + b"a" * (HEADER_LINE_BYTES_MAX - 1 + excess),
         b"GET / HTTP/1.1\r\nHost: a" + b"\r\nA: a" * (HEADER_LINES_MAX - 1 + excess),
     ]

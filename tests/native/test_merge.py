@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.codec import HEADER_BYTES, encode
 from kvnode.native import core
-from kvnode.record import NEVER_MS, Create, Record, Tombstone
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
@@ -17,7 +17,7 @@ CREATED_MS = 1000
 ID = uuid7(CREATED_MS, bytes(range(10)))
 
 
-def created(content=b"text", expires_at_ms=NEVER_MS):
+def created(content=b"text", expires_at_ms=NEVER_EXPIRES_MS):
     return encode(ID, Record(Create(content, CREATED_MS, expires_at_ms, sha256(content).digest())))
 
 

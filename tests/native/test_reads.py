@@ -12,7 +12,7 @@ from docservice.http import bodies
 from docservice.session import InvalidToken, Session, SessionTokenCodec, deleted_entry, live_entry
 from kvnode.codec import encode
 from kvnode.native import core
-from kvnode.record import NEVER_MS, Create, Record, Tombstone
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import apply_tenant_mask, partition_of
 from tests.native.building import needs_core
@@ -43,7 +43,7 @@ def database():
 
 def read_live(database, document_id, now_ms=5, mask=0, session=None):
     session = session or Session()
-    wanted = document_id, session.added_rows, session.received_rows
+    wanted = document_id, session.packed_added_entries, session.packed_received_entries
     terms = Create, REGION, KEPT_MS, PARTITIONS
     return core.read_live(*terms, database, mask.to_bytes(16, "big"), now_ms, wanted)
 
@@ -77,7 +77,7 @@ def test_core_read_returns_the_same_document_and_session_as_python(
     in_token,
     mask,
 ):
-    expires_ms = NEVER_MS if ttl_ms is None else created_ms + ttl_ms
+    expires_ms = NEVER_EXPIRES_MS if ttl_ms is None else created_ms + ttl_ms
     now_ms, stored_id = created_ms + read_after_ms, apply_tenant_mask(document_id, mask)
     create = Create(b"text", created_ms, expires_ms, sha256(b"text").digest(), b"f" * 16)
     write(database, {record_key(stored_id): encode(stored_id, Record(create))})
@@ -91,16 +91,22 @@ def test_core_read_returns_the_same_document_and_session_as_python(
     if earlier:
         session.add_entry(document_id, {"same": same, "other": other, "deleted": deleted}[earlier])
     if in_token:
-        session = Session(session.rows)
+        session = Session(session.packed_entries)
     found = read_live(database, document_id, now_ms, mask, session)
     noted = core.note_shown(
-        REGION, KEPT_MS, document_id, create, session.added_rows, session.received_rows, now_ms
+        REGION,
+        KEPT_MS,
+        document_id,
+        create,
+        session.packed_added_entries,
+        session.packed_received_entries,
+        now_ms,
     )
     if earlier in ("other", "deleted"):
         assert (found, noted) == (None, None)
         return
     session.add_entry(document_id, entry_of(create, now_ms))
-    assert noted == session.added_rows
+    assert noted == session.packed_added_entries
     assert NATIVE_TOKENS.write(session) == TOKENS.write(session)
     is_expired = ttl_ms is not None and ttl_ms <= read_after_ms
     assert found == (None if is_expired else (partition_of(stored_id, PARTITIONS), create, noted))
@@ -120,11 +126,11 @@ def test_core_and_python_accept_the_same_session_tokens(ids, random):
     for document_id in ids:
         session.add_entry(document_id, deleted_entry(None, region=b"ab", now_ms=1, clock_skew_ms=1))
     token, native = TOKENS.write(session), NATIVE_TOKENS._native_codec
-    assert native.read(token) == session.rows
+    assert native.read(token) == session.packed_entries
     assert native.read(SessionTokenCodec(b"another secret").write(session)) is None
     for text in ("", token[:-4], changed([token.encode()], random).decode("latin-1")):
         try:
-            expected = TOKENS._decode_token(text).rows
+            expected = TOKENS._decode_token(text).packed_entries
         except InvalidToken:
             expected = None
         assert native.read(text) == expected
@@ -150,13 +156,13 @@ def test_core_and_python_encode_identical_json(content, created_ms, expires_ms, 
 def test_core_and_python_reject_the_same_unencodable_documents(content, created_ms):
     for encoder in (core.document_json, bodies.document_json):
         with pytest.raises(ValueError, match=r"(?i)utf-8|year"):
-            encoder(bytes(16), Create(content, created_ms, NEVER_MS, bytes(32)))
+            encoder(bytes(16), Create(content, created_ms, NEVER_EXPIRES_MS, bytes(32)))
 
 
 def test_core_and_python_agree_on_utf8_validity_for_boundary_byte_values():
     def json_of(encoder, content):
         try:
-            return encoder(bytes(16), Create(content, 1, NEVER_MS, bytes(32)))
+            return encoder(bytes(16), Create(content, 1, NEVER_EXPIRES_MS, bytes(32)))
         except ValueError:
             return None
 
@@ -170,7 +176,7 @@ def test_core_and_python_agree_on_utf8_validity_for_boundary_byte_values():
 @given(record=st.binary(max_size=200), at=st.integers(0, 5000))
 def test_native_read_returns_none_for_deleted_and_corrupt_records(database, record, at):
     document_id = sha256(record).digest()[:16]
-    create = Create(b"text", 1, NEVER_MS, sha256(b"text").digest())
+    create = Create(b"text", 1, NEVER_EXPIRES_MS, sha256(b"text").digest())
     intact = encode(document_id, Record(create))
     write(database, {record_key(document_id): intact})
     # The second read caches the record, and the third finds it there.
@@ -191,7 +197,7 @@ def test_record_cache_never_returns_an_overwritten_value(database):
 
     def replace():
         for number in range(1, 30):
-            create = Create(b"%d" % number, 1, NEVER_MS, sha256(b"").digest())
+            create = Create(b"%d" % number, 1, NEVER_EXPIRES_MS, sha256(b"").digest())
             record = encode(document_id, Record(create))
             write(database, others | {record_key(document_id): record})
             written[0] = number

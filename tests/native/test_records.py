@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvnode.codec import HEADER_BYTES
 from kvnode.native import core
-from kvnode.replica.hashtree import _add_leaves
+from kvnode.replica.hashtree import _xor_records_into_leaves
 from kvnode.storage.keys import MERKLE_LEAF_COUNT
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
@@ -20,7 +20,7 @@ pytestmark = needs_core
 @given(st.lists(st.binary(min_size=16 + HEADER_BYTES, max_size=16 + HEADER_BYTES), max_size=9))
 def test_core_and_python_compute_identical_merkle_leaves(rows):
     found = []
-    for add in (_add_leaves, core.add_leaves):
+    for add in (_xor_records_into_leaves, core.add_leaves):
         leaves, roots, changed = (
             array("Q", bytes(8 * MERKLE_LEAF_COUNT)),
             array("Q", bytes(8 * 16)),

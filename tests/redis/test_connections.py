@@ -204,7 +204,10 @@ async def test_draining_node_disconnects_clients_between_commands(served, wire):
     listener.shed_clients_while(lambda: True)
     served.http.let_pass(0)
     gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GET", "k"])
-    assert (listener.lingering_addresses(5), listener.requests_in_flight) == (["127.0.0.1"], 1)
+    assert (listener.clients_active_during_drain(5), listener.requests_in_flight) == (
+        ["127.0.0.1"],
+        1,
+    )
     served.http.let_pass(2)
     gate.set()
     assert await wire.rest() == OK + bulk("v")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from docservice.redis.parser import (
     ARGUMENTS_MAX,
-    INLINE_BYTES_MAX,
+    INLINE_COMMAND_BYTES_MAX,
     CommandTooLarge,
     Parser,
     ProtocolError,
@@ -37,7 +37,10 @@ def parsed(chunks, bytes_max=LIMIT, is_eager=lambda: True):
             except ProtocolError:
                 return [*results, "malformed"]
             if arguments is None:
-                assert parser.memory_bytes <= 2 * bytes_max + INLINE_BYTES_MAX + 64 * ARGUMENTS_MAX
+                assert (
+                    parser.memory_bytes
+                    <= 2 * bytes_max + INLINE_COMMAND_BYTES_MAX + 64 * ARGUMENTS_MAX
+                )
                 break
             results.append(arguments)
     return results
@@ -144,7 +147,7 @@ def test_parser_accepts_commands_up_to_the_size_limit_and_continues_after_a_larg
     data = command(*fits) + command(*over) + command(*many) + command(*many, b"") + b"PING\r\n"
     assert parsed([data]) == [fits, "too large", many, "too large", [b"PING"]]
     assert parsed([b"a " * (ARGUMENTS_MAX + 1) + b"\nPING\n"]) == ["too large", [b"PING"]]
-    line = b"a" * (INLINE_BYTES_MAX - 1)
+    line = b"a" * (INLINE_COMMAND_BYTES_MAX - 1)
     assert parsed([line, b"\n", line, b"a"]) == [[line], "malformed"]
 
 

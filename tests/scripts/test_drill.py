@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from cluster.backup.reading import open_backup
 from kvnode.topology.ids import format_document_id
-from kvnode.views.backup import Line
+from kvnode.views.backup import BackupLine
 from scripts.drill import differences
 from tests.support.backups import write_backup
 
@@ -14,9 +14,9 @@ def test_backup_comparison_reports_each_missing_changed_or_resurrected_document(
         format_document_id(bytes(14) + number.to_bytes(2, "big"))
         for number in range(0, 65536, 5000)
     ]
-    lines = [Line(one, f"text of {one}", 1) for one in ids]
+    lines = [BackupLine(one, f"text of {one}", 1) for one in ids]
     lines[0] = replace(lines[0], expires_at_ms=50)
-    deleted = Line(ids[1], deleted_at_ms=2, delete_at_ms=3)
+    deleted = BackupLine(ids[1], deleted_at_ms=2, delete_at_ms=3)
     expected = open_backup(write_backup(tmp_path / "expected", lines, [deleted]))
     equal = open_backup(write_backup(tmp_path / "equal", [*lines[:1], *lines[2:]]))
     assert list(differences(expected, equal, 10)) == []

@@ -2,7 +2,12 @@
 
 import pytest
 
-from cluster.sizing import COEFFICIENTS, Workload, cpu_cores_per_node, peer_bytes_sent_per_s
+from cluster.sizing import (
+    RESOURCE_COST_COEFFICIENTS,
+    Workload,
+    cpu_cores_per_node,
+    peer_bytes_sent_per_s,
+)
 from scripts.bench.growth import CREATES_PER_S, MIX
 from scripts.bench.results import lines_of
 from tests.simulate.growth import events, play, traffic
@@ -61,7 +66,7 @@ def test_capacity_model_coefficients_match_the_growth_measurements():
         "ship": (asking["a create, us"] - few["a create, us"]) / (asking["regions"] - 1),
     }
     for name, value in measured.items():
-        assert COEFFICIENTS[name] == pytest.approx(value, rel=0.02), name
+        assert RESOURCE_COST_COEFFICIENTS[name] == pytest.approx(value, rel=0.02), name
 
 
 def test_idle_work_per_node_does_not_grow_with_cluster_size():

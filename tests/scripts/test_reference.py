@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from kvnode.views.catalog import CATALOG
+from kvnode.views.catalog import FINDING_TYPES_BY_CODE
 from scripts.reference import PAGES, render
 from scripts.reference.troubleshooting import RULES
 
@@ -17,7 +17,10 @@ def test_generated_reference_page_is_up_to_date(page):
 
 def test_troubleshooting_explains_every_finding_and_alert():
     text = render(next(page for page in PAGES if page.name == "troubleshooting.md"))
-    names = [*CATALOG, *re.findall(r"alert: (\w+)", RULES.read_text(encoding="utf-8"))]
+    names = [
+        *FINDING_TYPES_BY_CODE,
+        *re.findall(r"alert: (\w+)", RULES.read_text(encoding="utf-8")),
+    ]
     assert [name for name in names if f"| `{name}` |" not in text] == []
     # The text for a finding whose template needs a value that the page has no example for.
     assert "newer release of stele" not in text

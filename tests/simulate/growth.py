@@ -17,8 +17,8 @@ from functools import partial
 from itertools import islice
 from random import Random
 
-from kvnode.storage.identity import ReplacementMarker
-from kvnode.storage.keys import REPLACEMENT_MARKER_KEY
+from kvnode.storage.identity import ReplacedDatabaseMarker
+from kvnode.storage.keys import REPLACED_DATABASE_MARKER_KEY
 from scripts.bench.growth import CREATES_PER_S, MIX
 from scripts.bench.results import Table, lines_of, write_to_docs
 from tests.simulation.checker.history import Kind
@@ -133,7 +133,7 @@ async def events(cluster):
     def is_rebuilt():
         node = cluster.nodes[last].node
         return node not in {None, lost} and not (
-            node.checkin.joining_partitions or node.background.ledger.fenced_partitions()
+            node.checkin.partitions_without_lease or node.background.ledger.fenced_partitions()
         )
 
     def documents(name):
@@ -142,8 +142,8 @@ async def events(cluster):
     cluster.pause(last)
     death_s = await seconds(cluster.noticed(last))
     cluster.kill(last)
-    replaced = ReplacementMarker(0, "its host was lost", "").encode()
-    cluster.replace_disk(last, cluster.nodes[last].empty | {REPLACEMENT_MARKER_KEY: replaced})
+    replaced = ReplacedDatabaseMarker(0, "its host was lost", "").encode()
+    cluster.replace_disk(last, cluster.nodes[last].empty | {REPLACED_DATABASE_MARKER_KEY: replaced})
     cluster.nodes[last].start()
     replaced_s = await seconds(cluster.until(is_rebuilt, WITHIN_S, "it is rebuilt"))
     taken = documents(last)

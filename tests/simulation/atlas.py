@@ -16,13 +16,13 @@ from math import inf
 from kvnode.codec import decode
 from kvnode.errors import CorruptRecord
 from kvnode.record import merge
-from kvnode.replica.cluster_state import is_gone
+from kvnode.replica.cluster_state import is_region_declared_gone
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.storage.keys import (
     document_id_of,
     hint_key,
-    name_in_key,
+    node_or_region_in_key,
     purge_state_key,
     record_key,
     region_state_key,
@@ -163,11 +163,11 @@ class Spoken:
 
     def heard(self, machine, key, value, changes):
         """Check a region state that a disk is about to store. Returns the violation, if any."""
-        region, word = name_in_key(key), int.from_bytes(value, "big")
+        region, word = node_or_region_in_key(key), int.from_bytes(value, "big")
         if word > self._latest.get(region, 0):
             self._latest[region] = word
             self._risen.setdefault(region, []).append((self._true_s(), word))
-            if is_gone(word):
+            if is_region_declared_gone(word):
                 self._atlas.go_away(self._rings.nodes_of(region))
         node = NodeId(machine)
         before = _word(self._disks[machine].values, region)
@@ -215,7 +215,7 @@ class Spoken:
         return {
             region: unaware
             for region, word in self._latest.items()
-            if is_gone(word) and (unaware := self._unaware(region, word))
+            if is_region_declared_gone(word) and (unaware := self._unaware(region, word))
         }
 
     def _unaware(self, region, word):
@@ -234,7 +234,7 @@ class Spoken:
         """Record that a region is back, once the nodes of all other regions know it."""
         others = [name for name in self._disks if self._region_of[name] != region]
         words = [heard.get(name, _word(self._disks[name].values, region)) for name in others]
-        if region in self._now_away() and not any(map(is_gone, words)):
+        if region in self._now_away() and not any(map(is_region_declared_gone, words)):
             closing = next(one for one in self._away if one[0] == region and one[2] == inf)
             self._away[self._away.index(closing)] = (*closing[:2], self._true_s())
 

@@ -9,7 +9,7 @@ Rules
 import asyncio
 from functools import partial
 
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.topology.layout import start_layout_change
 from tests.simulation.plan import Trouble
 
@@ -40,7 +40,9 @@ class Changes(Trouble):
 
     async def end(self):
         """Wait until the current layout change has finished on every member."""
-        steps = sum(layout.moves_left() > 0 for layout in self._cluster.rings.layouts.values())
+        steps = sum(
+            layout.replica_moves_left() > 0 for layout in self._cluster.rings.layouts.values()
+        )
         within_s = _STEP_S * (steps * self._cluster.settings.replication.copies + 1)
         await self._cluster.until(self._is_over, within_s, lambda: progress(self._cluster))
 
@@ -71,10 +73,10 @@ class Changes(Trouble):
         joining = [node for node in cluster.settings.node if node.id in add]
         try:
             layout = start_layout_change(
-                layouts.own_layout, add=joining, remove=remove, weights=weights
+                layouts.own_region_layout, add=joining, remove=remove, weights=weights
             )
-            layouts.begin(layout)
-        except (Refused, ValueError):
+            layouts.begin_layout_change(layout)
+        except (AdminRequestRefused, ValueError):
             return False
         cluster.note(f"owners in {region} change: +{add} -{remove} {weights}")
         self.begun.append(layout)
@@ -88,7 +90,7 @@ class Changes(Trouble):
             for machine in map(cluster.nodes.__getitem__, layout.ids):
                 if not machine.process.running or machine.documents is None:
                     return False
-                if machine.serving.layouts.versions != cluster.rings.versions:
+                if machine.serving.layouts.versions != cluster.rings.layout_versions:
                     return False
         return True
 
@@ -97,18 +99,18 @@ def progress(cluster):
     """Return each node's view of the progress of its region's layout change."""
     return [
         f"{machine.name}: {_of(machine.serving.layouts)}, "
-        f"moved {machine.serving.background.transfer.progress()}, "
-        f"holds back {machine.serving.background.transfer.pending_handover()}"
+        f"moved {machine.serving.background.transfer.moved_and_total_partition_counts()}, "
+        f"holds back {machine.serving.background.transfer.describe_pending_handover()}"
         for machine in cluster.alive()
         if machine.node is not None
     ]
 
 
 def _of(layouts):
-    own = layouts.own_layout
+    own = layouts.own_region_layout
     return (
-        f"{own.epoch} {own.phase.name}, waits for {layouts.blocking_members()}, "
-        f"unaware {layouts.outdated_nodes()}"
+        f"{own.epoch} {own.phase.name}, waits for {layouts.members_blocking_phase()}, "
+        f"unaware {layouts.remote_nodes_with_outdated_layout()}"
     )
 
 

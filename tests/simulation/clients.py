@@ -9,7 +9,7 @@ from functools import partial
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
-from docservice.documents import DEFAULT_TENANT, Created
+from docservice.documents import DEFAULT_TENANT, CreateSuccess
 from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions
@@ -84,7 +84,7 @@ class Clients:
 
     async def delete(self, via, document_id, *, write=1, erase=False, **how):
         def call(documents, options, *how):
-            nearest = ReadOptions(1, options.sloppy, options.each_region)
+            nearest = ReadOptions(1, options.sloppy, options.quorum_in_each_region)
             return documents.delete(document_id, Quorums(nearest, options), *how, erase=erase)
 
         return await self._request(call, Kind.DELETE, via, document_id, write, erases=erase, **how)
@@ -144,7 +144,7 @@ class Clients:
             if session is not None:
                 session.end(operation, seen)
             operation.answer = answer
-            if isinstance(answer, Created):
+            if isinstance(answer, CreateSuccess):
                 operation.document_id = answer.document_id
             self._on_success(operation)
             return answer

@@ -13,8 +13,8 @@ Rules
 import asyncio
 from math import inf
 
-from docservice.documents import Created, DocumentDeleted, Found
-from kvnode.record import NEVER_MS
+from docservice.documents import CreateSuccess, DocumentDeleted, FoundDocument
+from kvnode.record import NEVER_EXPIRES_MS
 from tests.simulation.checker.checks import Violation
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.invariants import BOUNDS
@@ -73,9 +73,9 @@ class ClockFaults(Trouble):
         deletes = [op for op in self._cluster.history if op.kind is Kind.DELETE]
         deleted_s = {op.document_id: op.invoked_s for op in reversed(deletes)}
         for op in self._cluster.history:
-            if isinstance(op.answer, Created) and op.ttl_s is not None:
+            if isinstance(op.answer, CreateSuccess) and op.ttl_s is not None:
                 due_ms = START_MS + 1000 * (op.invoked_s + op.ttl_s - BOUNDS.clock_error_s)
-                if op.answer.create.expires_at_ms < due_ms:
+                if op.answer.stored_document.expires_at_ms < due_ms:
                     self._violated("I32", "expires early", op)
             # A take that finds a document expired writes nothing, so it is judged like a read.
             only_read = op.kind is Kind.READ or (op.kind is Kind.TAKE and not op.won)
@@ -87,14 +87,14 @@ class ClockFaults(Trouble):
 
     def _is_misjudged(self, op):
         """Whether a wrong clock may have decided on the expiry of a request's document."""
-        if not isinstance(op.answer, Found | DocumentDeleted):
+        if not isinstance(op.answer, FoundDocument | DocumentDeleted):
             return False
-        create = op.answer.create
+        create = op.answer.stored_document
         is_wrong = any(
             name == op.via and from_s <= op.answered_s and op.invoked_s <= until_s
             for name, from_s, until_s in self._spans
         )
-        return is_wrong and create is not None and create.expires_at_ms != NEVER_MS
+        return is_wrong and create is not None and create.expires_at_ms != NEVER_EXPIRES_MS
 
     def _knew(self, op):
         """Whether the machine distrusted its clock for the whole time of a request."""

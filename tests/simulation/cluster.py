@@ -335,9 +335,9 @@ class SimCluster(Clients):
         """Whether a machine's check-in is still waiting for a peer to confirm its disk."""
         running = [other.name for other in self.alive() if other is not machine]
         checkin = machine.serving.checkin
-        return bool(checkin.peers_awaiting_checkin) or any(
+        return bool(checkin.peers_yet_to_confirm_our_disk) or any(
             owner in running
-            for part in checkin.joining_partitions
+            for part in checkin.partitions_without_lease
             for owner in self.rings.owners(part)
         )
 

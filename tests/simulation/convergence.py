@@ -203,7 +203,7 @@ def fenced(cluster):
     for machine in cluster.alive():
         if machine.documents is not None:
             fenced = machine.serving.background.ledger.fenced_partitions()
-            joining = len(machine.serving.checkin.joining_partitions)
+            joining = len(machine.serving.checkin.partitions_without_lease)
             if fenced or joining:
                 found.append(f"{machine.name}: {len(fenced)} untrusted, {joining} joining")
     return found
@@ -227,7 +227,7 @@ def unlevel(cluster):
     for partition in range(cluster.rings.partitions):
         seen = {}
         for owner in cluster.rings.owners(partition):
-            purged_up_to = replicas[owner].lifecycle.purge_state(partition).purged_up_to
+            purged_up_to = replicas[owner].lifecycle.purge_state(partition).purged_up_to_bucket
             root = replicas[owner].records.forest.root(partition, expiring, purged_up_to)
             seen[owner] = (purged_up_to, root)
         if len(set(seen.values())) > 1:

@@ -19,12 +19,12 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
 
-from kvnode.errors import KeyReused, StoreError
+from kvnode.errors import IdempotencyKeyReused, StoreError
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.services.layout.phases import PhaseProgress
 from kvnode.services.removal.purge import PurgeVoter
 from kvnode.topology.ids import partition_of
-from kvnode.topology.layout import Phase
+from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import (
     AntiEntropySettings,
     ClusterSettings,
@@ -158,7 +158,7 @@ async def race_for_a_key(cluster, crash):
 async def _refused(cluster, via, body):
     try:
         await cluster.create(via, body, key=_KEY, write=2)
-    except KeyReused:
+    except IdempotencyKeyReused:
         return
     raise AssertionError(f"{body!r} was created under a key that has another one")
 
@@ -268,11 +268,11 @@ async def _texts(cluster):
 
 
 async def _changes(cluster, crash, phase):
-    epoch = 1 + (phase or len(Phase))
+    epoch = 1 + (phase or len(RebalancePhase))
     layouts = [one.serving.layouts for one in cluster.nodes.values()]
     await cluster.until(
         lambda: any(
-            one.own_layout.epoch == epoch - 1
+            one.own_region_layout.epoch == epoch - 1
             and one._member_progress.get(one._node) is PhaseProgress.DONE
             for one in layouts
         ),
@@ -281,7 +281,7 @@ async def _changes(cluster, crash, phase):
     )
     await crash.during(
         cluster.until(
-            lambda: all(one.own_layout.epoch >= epoch for one in layouts),
+            lambda: all(one.own_region_layout.epoch >= epoch for one in layouts),
             _CHANGED_S,
             lambda: phases(cluster),
         )
@@ -343,8 +343,10 @@ OPERATIONS = {
     "purge": Operation(purge, _ending(), 97, ends=True),
     "rebuild of an empty disk": Operation(rebuild_of_an_empty_disk, _settings(), 131, ("a3",)),
     "rebuild of an old disk": Operation(rebuild_of_an_old_disk, _ending(), 199, ("a3",), ends=True),
-    "join, SWITCH": Operation(partial(join, phase=Phase.SWITCH), _spare(), 201, long=True),
-    "leave, RETIRE": Operation(partial(leave, phase=Phase.RETIRE), _settings(4), 201, long=True),
+    "join, SWITCH": Operation(partial(join, phase=RebalancePhase.SWITCH), _spare(), 201, long=True),
+    "leave, RETIRE": Operation(
+        partial(leave, phase=RebalancePhase.RETIRE), _settings(4), 201, long=True
+    ),
 }
 
 

@@ -3,8 +3,8 @@
 import errno
 from itertools import islice
 
-from kvnode.storage.identity import decode_replacement_marker
-from kvnode.storage.keys import IDENTITY_KEY, RECORD_PREFIX, REPLACEMENT_MARKER_KEY, hint_key
+from kvnode.storage.identity import decode_replaced_database_marker
+from kvnode.storage.keys import IDENTITY_KEY, RECORD_PREFIX, REPLACED_DATABASE_MARKER_KEY, hint_key
 from tests.support.memory import MemoryDisk
 from tests.support.torn import found_after_power_cut
 
@@ -45,9 +45,9 @@ class SimDisk(MemoryDisk):
         last = dict(islice(reversed(self.values.items()), _LOGGED))
         rows = {IDENTITY_KEY: self.values[IDENTITY_KEY]} | last
         found = found_after_power_cut(rows, under_way, chance, begun=begun)
-        if REPLACEMENT_MARKER_KEY in found:
+        if REPLACED_DATABASE_MARKER_KEY in found:
             self.replace(found)
-            return decode_replacement_marker(found[REPLACEMENT_MARKER_KEY]).reason
+            return decode_replaced_database_marker(found[REPLACED_DATABASE_MARKER_KEY]).reason
         if found != rows:
             self.on_commit(self, under_way)
             super().apply(under_way)
@@ -81,12 +81,12 @@ class SimSpace:
 
     def __init__(self):
         self.free_bytes = _FREE_BYTES
-        self.low = False
+        self.is_low_on_space = False
         #: The device and path of the files, as the file system reports them.
         self.where = b""
 
-    def file_identity(self):
+    def copy_detection_id(self):
         return self.where
 
-    def check(self):
+    def refresh_free_space(self):
         """Do nothing, because the test sets the free space."""

@@ -470,7 +470,9 @@ def large_history(seed, regions, nodes):
         await changed(cluster)
         await level(cluster)
         for one in created:
-            assert (await cluster.read(f"{away}1", one.document_id, read=3)).create is not None
+            assert (
+                await cluster.read(f"{away}1", one.document_id, read=3)
+            ).stored_document is not None
 
     settings = settings_of(
         nodes,

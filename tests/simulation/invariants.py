@@ -34,7 +34,7 @@ from math import inf
 
 import msgspec
 
-from kvnode.record import NEVER_MS, merge
+from kvnode.record import NEVER_EXPIRES_MS, merge
 from kvnode.replica.cluster_state import decode_incarnations
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -43,6 +43,7 @@ from kvnode.storage.keys import (
     document_id_of,
     hint_key,
     hint_target_of,
+    idempotency_vote_key,
     layout_key,
     own_incarnation_key,
     peer_incarnation_key,
@@ -50,7 +51,6 @@ from kvnode.storage.keys import (
     purge_state_key,
     quarantine_key,
     record_key,
-    vote_key,
 )
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.layout import decode_layout
@@ -181,9 +181,11 @@ class DiskWatch:
                 case b"k" if value is not None:
                     layout = decode_layout(value)
                     if layout.sort_key() > self._rings.layouts[layout.region].sort_key():
-                        self._rings.adopt(layout)
+                        self._rings.install_layout(layout)
                         self.layouts.append((self._true_s(), layout))
-                case b"v" if before not in (None, value) and key == vote_key(document_id_of(key)):
+                case b"v" if before not in (None, value) and key == idempotency_vote_key(
+                    document_id_of(key)
+                ):
                     self._vote_changed(disk, document_id_of(key))
 
     def _vote_changed(self, disk, document_id):
@@ -275,7 +277,7 @@ class DiskWatch:
             if appended_at_ms >= told_ms or record is None or document_id in self.atlas.lost:
                 continue
             partition = partition_of(document_id, self._rings.partitions)
-            owners = self._rings.by_region[region].readers(partition)
+            owners = self._rings.by_region[region].replicas_serving_reads(partition)
             missing = [owner for owner in owners if not self._has_all(owner, document_id, record)]
             if not self._purged_before(document_id, appended_at_ms):
                 # A document from a region declared gone may be purged before the log says so, and
@@ -346,7 +348,9 @@ class DiskWatch:
         encoded = disk.values.get(purge_state_key(partition))
         if not any(partition in layout.partitions_gained_by(owner) for _, layout in self.layouts):
             return False
-        if owner in self._rings.by_region[self._rings.region_of[owner]].filling_replicas(partition):
+        if owner in self._rings.by_region[self._rings.region_of[owner]].replicas_still_copying(
+            partition
+        ):
             return True
         fenced = encoded is not None and decode_purge_state(encoded).fenced
         return fenced or (held is not None and self.is_purged(disk, document_id, held))
@@ -357,7 +361,10 @@ class DiskWatch:
         bucket = record.tombstone.purge_at_ms // self._bucket_ms
         disks = [self._disks[owner] for owner in self._rings.owners_in_region(region, partition)]
         purges = [disk.values.get(purge_state_key(partition)) for disk in disks]
-        return all(state and decode_purge_state(state).promised_up_to > bucket for state in purges)
+        return all(
+            state and decode_purge_state(state).purge_agreed_up_to_bucket > bucket
+            for state in purges
+        )
 
     def is_purged(self, disk, document_id, record):
         """Whether a tombstone is older than the purge mark on a disk."""
@@ -368,7 +375,7 @@ class DiskWatch:
             return False
         return (
             record.tombstone.purge_at_ms // self._bucket_ms
-            < decode_purge_state(encoded).purged_up_to
+            < decode_purge_state(encoded).purged_up_to_bucket
         )
 
     def _purged_before(self, document_id, at_ms):
@@ -395,7 +402,9 @@ class DiskWatch:
         what = f"{disk.name} dropped its hint {describe(old)}"
         partition = partition_of(document_id, self._rings.partitions)
         ring = self._rings.by_region[self._rings.region_of[NodeId(disk.name)]]
-        if target not in self._owners(document_id) or target in ring.filling_replicas(partition):
+        if target not in self._owners(document_id) or target in ring.replicas_still_copying(
+            partition
+        ):
             # An owner that is being filled gets the record from the others, and the holder may not
             # know yet that it is becoming an owner.
             if old is not None and not self._is_with_an_owner(document_id, old):
@@ -428,7 +437,7 @@ class DiskWatch:
                 return
             what = f"{what}, but {target} has {describe(stored)}"
             self._violated("I15", what, document_id)
-        if disk.name not in ring.voters(partition):
+        if disk.name not in ring.replicas_counted_in_quorum(partition):
             # The node that gains the partition is yet to hear of it, or is given everything.
             return
         debt = pending_repair_key(target, partition)
@@ -457,7 +466,7 @@ class DiskWatch:
         if record is not None and record.create is not None:
             self.contents[record.create.content] = document_id
             self.ids_of.setdefault(record.create.content, {})[document_id] = None
-            if record.create.expires_at_ms != NEVER_MS:
+            if record.create.expires_at_ms != NEVER_EXPIRES_MS:
                 self.expires_ms[document_id] = record.create.expires_at_ms
         if record is not None and record.tombstone is not None:
             self.deleted[document_id] = None
@@ -504,7 +513,7 @@ class DiskWatch:
         near = {
             name: disk
             for name, disk in self._disks.items()
-            if (operation.options.each_region and self.bounds.region_of[name] not in away)
+            if (operation.options.quorum_in_each_region and self.bounds.region_of[name] not in away)
             or self.bounds.together(name, operation.via)
         }
         replicas = [
@@ -563,7 +572,9 @@ class DiskWatch:
                 one for at_s, one in self.layouts if one.region == region and at_s < end_s
             ]
             before = sum(one.region == region and at_s <= start_s for at_s, one in self.layouts)
-            readers = [one.ring().readers(partition) for one in known[max(0, before - 1) :]]
+            readers = [
+                one.ring().replicas_serving_reads(partition) for one in known[max(0, before - 1) :]
+            ]
             found += [name for name in readers[0] if all(name in one for one in readers)]
         return found
 

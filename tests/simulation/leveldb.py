@@ -27,12 +27,12 @@ from pathlib import Path
 from random import Random
 from unittest.mock import patch
 
-from kvnode.__main__ import _open_engine
+from kvnode.__main__ import _open_storage_engine
 from kvnode.errors import DatabaseCorrupt
 from kvnode.native import leveldb
 from kvnode.storage.database import create_database, open_database
-from kvnode.storage.identity import decode_identity, decode_replacement_marker
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
+from kvnode.storage.identity import decode_identity, decode_replaced_database_marker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.recovery.replacement import mark_corrupt
 from tests.simulation import cluster
 from tests.simulation.disk import SimDisk
@@ -81,7 +81,7 @@ class LevelDBDisk(SimDisk):
         self._engine, self._synced = engine, None
         found = rows_in(engine._database)
         found.pop(PADDING_KEY, None)
-        if self.is_damaged and REPLACEMENT_MARKER_KEY not in found:
+        if self.is_damaged and REPLACED_DATABASE_MARKER_KEY not in found:
             # The node is about to notice.
             return
         if found != self.values:
@@ -153,8 +153,8 @@ class LevelDBDisk(SimDisk):
             return None
         before = self.values
         super().replace(found)
-        if REPLACEMENT_MARKER_KEY in found:
-            return decode_replacement_marker(found[REPLACEMENT_MARKER_KEY]).reason
+        if REPLACED_DATABASE_MARKER_KEY in found:
+            return decode_replaced_database_marker(found[REPLACED_DATABASE_MARKER_KEY]).reason
         return f"the next start finds {_changes(before, found)}"
 
     def _torn(self, under_way, chance, *, begun):
@@ -242,7 +242,7 @@ class LevelDBMachine(NodeMachine):
         with patch.multiple(
             "kvnode.__main__", record_fatal_signals=lambda _: None, SystemClock=lambda: self.clock
         ):
-            engine = _open_engine(
+            engine = _open_storage_engine(
                 disk.directory, decode_identity(self._identity), self.settings.storage, disk, log
             )
         engine._on_failure = self._engine_failed

@@ -25,8 +25,8 @@ from kvnode.codec import decode
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, Subject, subject_uri
-from kvnode.storage.identity import Identity, ReplacementMarker
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY, record_key
+from kvnode.storage.identity import Identity, ReplacedDatabaseMarker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, record_key
 from kvnode.topology.ids import NodeId
 from tests.simulation.disk import SimDisk, SimSpace
 from tests.simulation.ports import SimClock, SimEntropy
@@ -284,8 +284,8 @@ class NodeMachine(Machine):
     def _start_anew(self, reason):
         """Move a corrupt database aside and start again, as ``kvnode.__main__`` does."""
         self.put_aside.append(reason)
-        replaced = ReplacementMarker(0, reason, "damaged")
-        self.mounted.replace(self.empty | {REPLACEMENT_MARKER_KEY: replaced.encode()})
+        replaced = ReplacedDatabaseMarker(0, reason, "damaged")
+        self.mounted.replace(self.empty | {REPLACED_DATABASE_MARKER_KEY: replaced.encode()})
         self.start()
 
     def _engine_failed(self, _):

@@ -48,7 +48,7 @@ class SimClock:
         """Seconds since an arbitrary moment that is the same for one machine only."""
         return self._monotonic_start_s + self._true_s() * self._rate
 
-    def elapsed_s(self):
+    def monotonic_with_suspend_s(self):
         """Like ``monotonic_s``, but it keeps counting while the machine is suspended."""
         return self.monotonic_s() + self._slept_s
 

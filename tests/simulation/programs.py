@@ -21,10 +21,10 @@ import pytest
 from docservice.client import AsyncClient, How, NewDocument, SteleError, errors, wire
 from docservice.client.model import CreatedDocument, Document
 from docservice.client.transport import HttpTransport
-from docservice.documents import Created, DocumentDeleted, DocumentNotFound, Found
-from kvnode.errors import KeyDeleted, KeyReused, Unavailable, WriteTimeout
-from kvnode.record import NEVER_MS, Create, Record
-from kvnode.store import Fetched, ReadOptions, Stored, WriteOptions
+from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, Unavailable, WriteTimeout
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record
+from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId, creation_time_ms, format_document_id
 from tests.simulation.checker.checks import Violation
 from tests.simulation.checker.history import Kind, Operation
@@ -230,20 +230,22 @@ def _answer(operation, result):
         return _refusal(operation, result)
     if isinstance(result, Document):
         record = Record(_create_of(result, result.content))
-        return Found(record.create, Fetched(record, required, required, 3))
+        return FoundDocument(record.create, ReadResult(record, required, required, 3))
     if isinstance(result, CreatedDocument):
         create = _create_of(result, operation.content or "")
-        stored = Stored(Record(create), required, required, 3, hints)
-        return Created(DocumentId(UUID(result.id).bytes), create, stored, result.replayed)
+        stored = WriteResult(Record(create), required, required, 3, hints)
+        return CreateSuccess(DocumentId(UUID(result.id).bytes), create, stored, result.replayed)
     # The client does not show that no tombstone is stored for an id from the far future.
     is_made_up = creation_time_ms(operation.document_id) > START_MS + _FAR_FUTURE_MS
-    return Stored(Record(), 0 if is_made_up else required, required, 3, 0 if is_made_up else hints)
+    return WriteResult(
+        Record(), 0 if is_made_up else required, required, 3, 0 if is_made_up else hints
+    )
 
 
 def _create_of(document, content):
     checksum = hashlib.sha256(content.encode()).digest()
     assert document.checksum == checksum.hex()
-    expires_at_ms = NEVER_MS if document.delete_at is None else _ms(document.delete_at)
+    expires_at_ms = NEVER_EXPIRES_MS if document.delete_at is None else _ms(document.delete_at)
     return Create(content.encode(), _ms(document.created_at), expires_at_ms, checksum)
 
 
@@ -259,7 +261,7 @@ def _refusal(operation, error):
         gone = DocumentDeleted(**acks)
         return gone if operation.kind is Kind.READ else KeyDeleted(str(error))
     if isinstance(error, errors.KeyReused):
-        return KeyReused(str(error))
+        return IdempotencyKeyReused(str(error))
     assert error.is_transient, f"{operation}: {error!r}"
     kind = Unavailable if error.outcome == "not_applied" else WriteTimeout
     return kind(str(error), **acks)

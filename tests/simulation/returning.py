@@ -19,12 +19,12 @@ import asyncio
 import msgspec
 
 from docservice.creation import NewDocument
-from docservice.documents import Created
+from docservice.documents import CreateSuccess
 from docservice.session import Session
 from kvnode.errors import CannotStart
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.store import WriteOptions
-from kvnode.views.nodes import Address
+from kvnode.views.nodes import NodeAddress
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.clients import TIMEOUT_S
 from tests.simulation.machine import NodeMachine
@@ -90,14 +90,14 @@ class FormerHost(NodeMachine):
         await asyncio.wait([task, self.gone], return_when=asyncio.FIRST_COMPLETED)
         operation.answered_s = self._cluster.now_s()
         (created,) = task.result() if task.done() else (None,)
-        return created.document_id if isinstance(created, Created) else None
+        return created.document_id if isinstance(created, CreateSuccess) else None
 
 
 def tell_replaced(cluster, name, via):
     """Announce the address of node ``name`` through node ``via``, as ``stele replace`` does."""
     own = cluster.nodes[name].own
-    at = Address(own.host, own.http_port, own.rpc_port, own.ops_port)
-    cluster.nodes[via].serving.access_sync.set_address(name, at)
+    at = NodeAddress(own.host, own.http_port, own.rpc_port, own.ops_port)
+    cluster.nodes[via].serving.access_sync.set_node_address(name, at)
 
 
 class Returns(Trouble):

@@ -5,10 +5,10 @@ If a count is zero over many seeds, the checks of that path no longer check anyt
 
 from collections import Counter
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, Found
-from kvnode.errors import KeyDeleted, KeyReused, ReadTimeout, Unavailable, WriteTimeout
+from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, ReadTimeout, Unavailable, WriteTimeout
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.topology.layout import Phase
+from kvnode.topology.layout import RebalancePhase
 from tests.simulation.checker.history import Kind, NoAnswer
 
 _ERRORS = (
@@ -16,7 +16,7 @@ _ERRORS = (
     WriteTimeout,
     ReadTimeout,
     Unavailable,
-    KeyReused,
+    IdempotencyKeyReused,
     KeyDeleted,
     DocumentNotFound,
     DocumentDeleted,
@@ -76,7 +76,7 @@ def met_in_history(cluster):
         met["hint over the cap"] += replica.hints.dropped_counts["overflow"]
         met["read repaired"] += coordinator.counts.read_repairs
         met["read hedged"] += coordinator.counts.hedged_reads
-        met["key replayed"] += coordinator.counts.key_replays
+        met["key replayed"] += coordinator.counts.idempotency_key_replays
         met["bodies in conflict"] += replica.conflicts.detected_count
     return met
 
@@ -96,7 +96,7 @@ def met_with_tokens(cluster):
         isinstance(op.answer, DocumentDeleted) and op.answer.required is None for op in of_sessions
     )
     met["session read again"] = sum(
-        isinstance(op.answer, Found) and op.document_id in _known(op) for op in of_sessions
+        isinstance(op.answer, FoundDocument) and op.document_id in _known(op) for op in of_sessions
     )
     met["session answered from another region"] = sum(
         machine.serving.other_regions.found_count for machine in cluster.nodes.values()
@@ -133,7 +133,7 @@ def met_in_regions(cluster):
     """Count the paths of ``met_in_lifetimes``, and those that need several regions."""
     met = met_in_lifetimes(cluster)
     met.update(_faults(cluster, _APART))
-    everywhere = [op for op in cluster.history if op.options.each_region]
+    everywhere = [op for op in cluster.history if op.options.quorum_in_each_region]
     met["acknowledged in each region"] = sum(op.acknowledged for op in everywhere)
     met["refused for a region"] = sum("region" in str(op.answer) for op in everywhere if op.refused)
     met.update(met_with_words(cluster))
@@ -190,7 +190,7 @@ def met_in_layouts(cluster):
 def met_in_changes(cluster):
     """Count the rare paths that need a layout change."""
     met = Counter()
-    for phase in Phase:
+    for phase in RebalancePhase:
         met[f"acknowledged in {phase.name}"] = met[f"crash in {phase.name}"] = 0
         met[f"elected in {phase.name}"] = 0
     for op in cluster.history:
@@ -209,21 +209,21 @@ def met_in_changes(cluster):
     changes = [layout for _, layout in cluster.watch.layouts]
     met["change ended"] = sum(layout.is_stable for layout in changes)
     met["node left"] = sum(
-        layout.phase is Phase.RETIRE and bool(layout.leaving) for layout in changes
+        layout.phase is RebalancePhase.RETIRE and bool(layout.leaving) for layout in changes
     )
     met["node joined"] = sum(
-        layout.phase is Phase.RETIRE and bool(layout.joining) for layout in changes
+        layout.phase is RebalancePhase.RETIRE and bool(layout.joining) for layout in changes
     )
     return met
 
 
 def _phase_at(cluster, at_s):
     """Return the phase, at a given time, of the first region whose layout is changing."""
-    newest = {layout.region: Phase.STABLE for _, layout in cluster.watch.layouts}
+    newest = {layout.region: RebalancePhase.STABLE for _, layout in cluster.watch.layouts}
     newest |= {
         layout.region: layout.phase for since_s, layout in cluster.watch.layouts if since_s <= at_s
     }
-    return max(newest.values(), default=Phase.STABLE)
+    return max(newest.values(), default=RebalancePhase.STABLE)
 
 
 def _known(operation):

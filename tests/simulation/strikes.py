@@ -13,8 +13,8 @@ import asyncio
 import contextlib
 from functools import partial
 
-from kvnode.errors import Refused
-from kvnode.replica.cluster_state import is_gone
+from kvnode.errors import AdminRequestRefused
+from kvnode.replica.cluster_state import is_region_declared_gone
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key, region_state_key
 from tests.simulation.clients import PATIENCE_S, TIMEOUT_S
 from tests.simulation.convergence import fenced
@@ -130,11 +130,11 @@ class Strikes(Trouble):
         space = self._cluster.nodes[name].space
         if self._happens:
             self._cluster.note(f"the disk of {name} fills up")
-            space.low = True
+            space.is_low_on_space = True
         await asyncio.sleep(self._chance.uniform(*_FULL_S))
         if not self._happens:
             return
-        space.low = False
+        space.is_low_on_space = False
         self._cluster.note(f"the disk of {name} has room")
 
     async def _swap(self, name):
@@ -167,8 +167,11 @@ class Strikes(Trouble):
                 one.process.running and one.documents is not None
                 for one in self._cluster.nodes.values()
             )
-            and not machine.serving.checkin.peers_awaiting_checkin
-            and all(machine.serving.transport.connected(peer) for peer in machine.serving.peers)
+            and not machine.serving.checkin.peers_yet_to_confirm_our_disk
+            and all(
+                machine.serving.transport.connected(peer)
+                for peer in machine.serving.peers_in_region
+            )
             and not fenced(self._cluster)
         )
 
@@ -315,12 +318,12 @@ class Words(Strikes):
         """Whether some disk has stored the region's new state. If not, send it to a random node."""
         nodes, key = self._cluster.nodes, region_state_key(region)
         rows = [machine.disk.values.get(key, b"") for machine in nodes.values()]
-        if is_gone(max(int.from_bytes(row, "big") for row in rows)) == gone:
+        if is_region_declared_gone(max(int.from_bytes(row, "big") for row in rows)) == gone:
             return True
         via = self._chance.choice(list(nodes))
         if nodes[via].process.running and nodes[via].documents is not None:
             # The node belongs to that region itself.
-            with contextlib.suppress(Refused):
+            with contextlib.suppress(AdminRequestRefused):
                 say(self._cluster, via, region, gone=gone)
         return False
 
@@ -330,7 +333,7 @@ def say(cluster, via, region, *, gone):
     machine = cluster.nodes[via]
     # Run it in the node's process, so that a power cut ends it.
     machine.process.context.copy().run(
-        partial(machine.serving.region_links.declare, region, gone=gone)
+        partial(machine.serving.region_links.declare_region_gone_or_active, region, gone=gone)
     )
     cluster.note(f"{via} is told that region {region} is {'gone' if gone else 'back'}")
     if gone:

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.errors import Unavailable
 from kvnode.node import Node
-from kvnode.views.nodes import Address, Quota
+from kvnode.views.nodes import NodeAddress, Quota
 from tests.simulation.cluster import DOCS
 from tests.simulation.machine import Machine
 from tests.simulation.run import simulated
@@ -27,7 +27,7 @@ def encrypted(monkeypatch):
 def revoke(cluster, via, name):
     """Revoke all tokens of a name. Returns the time with which one of them was issued."""
     node = cluster.nodes[via].serving
-    issued_s = node.access.next_issue_time_s(name, node.clock.wall_ms() // 1000)
+    issued_s = node.access.next_token_issue_time_s(name, node.clock.wall_ms() // 1000)
     assert not node.access.is_revoked(name, issued_s)
     node.access_sync.revoke(name)
     return issued_s
@@ -142,9 +142,9 @@ async def test_isolated_node_starts_serving_even_though_it_cannot_sync_revocatio
 @simulated(seeds=2)
 async def test_moved_node_is_dialled_at_its_new_address(cluster):
     """Nodes that were down during the move, or that start later, use the new address too."""
-    moved = Address("a3", 1, 9001, 3)
+    moved = NodeAddress("a3", 1, 9001, 3)
     cluster.kill("a2", "a3")
-    cluster.nodes["a1"].serving.access_sync.set_address("a3", moved)
+    cluster.nodes["a1"].serving.access_sync.set_node_address("a3", moved)
     # The new host is a machine that listens on another port.
     machine = cluster.nodes["a3"]
     machine.own = msgspec.structs.replace(machine.own, rpc_port=moved.rpc_port)
@@ -159,7 +159,7 @@ async def test_moved_node_is_dialled_at_its_new_address(cluster):
 @simulated()
 async def test_address_of_a_node_outside_the_layout_is_not_dialled(cluster):
     """The node's address is known before its region is, and dialling requires both."""
-    cluster.nodes["a1"].serving.access_sync.set_address("a9", Address("a9", 1, 2, 3))
+    cluster.nodes["a1"].serving.access_sync.set_node_address("a9", NodeAddress("a9", 1, 2, 3))
     await cluster.until(
         lambda: all("a9" in book.addresses for book in books(cluster).values()),
         SOON_S,

@@ -5,7 +5,7 @@ from random import Random
 
 import msgspec
 
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.storage.keys import record_key
 from kvnode.topology.settings import (
     AntiEntropySettings,
@@ -137,7 +137,7 @@ def begins(cluster, leaving):
     """
     try:
         begin(cluster, remove=(leaving,))
-    except Refused:
+    except AdminRequestRefused:
         return False
     return True
 

@@ -15,7 +15,7 @@ from cluster.backup.comparing import Comparison
 from cluster.backup.manifest import write_manifest
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
-from cluster.backup.storage import BackupError, Directory
+from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import take_backup
 from kvnode.admin.reports import report_backup_info
 from kvnode.codec import decode, encode
@@ -61,7 +61,7 @@ class SimNodes:
         await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
         if machine.process.dead or machine.documents is None:
             raise NodeFailed("it does not listen")
-        asked = machine.serving.background.backup_reader.query(question)
+        asked = machine.serving.background.backup_reader.handle_decoded_request(question)
         task = self._cluster.loop.spawn(machine.process, asked)
         await asyncio.wait(
             [task, machine.gone], timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED
@@ -82,7 +82,7 @@ async def backed_up(cluster, directory):
 
 def states(directory):
     """The newest state of each document in a backup."""
-    found = list(open_backup(directory).newest_lines())
+    found = list(open_backup(directory).newest_records())
     assert len({line.id for line in found}) == len(found)
     assert not any(fault for _, fault in open_backup(directory).verify_files())
     return {line.id: line for line in found}
@@ -141,8 +141,8 @@ def missing(cluster, found, before_s):
 def small_pages(monkeypatch):
     """Shrink the limits so that a few dozen documents fill many pages and groups."""
     monkeypatch.setattr(taking, "_PARTITION_GROUPS_MIN", 8)
-    monkeypatch.setattr(taking, "TREES_PER_REQUEST_MAX", 3)
-    monkeypatch.setattr(writing, "LAYERS_MAX", 2)
+    monkeypatch.setattr(taking, "MERKLE_TREES_PER_REQUEST_MAX", 3)
+    monkeypatch.setattr(writing, "UNMERGED_LAYERS_MAX", 2)
     monkeypatch.setattr(comparing, "_RANGES_PER_REQUEST_MAX", 3)
     monkeypatch.setattr(comparing, "IDS_PER_REQUEST_MAX", 4)
     monkeypatch.setattr(reading, "PAGE_RECORDS", 5)
@@ -176,7 +176,7 @@ async def test_backup_contains_every_write_acknowledged_before_it_started(cluste
         cluster.kill(chance.choice(["a2", "a3", "a4", "a5"]))
         taken = await taking_it
         assert missing(cluster, states(Path(place)), before_s) == []
-        assert taken.layer.doubtful == []
+        assert taken.new_layer.doubtful == []
         await asyncio.gather(*clients)
         before_s = loop.time()
         await backed_up(cluster, Path(place))
@@ -203,7 +203,7 @@ async def test_incremental_backups_together_equal_the_cluster_state(cluster):
         assert [line for line in others if line.deleted_at_ms is None] == []
         alive = [line for line in disks.values() if line.deleted_at_ms is None]
         assert taken.manifest.documents == len(alive) > 0
-        assert (await backed_up(cluster, directory)).line_count == 0
+        assert (await backed_up(cluster, directory)).written_record_count == 0
 
 
 @simulated(settings_of(5), seeds=2)
@@ -218,7 +218,7 @@ async def test_backup_includes_documents_stored_only_as_hints(cluster):
         taken = await backed_up(cluster, Path(place))
         found = states(Path(place))
     assert format_document_id(created.document_id) in found, "only a fallback node has it"
-    assert taken.layer.doubtful != []
+    assert taken.new_layer.doubtful != []
 
 
 @simulated(TWO, seeds=2)
@@ -235,13 +235,13 @@ async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster)
         ids = [format_document_id(one.document_id) for one in (*young, old)]
         assert [found[one].content for one in ids] == ["a1", "b1", "known to all"]
         assert found[ids[-1]].deleted_at_ms is not None
-        assert (taken.layer.doubtful, taken.layer.unread) == ([], {})
+        assert (taken.new_layer.doubtful, taken.new_layer.unread) == ([], {})
         # The backup keeps what only region b had, even after that region is lost.
         cluster.kill("b1", "b2", "b3")
         for _ in range(2):
             taken = await backed_up(cluster, Path(place))
             assert states(Path(place)) == found
-            assert taken.layer.doubtful == list(range(16))
+            assert taken.new_layer.doubtful == list(range(16))
 
 
 @simulated()
@@ -256,7 +256,7 @@ async def test_manifest_of_an_interrupted_backup_lists_the_partitions_read_witho
         if lines:
             raise asyncio.CancelledError
 
-    with TemporaryDirectory() as place, patch.object(writing, "PART_TARGET_BYTES", 1):
+    with TemporaryDirectory() as place, patch.object(writing, "DATA_FILE_TARGET_BYTES", 1):
         with pytest.raises(asyncio.CancelledError):
             await take_backup(
                 SimNodes(cluster), Path(place), cluster.nodes["a1"].clock.wall_ms, report=break_off
@@ -281,13 +281,13 @@ async def test_backup_is_complete_during_a_layout_change(cluster):
     await changed(cluster)
 
 
-@pytest.mark.parametrize("part_bytes", [1, writing.PART_TARGET_BYTES])
+@pytest.mark.parametrize("part_bytes", [1, writing.DATA_FILE_TARGET_BYTES])
 @simulated()
 async def test_interrupted_backup_resumes_with_the_unread_partitions(
     cluster, monkeypatch, part_bytes
 ):
     """Until it resumes, the backup reports what it lacks, and its earlier data stays valid."""
-    monkeypatch.setattr(writing, "PART_TARGET_BYTES", part_bytes)
+    monkeypatch.setattr(writing, "DATA_FILE_TARGET_BYTES", part_bytes)
     chance = cluster.loop.stream("clients")
     wall_ms = cluster.nodes["a1"].clock.wall_ms
 
@@ -308,8 +308,8 @@ async def test_interrupted_backup_resumes_with_the_unread_partitions(
             assert (found.complete_to_ms > 0) is (number > 0)
             before_s = cluster.loop.time()
             taken = await backed_up(cluster, directory)
-            assert 0 < taken.line_count <= len(cluster.history) - written
-            assert taken.layer.is_complete
+            assert 0 < taken.written_record_count <= len(cluster.history) - written
+            assert taken.new_layer.is_complete
             assert missing(cluster, states(directory), before_s) == []
         assert states(directory) == on_disks(cluster)
 
@@ -337,7 +337,7 @@ async def test_backup_rejects_a_directory_that_is_locked_or_contains_unrelated_f
         # A second run waits for the first, and finds nothing new.
         manifest = (await backed_up(cluster, directory)).manifest
         assert first.done()
-        write_manifest(Directory(directory), replace(manifest, cluster_id="another"))
+        write_manifest(DirectoryStorage(directory), replace(manifest, cluster_id="another"))
         with pytest.raises(BackupError, match="has a backup of cluster another"):
             await backed_up(cluster, directory)
 

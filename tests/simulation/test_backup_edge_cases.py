@@ -45,7 +45,7 @@ async def test_backup_works_on_a_network_share(cluster, monkeypatch):
         for number in range(2):
             await cluster.create("a1", str(number), write=3)
             taken = await backed_up(cluster, Path(place))
-            (Path(place) / taken.layer.parts[0].data.name).parent.joinpath("@eaDir").mkdir()
+            (Path(place) / taken.new_layer.parts[0].data.name).parent.joinpath("@eaDir").mkdir()
         assert len(states(Path(place))) == 2
     assert locked
     assert all(locked)
@@ -92,7 +92,7 @@ def test_comparing_a_backup_with_a_different_cluster_is_rejected():
             nodes = SimNodes(cluster)
             nodes.errors_by_node = {"a9": "it is down"}
             taken = await taking.take_backup(nodes, Path(place), cluster.nodes["a1"].clock.wall_ms)
-            assert taken.layer.unread == nodes.errors_by_node
+            assert taken.new_layer.unread == nodes.errors_by_node
             cluster.kill("a2", "a3")
             found = await compare_with_cluster(SimNodes(cluster), open_backup(Path(place)))
             assert found.doubtful == 16, "regression: two of three owners were not asked"
@@ -123,7 +123,11 @@ async def test_expired_documents_are_neither_backed_up_nor_counted(cluster):
             *("long", "long", "stays")
         ]
         again = await backed_up(cluster, Path(place))
-        assert (again.line_count, again.layer.parts, again.manifest.documents) == (0, [], 2)
+        assert (again.written_record_count, again.new_layer.parts, again.manifest.documents) == (
+            0,
+            [],
+            2,
+        )
 
 
 @simulated(ending())
@@ -146,7 +150,7 @@ async def test_backup_completes_even_if_replicas_briefly_cannot_confirm_a_purge(
         monkeypatch.setattr(
             BackupReader, "_was_document_lost", lambda *of: next(misses, is_lost(*of))
         )
-        layer = (await backed_up(cluster, Path(place))).layer
+        layer = (await backed_up(cluster, Path(place))).new_layer
         assert [*knows, *misses] == []
         assert (layer.doubtful, layer.lost, states(Path(place))) == ([], 0, {})
 
@@ -162,7 +166,7 @@ def test_backup_includes_revocations_and_quotas():
             book, news = (
                 getattr(cluster.nodes["a2"].serving, x) for x in ("access", "access_sync")
             )
-            issued_s = book.next_issue_time_s("ann#2", news.now_s)
+            issued_s = book.next_token_issue_time_s("ann#2", news.now_s)
             news.revoke("ann#2")
             news.set_quota("corp/ann", Quota(5, 6))
             cluster.kill("a1")
@@ -178,7 +182,7 @@ def test_backup_includes_revocations_and_quotas():
             assert news.import_entries(access) == 0
             book = cluster.nodes["a3"].serving.access
             assert book.is_revoked("ann#2", said[0])
-            assert not book.is_revoked("ann#2", book.next_issue_time_s("ann#2", news.now_s))
+            assert not book.is_revoked("ann#2", book.next_token_issue_time_s("ann#2", news.now_s))
             assert book.quota("corp/ann") == Quota(5, 6)
 
         simulate(scenario, 0)
@@ -193,10 +197,10 @@ def test_backup_keeps_a_document_that_the_cluster_lost_after_an_incomplete_backu
         nodes = SimNodes(cluster)
         nodes.errors_by_node = {"a9": "it is down"}
         result = await taking.take_backup(nodes, tmp_path, cluster.nodes["a1"].clock.wall_ms)
-        assert not result.layer.is_complete
+        assert not result.new_layer.is_complete
 
     async def backup_of_empty_disks(cluster):
-        assert (await backed_up(cluster, tmp_path)).layer.lost == 1
+        assert (await backed_up(cluster, tmp_path)).new_layer.lost == 1
 
     simulate(incomplete_backup, 0)
     simulate(backup_of_empty_disks, 1)

@@ -8,7 +8,7 @@ import pytest
 
 from cluster.backup import writing
 from cluster.backup.reading import open_backup
-from cluster.backup.storage import Directory
+from cluster.backup.storage import DirectoryStorage
 from kvnode.codec import encode
 from kvnode.replica.hashtree import digest_of
 from kvnode.store import ReadOptions
@@ -39,7 +39,9 @@ async def create(cluster, text, **how):
 
 async def erase(cluster, document_id, write=3):
     def call(documents, options, *how):
-        quorums = clients.Quorums(ReadOptions(1, options.sloppy, options.each_region), options)
+        quorums = clients.Quorums(
+            ReadOptions(1, options.sloppy, options.quorum_in_each_region), options
+        )
         return documents.delete(document_id, quorums, *how, erase=True)
 
     await cluster._request(call, Kind.DELETE, "a1", document_id, write)
@@ -54,7 +56,7 @@ def contents(directory):
 async def test_content_is_removed_from_the_backup_once_the_cluster_has_removed_it(
     cluster, tmp_path, monkeypatch, layers_max
 ):
-    monkeypatch.setattr(writing, "LAYERS_MAX", layers_max)
+    monkeypatch.setattr(writing, "UNMERGED_LAYERS_MAX", layers_max)
     names = "kept", "erased", "deleted", "erased later", "purged unseen", "replaced"
     made = {name: await create(cluster, f"<{name}>", key=name) for name in names}
     made["expired"] = await create(cluster, "<expired>", ttl_s=5)
@@ -79,7 +81,7 @@ async def test_content_is_removed_from_the_backup_once_the_cluster_has_removed_i
     await create(cluster, "<new>", key="replaced")
     assert (await run(leaving={"kept"})).documents == 2
     again = await backed_up(cluster, tmp_path)
-    assert (again.line_count, again.erased_count) == (0, 0)
+    assert (again.written_record_count, again.erased_record_count) == (0, 0)
     # The history checker does not know that a key may be reused after the purge.
     cluster.history.clear()
 
@@ -99,18 +101,18 @@ async def test_next_run_finishes_an_erasure_that_crashed_at_any_step(cluster, tm
     class Crash(BaseException):
         pass
 
-    class Crashing(Directory):
+    class Crashing(DirectoryStorage):
         def step(self):
             self.steps_left -= 1
             if self.steps_left < 0:
                 raise Crash
 
-        def commit(self, name, file):
-            super().commit(name, file)
+        def commit_file(self, name, file):
+            super().commit_file(name, file)
             self.step()
 
-        def replace(self, name, content):
-            super().replace(name, content)
+        def write_or_replace_file(self, name, content):
+            super().write_or_replace_file(name, content)
             self.step()
 
     await create(cluster, "<kept>")
@@ -141,7 +143,7 @@ async def test_stale_region_does_not_put_erased_content_back_into_the_backup(clu
     for _ in range(2):
         await backed_up(cluster, tmp_path)
         assert [search(tmp_path, traces_of(traces["content"])) for _, traces in made] == [[]] * 4
-        assert {line.id for line in open_backup(tmp_path).newest_lines() if line.erased} == {
+        assert {line.id for line in open_backup(tmp_path).newest_records() if line.erased} == {
             format_document_id(document_id) for document_id, _ in made
         }
         cluster.kill(*{"a1", "a2", "a3"} & {machine.name for machine in cluster.alive()})

@@ -10,7 +10,7 @@ from docservice.documents import DocumentDeleted
 from kvnode.admin.health import findings_by_check
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
-from kvnode.errors import ClockWrong, Refused, StoreError, Unavailable, WriteTimeout
+from kvnode.errors import AdminRequestRefused, ClockWrong, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.services.membership.gossip import Gossip
@@ -129,8 +129,8 @@ async def test_node_with_a_wrong_clock_still_serves_reads_of_documents_without_a
         await cluster.read("a2", gone.document_id)
     # The native core would decide on expiry.
     assert not cluster.nodes["a2"].serving.coordinator.can_read_locally(0)
-    with pytest.raises(Refused, match="correct the clock first"):
-        await cluster.nodes["a2"].serving.clocks.confirm()
+    with pytest.raises(AdminRequestRefused, match="correct the clock first"):
+        await cluster.nodes["a2"].serving.clocks.accept_current_time()
 
 
 @pytest.mark.parametrize("kind", ["delete", "create", "expiring create"])
@@ -159,8 +159,8 @@ async def test_write_is_not_acknowledged_if_replicas_discard_it_as_too_old(clust
     """Such records come from a document service of an older release whose clock is behind."""
     await purge_once(cluster)
     target = await cluster.create("a1", "not deleted", write=3)
-    machine, old_ms = cluster.nodes["a1"], target.create.created_at_ms - 10**10
-    old = Record(msgspec.structs.replace(target.create, created_at_ms=old_ms))
+    machine, old_ms = cluster.nodes["a1"], target.stored_document.created_at_ms - 10**10
+    old = Record(msgspec.structs.replace(target.stored_document, created_at_ms=old_ms))
     tombstone = Record(tombstone=Tombstone(old_ms, old_ms + 1000))
 
     async def write(document_id, record):
@@ -258,7 +258,9 @@ async def test_cluster_that_was_off_for_a_month_serves_at_once_and_later_removes
     assert holders(cluster, expiring.document_id)
     if operator:
         node = cluster.nodes["a2"]
-        assert (await cluster.loop.spawn(node.process, node.serving.clocks.confirm())).jump_s > 1e6
+        assert (
+            await cluster.loop.spawn(node.process, node.serving.clocks.accept_current_time())
+        ).jump_s > 1e6
     within_s = 4.0 if operator else RETENTION_S + 2.0
     await cluster.until_none(lambda: holders(cluster, expiring.document_id), within_s)
 
@@ -288,7 +290,7 @@ async def test_writes_accepted_after_all_clocks_jump_back_are_not_lost(cluster):
     await asyncio.sleep(RETENTION_S / 2)
     await is_deleted(cluster, target.document_id)
     assert cluster.nodes["a1"].stored(target.document_id).tombstone.deleted_at_ms > (
-        target.create.created_at_ms - 5000
+        target.stored_document.created_at_ms - 5000
     )
 
 
@@ -321,7 +323,7 @@ async def test_future_tombstone_purge_timestamp_is_reset_without_fencing_any_nod
 ):
     await settled(cluster)
     created = await cluster.create("a1", "deleted while a3 is down", write=3)
-    mark_ahead(cluster, int(created.create.created_at_ms - 1000 * deleted_ago_s))
+    mark_ahead(cluster, int(created.stored_document.created_at_ms - 1000 * deleted_ago_s))
     await asyncio.sleep(0.02)
     await cluster.lose("a3")
     await cluster.delete("a1", created.document_id, write=2, sloppy=False)
@@ -341,9 +343,9 @@ async def test_no_tombstone_is_purged_early_while_the_purge_timestamp_is_in_the_
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)
     for machine in cluster.alive():
-        machine.serving.replica.reset_future_purge_marks = lambda: 0
+        machine.serving.replica.reset_future_purge_progress = lambda: 0
     mark_ahead(cluster, 0)
-    unknown = uuid7(created.create.created_at_ms, bytes(10))
+    unknown = uuid7(created.stored_document.created_at_ms, bytes(10))
     for document_id in (created.document_id, unknown):
         await cluster.delete("a1", document_id, write=3)
     await asyncio.sleep(5.0)
@@ -381,7 +383,7 @@ async def test_future_replication_watermarks_are_rewound_after_the_clocks_are_co
     with pytest.raises(Unavailable):
         await cluster.read("b1", created.document_id)
     assert cluster.nodes["a1"].serving.replica.outbox.watermark_ms("b") <= (
-        created.create.created_at_ms + 1000
+        created.stored_document.created_at_ms + 1000
     )
 
 

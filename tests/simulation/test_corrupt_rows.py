@@ -11,10 +11,10 @@ from random import Random
 
 from kvnode.codec import encode
 from kvnode.record import Create, Record
-from kvnode.storage.identity import ReplacementMarker
+from kvnode.storage.identity import ReplacedDatabaseMarker
 from kvnode.storage.keys import (
     REGION_REPAIR_PREFIX,
-    REPLACEMENT_MARKER_KEY,
+    REPLACED_DATABASE_MARKER_KEY,
     idempotency_conflict_key,
     layout_key,
     pending_repair_key,
@@ -49,7 +49,7 @@ async def rows_of_every_kind(cluster):
     layout = cluster.rings.layouts["a"]
     record = Record(Create(b"late", 1, 0, b"c" * 32, b"f" * 16))
     return cluster.nodes["a1"].disk.values | {
-        REPLACEMENT_MARKER_KEY: ReplacementMarker(1, "damaged", "damaged-1").encode(),
+        REPLACED_DATABASE_MARKER_KEY: ReplacedDatabaseMarker(1, "damaged", "damaged-1").encode(),
         idempotency_conflict_key(0): ID + bytes(40),
         pending_repair_key(cluster.ring.owners[0][0], 1): bytes(8),
         layout_key("a"): layout.encoded,

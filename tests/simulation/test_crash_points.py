@@ -79,12 +79,15 @@ def hint_released_when_it_was_sent(patch):
 async def purged_before_promises(self, original, proposal):
     """The proposer purges before it has collected the promises of the other replicas."""
     self._voter.commit(proposal)
-    await self._replica.durable()
+    await self._replica.wait_until_durable()
     await original(self, proposal)
 
 
 @instead(
-    Incarnations, "check_in", "I22: ", cut_at("rebuild of an empty disk", "power", "a3", stride=11)
+    Incarnations,
+    "record_peer_start_unless_stale",
+    "I22: ",
+    cut_at("rebuild of an empty disk", "power", "a3", stride=11),
 )
 def incarnations_compared_by_number_only(self, original, peer, incarnation, known):
     """Peers compare only start counts, so a wiped disk can catch up by restarting."""

@@ -15,10 +15,10 @@ from docservice.consistency import Quorums
 from docservice.documents import DocumentDeleted
 from kvnode.admin import recovery
 from kvnode.admin.erasure import erase
-from kvnode.errors import Refused, StoreError
-from kvnode.storage.commit import NotExpunged
+from kvnode.errors import AdminRequestRefused, StoreError
+from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.identity import decode_identity
-from kvnode.storage.keys import ERASURE_MARK_PREFIX, IDENTITY_KEY, record_key
+from kvnode.storage.keys import IDENTITY_KEY, PENDING_ERASURE_PREFIX, record_key
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
@@ -49,7 +49,7 @@ def keep_old_values(cluster):
 
 def traces(machines, created):
     """(node, key prefix) of each value with a document's content, checksum or fingerprint."""
-    create = created.create
+    create = created.stored_document
     needles = [create.content, hashlib.sha256(create.content).digest()]
     needles += [create.fingerprint[:8]] * any(create.fingerprint)
     return sorted(
@@ -165,7 +165,7 @@ async def test_content_deleted_by_an_earlier_release_is_erased_after_the_upgrade
     await asyncio.sleep(1)
     cluster.kill("a2")
     disk = cluster.nodes["a2"].disk
-    for key in [key for key in disk.values if key.startswith(ERASURE_MARK_PREFIX)]:
+    for key in [key for key in disk.values if key.startswith(PENDING_ERASURE_PREFIX)]:
         disk.lose(key)
     await cluster.restart("a2")
     await asyncio.sleep(DEADLINE_S)
@@ -190,22 +190,24 @@ async def test_failed_table_rewrite_is_retried_and_erasure_is_reported_as_overdu
     engine = cluster.nodes["a2"].engine
 
     async def fail(*_):
-        raise NotExpunged("the disk is full")
+        raise DiskErasureFailed("the disk is full")
 
-    engine.expunge = fail
+    engine.erase_deleted_from_disk = fail
     created = await cluster.create("a1", "a secret", write=3)
     await erasing_delete(cluster, "a1", created.document_id)
     await asyncio.sleep(DEADLINE_S + 5)
     assert 4 < overdue_s(cluster) < 7
     assert traces(cluster.alive(), created) == [("a2", "r")]
-    del engine.expunge
+    del engine.erase_deleted_from_disk
     await asyncio.sleep(2)
     assert (overdue_s(cluster), traces(cluster.alive(), created)) == (0, [])
 
 
 async def recover(cluster, created):
     return await on(
-        cluster, "a1", lambda node: recovery.recover(node, "", created.document_id, b"", "")
+        cluster,
+        "a1",
+        lambda node: recovery.recover_deleted_document(node, "", created.document_id, b"", ""),
     )
 
 
@@ -218,11 +220,11 @@ async def test_deleted_content_is_kept_for_the_recovery_window_and_then_erased(c
     assert all(machine.stored(created.document_id).create for machine in cluster.alive())
     # The replicas wait until every clock is past the window, but the rejection does not.
     await asyncio.sleep(0.1)
-    with pytest.raises(Refused, match="recovery window has passed"):
+    with pytest.raises(AdminRequestRefused, match="recovery window has passed"):
         await recover(cluster, created)
     await asyncio.sleep(DEADLINE_S)
     assert traces(cluster.alive(), created) == []
-    with pytest.raises(Refused, match="content was erased"):
+    with pytest.raises(AdminRequestRefused, match="content was erased"):
         await recover(cluster, created)
     with pytest.raises(DocumentDeleted):
         await cluster.read("a2", created.document_id)
@@ -254,7 +256,7 @@ async def test_shorter_recovery_window_applies_to_earlier_deletes_after_the_upgr
     assert all(machine.stored(created.document_id).create for machine in cluster.alive())
     assert overdue_s(cluster) == 0
     request = EraseRequest(format_document_id(created.document_id))
-    with pytest.raises(Refused, match="stele upgrade finalize"):
+    with pytest.raises(AdminRequestRefused, match="stele upgrade finalize"):
         await on(cluster, "a1", lambda node: erase(node, request, ""))
 
     async def finalize(node):

@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.codec import header_of
 from kvnode.coordinator.coordinator import Coordinator
-from kvnode.store import Fetched
+from kvnode.store import ReadResult
 from kvnode.topology.ids import partition_of
 from kvnode.work import await_callback
 from tests.simulation.histories import random_history, random_layouts, random_sessions
@@ -27,9 +27,10 @@ def outcomes(monkeypatch):
         if (
             held is None
             or held[0].tombstone is not None
-            or (options.quorum, options.each_region) != (2, False)
+            or (options.quorum, options.quorum_in_each_region) != (2, False)
             or not (
-                options.seen_by_client is None or options.seen_by_client.is_satisfied_by(held[0])
+                options.version_seen_by_client is None
+                or options.version_seen_by_client.is_satisfied_by(held[0])
             )
         ):
             return await ordinary_read(self, document_id, options, deadline_s)
@@ -38,7 +39,7 @@ def outcomes(monkeypatch):
         retry = await await_callback(lambda done: self.confirm_with_peer(*arguments, done))
         counts["confirmed" if retry is None else "resumed"] += 1
         if retry is None:
-            return Fetched(held[0], 2, 2, self.copies)
+            return ReadResult(held[0], 2, 2, self.copies)
         return await ordinary_read(self, document_id, retry, deadline_s)
 
     monkeypatch.setattr(Coordinator, "read", read)

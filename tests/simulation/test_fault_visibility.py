@@ -25,14 +25,14 @@ from cluster.commands import status, tables
 from cluster.directory import ClusterDirectory
 from kvnode.admin import health
 from kvnode.admin.console.overview import build_overview
-from kvnode.admin.console.pages import build_snapshot
+from kvnode.admin.console.pages import build_status_snapshot
 from kvnode.admin.console.sections import render_sections
 from kvnode.admin.events import EventRing
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.topology.settings import LifecycleSettings
-from kvnode.views.findings import describe, group_findings, make_finding
-from kvnode.views.nodes import Snapshot
+from kvnode.views.findings import describe_finding, group_findings, make_finding
+from kvnode.views.nodes import NodeStatusSnapshot
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from tests.prometheus.deployed import DIRECTORY, alerts
@@ -73,7 +73,7 @@ class Fault(NamedTuple):
 
 
 def _fill(cluster):
-    cluster.nodes["a2"].space.low = True
+    cluster.nodes["a2"].space.is_low_on_space = True
 
 
 def _trouble(check):
@@ -147,11 +147,13 @@ def look(cluster):
     metrics = {}
     for name, machine in cluster.nodes.items():
         polled = poller.nodes[name]
-        polled.clear(make_finding("down", name))
+        polled.discard_snapshot(make_finding("down", name))
         if machine.process.running:
             node = machine.serving
-            said = build_snapshot(node, Traffic(), EventRing("b00t"), None)
-            polled.record(msgspec.json.decode(msgspec.json.encode(said), type=Snapshot), 0.0)
+            said = build_status_snapshot(node, Traffic(), EventRing("b00t"), None)
+            polled.record_snapshot(
+                msgspec.json.decode(msgspec.json.encode(said), type=NodeStatusSnapshot), 0.0
+            )
             registry = CollectorRegistry()
             registry.register(MetricCollector(partial(node_metrics, node)))
             metrics[name] = {
@@ -160,11 +162,11 @@ def look(cluster):
                 for sample in family.samples
             }
     shown = build_overview(cluster.settings, cluster.rings, poller, 0.0)
-    history = SimpleNamespace(points=[])
+    history = SimpleNamespace(plot_points=[])
     page = render_sections(SimpleNamespace(overview=shown, history=history, now_s=0.0, events=[]))
-    views = [one.view for region in shown.regions.values() for one in region]
+    views = [one.state_and_status for region in shown.nodes_by_region.values() for one in region]
     at_once = status.HealthSnapshot(views, None, shown.findings)
-    said = {one.code: describe(one, VAR).symptom for one in group_findings(shown.findings)}
+    said = {one.code: describe_finding(one, VAR).symptom for one in group_findings(shown.findings)}
     texts = {
         "status": printed(lambda screen: tables.show(screen, *status.format_status(VAR, at_once))),
         "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR, screen)),
@@ -243,7 +245,7 @@ def tell(name):
         for _ in range(round(WITHIN_S)):
             await asyncio.sleep(1.0)
             looks.append(look(cluster))
-        cluster.nodes["a2"].space.low = False
+        cluster.nodes["a2"].space.is_low_on_space = False
 
     simulate(scenario, NAMES.index(name), TWO)
     return Story(fault, struck_s + fault.counts_after_s, looks)

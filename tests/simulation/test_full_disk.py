@@ -12,10 +12,10 @@ from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 
 def fill_disk(cluster, name):
     """Hold the node's next commit back indefinitely, as the engine does until there is space."""
-    engine, cluster.nodes[name].space.low = cluster.nodes[name].engine, True
+    engine, cluster.nodes[name].space.is_low_on_space = cluster.nodes[name].engine, True
     engine.out_of_space, engine._start_writing_batch = True, lambda _: None
     # The real engine writes the note to a file.
-    engine.barrier_or_note = lambda _, done: cluster.loop.call_soon(done)
+    engine.call_when_durable_even_if_disk_full = lambda _, done: cluster.loop.call_soon(done)
     engine.put(b"\xff held back", b"")
     return engine
 
@@ -31,7 +31,7 @@ async def test_peer_requests_do_not_pile_up_on_a_node_with_a_full_disk(cluster):
     await asyncio.sleep(PURGED_WITHIN_S)
     assert len(engine._pending_barriers) == waiting
     cluster.kill("a3")
-    cluster.nodes["a3"].space.low = False
+    cluster.nodes["a3"].space.is_low_on_space = False
     await cluster.restart("a3")
 
 
@@ -48,5 +48,5 @@ async def test_node_with_a_full_disk_serves_reads_and_rejects_writes_with_a_sugg
         await cluster.delete("a3", created.document_id)
     await cluster.delete("a1", created.document_id, write=2)
     cluster.kill("a3")
-    cluster.nodes["a3"].space.low = False
+    cluster.nodes["a3"].space.is_low_on_space = False
     await cluster.restart("a3")

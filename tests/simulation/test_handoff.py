@@ -126,7 +126,7 @@ async def test_document_stored_only_as_hints_is_not_lost_when_the_hints_expire(c
         "held still",
     )
     found = await cluster.read("a1", created.document_id, read=3)
-    assert found.create.content == b"on hints alone"
+    assert found.stored_document.content == b"on hints alone"
 
 
 @pytest.mark.long  # the ablations need it
@@ -215,7 +215,7 @@ async def test_each_batch_is_logged_and_within_the_size_budget():
     await region.miss(A2, 5)
     size_bytes = region.book.held_bytes // 5
     region.handoff._budget = SimpleNamespace(
-        allowed_bytes=lambda *_: 2 * size_bytes, spend=lambda *_: None
+        allowed_bytes=lambda *_: 2 * size_bytes, spend_bytes=lambda *_: None
     )
     await region.run(0.5)
     await region.miss(A4, 1, SHARES[A4])

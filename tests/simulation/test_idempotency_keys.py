@@ -9,11 +9,11 @@ from itertools import product
 
 import pytest
 
-from docservice.documents import Created
-from kvnode.errors import KeyReused, StoreError, Unavailable, WriteTimeout
+from docservice.documents import CreateSuccess
+from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
-from kvnode.storage.keys import vote_key
+from kvnode.storage.keys import idempotency_vote_key
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
@@ -32,7 +32,7 @@ async def attempt(cluster, via, body, *, write=2, key=KEY):
     """Try to create a document under the key. Returns "created", "refused" or "unknown"."""
     try:
         await cluster.create(via, body, key=key, write=write)
-    except KeyReused:
+    except IdempotencyKeyReused:
         return "refused"
     except (StoreError, NoAnswer):
         return "unknown"
@@ -53,9 +53,9 @@ async def test_at_most_one_of_two_racing_creates_is_acknowledged(cluster, write)
     assert sorted(heard) == ["created", "refused"], f"the clients heard {heard}"
     for via in (*NODES, DOCS):
         found = await cluster.read(via, id_of_key(KEY), read=2)
-        assert found.create.content.decode() == BODIES[heard.index("created")]
+        assert found.stored_document.content.decode() == BODIES[heard.index("created")]
     counts = [node.serving.coordinator.counts for node in cluster.nodes.values()]
-    assert sum(one.key_conflicts for one in counts) == 1
+    assert sum(one.idempotency_key_conflicts for one in counts) == 1
     assert (
         sum(node.serving.replica.conflicts.detected_count for node in cluster.nodes.values()) == 0
     )
@@ -91,9 +91,9 @@ async def test_concurrent_creates_of_a_key_on_one_node_are_serialized(cluster):
             *(cluster.create(via, f"{key} {body}", key=key) for body in order),
             return_exceptions=True,
         )
-        assert {type(first), type(again), type(other)} == {Created, KeyReused}
-        created = [one for one in (first, again, other) if isinstance(one, Created)]
-        assert len({one.create for one in created}) == 1
+        assert {type(first), type(again), type(other)} == {CreateSuccess, IdempotencyKeyReused}
+        created = [one for one in (first, again, other) if isinstance(one, CreateSuccess)]
+        assert len({one.stored_document for one in created}) == 1
         assert sum(not one.replayed for one in created) == 1
 
 
@@ -111,11 +111,11 @@ async def test_conflicting_creates_with_write_quorum_one_converge_and_are_counte
     await cluster.ready()
     await converge(cluster)
     first = min(
-        (answer.create for answer in created if isinstance(answer, Created)),
+        (answer.stored_document for answer in created if isinstance(answer, CreateSuccess)),
         key=lambda create: create.conflict_sort_key(),
     )
     for via in (*NODES, DOCS):
-        assert (await cluster.read(via, id_of_key(KEY))).create == first
+        assert (await cluster.read(via, id_of_key(KEY))).stored_document == first
     assert sum(node.serving.replica.conflicts.detected_count for node in cluster.nodes.values()) > 0
 
 
@@ -157,7 +157,7 @@ async def test_coordinator_fsyncs_its_own_vote_before_sending_a_keyed_create(clu
     had_vote = []
 
     def check(send, _peer):
-        had_vote.append(vote_key(id_of_key(KEY)) in cluster.nodes["a1"].disk.values)
+        had_vote.append(idempotency_vote_key(id_of_key(KEY)) in cluster.nodes["a1"].disk.values)
         send()
 
     intercept(cluster, "a1", Op.VOTE_MERGE, check)

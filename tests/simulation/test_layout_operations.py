@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from kvnode.admin import health
-from kvnode.admin.health import CheckSeverity, failure_texts, run_checks
+from kvnode.admin.health import CheckSeverity, failed_check_messages, run_checks
 from kvnode.admin.listener import decode_body
 from kvnode.admin.reports import report_layout as layout_view
-from kvnode.errors import Malformed, Refused
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.services.jobs import JobState
-from kvnode.views.layout import CommitRequest, StagedChanges
+from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import DrainState
 from tests.simulation.cluster import REGION, settings_of
 from tests.simulation.run import simulated
@@ -32,12 +32,12 @@ def stage(cluster, at="a1", **wanted):
 
 def commit(cluster, epoch, at="a1"):
     """Start a change, as ``POST /admin/layout/commit`` does."""
-    return layout_changes(cluster, at).commit(CommitRequest(epoch))
+    return layout_changes(cluster, at).commit(LayoutCommitRequest(epoch))
 
 
 def refused(do, reason):
     """Check that a call is rejected with this message."""
-    with pytest.raises(Refused, match=re.escape(reason)):
+    with pytest.raises(AdminRequestRefused, match=re.escape(reason)):
         do()
 
 
@@ -47,19 +47,19 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
     first = layout_changes(cluster)
     for number in range(20):
         await cluster.create("a2", f"body {number}", write=2)
-    refused(first.plan, "nothing is staged")
+    refused(first.preview_staged_change, "nothing is staged")
     stage(cluster, add=[msgspec.to_builtins(spare(cluster))])
     stage(cluster, weights={"a2": 2})
-    plan = first.plan()
+    plan = first.preview_staged_change()
     assert [one.id for one in plan.nodes if one.joining] == ["a4"]
     assert plan.replica_move_count > 0
     refused(lambda: commit(cluster, plan.epoch + 1), "plan the change again")
     job = commit(cluster, plan.epoch)
     assert not first.staged_changes
-    assert (job.total, job.state) == (plan.replica_move_count, JobState.RUNNING)
+    assert (job.items_total, job.state) == (plan.replica_move_count, JobState.RUNNING)
     jobs = cluster.nodes["a1"].serving.jobs
     refused(lambda: jobs.cancel(job), "can't be cancelled")
-    refused(lambda: first.leave("a2"), "is already rebalancing")
+    refused(lambda: first.start_node_removal("a2"), "is already rebalancing")
     # The other nodes learn of it.
     await asyncio.sleep(1.0)
     refused(
@@ -67,7 +67,7 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
     )
     seen = []
     while job.state is JobState.RUNNING:
-        seen.append((job.done, job.detail["phase"]))
+        seen.append((job.items_done, job.extra_progress_fields["phase"]))
         await asyncio.sleep(0.5)
     assert seen == sorted(seen, key=lambda one: one[0])
     assert list(dict.fromkeys(phase for _, phase in seen))[:4] == [
@@ -77,7 +77,7 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
         "retire",
     ]
     await changed(cluster)
-    assert job.done == job.total
+    assert job.items_done == job.items_total
     view = layout_view(cluster.nodes["a3"].serving)
     its = {one.id: one for one in view.regions[REGION].members}
     assert {name: its[name].partitions_now for name in its} == {
@@ -92,7 +92,7 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
     first, here = layout_changes(cluster), msgspec.to_builtins(spare(cluster))
     there = msgspec.to_builtins(cluster.settings.node[0])
     for body in (b"", b"[1]", b'{"ad": []}', b'{"add": [{"id": "a4"}]}', b'{"weights": {"a1": 0}}'):
-        with pytest.raises(Malformed):
+        with pytest.raises(MalformedAdminRequest):
             first.stage(decode_body(body, StagedChanges))
     for wanted, reason in (
         ({"remove": ["a9"]}, "a9 is not a member"),
@@ -104,10 +104,10 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
     ):
         refused(partial(stage, cluster, **wanted), reason)
     assert not first.staged_changes
-    refused(lambda: first.leave("a3"), "2 nodes would be left")
+    refused(lambda: first.start_node_removal("a3"), "2 nodes would be left")
     refused(lambda: first.rebuild_node("a2"), "a1 can't rebuild a2")
     stage(cluster, add=[here])
-    refused(lambda: first.leave("a3"), "another layout change is staged on this node")
+    refused(lambda: first.start_node_removal("a3"), "another layout change is staged on this node")
     stage(cluster, at="a2", add=[here])
     await asyncio.sleep(1.0)
     refused(lambda: commit(cluster, 1, at="a2"), "only a1 can start")
@@ -118,7 +118,7 @@ async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
     cluster.kill("a3")
     await asyncio.sleep(8.0)
     refused(lambda: commit(cluster, 1), "outdated layout: a3;")
-    assert not first.revert()
+    assert not first.discard_staged_change()
     assert cluster.rings.layouts[REGION].epoch == 1
 
 
@@ -127,22 +127,22 @@ async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(clu
     """The layout view names the awaited members at once. Health checks do so after minutes."""
     monkeypatch.setattr(health, "LAYOUT_STUCK_AFTER_S", 40.0)
     await cluster.create("a2", "body", write=2)
-    job = layout_changes(cluster).leave("a4")
+    job = layout_changes(cluster).start_node_removal("a4")
     await asyncio.sleep(1.0)
     cluster.kill("a3")
     node = cluster.nodes["a1"].serving
     await asyncio.sleep(30.0)
     assert layout_view(node).wait_reason_by_node == {"a3": "to settle"}
-    assert 10.0 < node.layout_changes.stalled_s < 31.0
+    assert 10.0 < node.layout_changes.time_without_progress_s < 31.0
     assert not [
         one
-        for one in failure_texts(run_checks(node), CheckSeverity.WARNING)
+        for one in failed_check_messages(run_checks(node), CheckSeverity.WARNING)
         if "layout change" in one
     ]
     await asyncio.sleep(40.0)
     (told,) = [
         one
-        for one in failure_texts(run_checks(node), CheckSeverity.WARNING)
+        for one in failed_check_messages(run_checks(node), CheckSeverity.WARNING)
         if "layout change" in one
     ]
     assert told.endswith("for a3 to continue a layout change")
@@ -150,8 +150,8 @@ async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(clu
     await cluster.restart("a3")
     await changed(cluster)
     await asyncio.sleep(1.0)
-    assert (job.state, node.layout_changes.stalled_s) == (JobState.DONE, 0.0)
-    assert job.detail["waits_for"] == {}
+    assert (job.state, node.layout_changes.time_without_progress_s) == (JobState.DONE, 0.0)
+    assert job.extra_progress_fields["waits_for"] == {}
     left = cluster.nodes["a4"].serving
     assert "not a member" in layout_view(left).membership_problem
 
@@ -179,9 +179,9 @@ async def test_fenced_node_is_trusted_again_only_after_a_rebuild(cluster):
     await asyncio.sleep(8.0)
     job = node.layout_changes.rebuild_node("a2")
     assert node.layout_changes.rebuild_node("a2") is job
-    assert len(node.background.ledger.fenced_partitions()) == job.total
+    assert len(node.background.ledger.fenced_partitions()) == job.items_total
     refused(lambda: node.jobs.cancel(job), "a rebuild can't be cancelled")
     for one in created:
-        assert (await cluster.read("a1", one.document_id, read=2)).create is not None
-    await cluster.until(lambda: job.state is JobState.DONE, 60.0, lambda: job.done)
-    assert (job.done, node.background.ledger.fenced_partitions()) == (job.total, [])
+        assert (await cluster.read("a1", one.document_id, read=2)).stored_document is not None
+    await cluster.until(lambda: job.state is JobState.DONE, 60.0, lambda: job.items_done)
+    assert (job.items_done, node.background.ledger.fenced_partitions()) == (job.items_total, [])

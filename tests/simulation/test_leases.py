@@ -5,12 +5,12 @@ from math import inf
 
 import pytest
 
-from docservice.documents import DocumentNotFound, Found
+from docservice.documents import DocumentNotFound, FoundDocument
 from kvnode.admin.reports import report_status
 from kvnode.errors import StoreError
 from kvnode.rpc.operations import FetchResult
-from kvnode.storage.identity import ReplacementMarker
-from kvnode.storage.keys import PEER_INCARNATION_PREFIX, REPLACEMENT_MARKER_KEY
+from kvnode.storage.identity import ReplacedDatabaseMarker
+from kvnode.storage.keys import PEER_INCARNATION_PREFIX, REPLACED_DATABASE_MARKER_KEY
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
@@ -58,7 +58,7 @@ async def test_long_absent_node_serves_no_purged_document(cluster, away):
     give_up_s = cluster.loop.time() + PURGED_WITHIN_S
     while holders(cluster, doomed.document_id):
         answer = await shown(cluster, "a3", doomed.document_id)
-        assert not isinstance(answer, Found), answer
+        assert not isinstance(answer, FoundDocument), answer
         assert cluster.loop.time() < give_up_s
         await asyncio.sleep(0.001)
     await rebuilt(cluster, "a3", (doomed.document_id, kept.document_id))
@@ -118,7 +118,9 @@ async def test_node_on_an_old_disk_copy_is_fenced_by_a_peer_that_knows_its_resta
 def in_doubt(cluster):
     """List the nodes that suspect that their own disk is an old copy."""
     return [
-        one.name for one in cluster.alive() if report_status(one.serving).disk_copy_detected_at_ms
+        one.name
+        for one in cluster.alive()
+        if report_status(one.serving).copied_data_files_detected_at_ms
     ]
 
 
@@ -210,8 +212,10 @@ async def test_two_nodes_with_empty_disks_wait_for_the_replica_that_has_data(clu
     created = await cluster.create("a1", "only a3 has it", write=3)
     cluster.kill("a1", "a2", "a3")
     for name in ("a1", "a2"):
-        replaced = ReplacementMarker(0, "an operator replaced it", "").encode()
-        cluster.replace_disk(name, cluster.nodes[name].empty | {REPLACEMENT_MARKER_KEY: replaced})
+        replaced = ReplacedDatabaseMarker(0, "an operator replaced it", "").encode()
+        cluster.replace_disk(
+            name, cluster.nodes[name].empty | {REPLACED_DATABASE_MARKER_KEY: replaced}
+        )
         cluster.nodes[name].start()
     machine = cluster.nodes["a1"]
     await cluster.until(

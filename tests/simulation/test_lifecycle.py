@@ -70,7 +70,7 @@ async def test_expired_document_is_unreadable_and_then_purged(cluster):
     await cluster.lose("a3")
     created = await cluster.create("a1", "short-lived", ttl_s=10, write=2)
     document_id = created.document_id
-    assert (await cluster.read("a2", document_id)).create.content == b"short-lived"
+    assert (await cluster.read("a2", document_id)).stored_document.content == b"short-lived"
     await asyncio.sleep(15.0)
     with pytest.raises((DocumentDeleted, DocumentNotFound)):
         await cluster.read("a1", document_id)
@@ -292,7 +292,9 @@ async def test_replica_that_voted_for_a_tombstone_purge_is_not_fenced_after_a_po
     proposer, _, slow = cluster.owners(created.document_id)
     cluster.nodes[slow].commit_latency_s = (0.3, 0.3)
     lifecycle = cluster.nodes[proposer].serving.replica.lifecycle
-    await cluster.until(lambda: lifecycle.purge_state(0).purged_up_to, PURGED_WITHIN_S, "no purge")
+    await cluster.until(
+        lambda: lifecycle.purge_state(0).purged_up_to_bucket, PURGED_WITHIN_S, "no purge"
+    )
     cluster.power_off(slow, tearing=False)
     cluster.nodes[slow].commit_latency_s = COMMIT_LATENCY_S
     await cluster.restart(slow)
@@ -314,7 +316,9 @@ async def rebuilt(cluster, name, ids, gone=()):
         for document_id in gone:
             with contextlib.suppress(StoreError, DocumentDeleted, DocumentNotFound):
                 served = await cluster.read(name, document_id, timeout_s=0.5)
-                raise AssertionError(f"{name} served {served.create.content!r}, which is gone")
+                raise AssertionError(
+                    f"{name} served {served.stored_document.content!r}, which is gone"
+                )
         if not unready_reasons(machine.serving):
             return
         await asyncio.sleep(0.05)

@@ -9,7 +9,7 @@ from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import INTERVALS_UNTIL_DEAD, Status
-from kvnode.topology.watching import neighbours
+from kvnode.topology.watching import neighbours_to_monitor
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import converge
 from tests.simulation.network import SimNetwork
@@ -84,7 +84,9 @@ def strangers(cluster):
     """Return two nodes of the first region that don't monitor each other. The first one dials."""
     nodes = sorted(cluster.region("a"))
     for one in nodes:
-        watched = neighbours(NodeId(one), [NodeId(other) for other in nodes if other != one])
+        watched = neighbours_to_monitor(
+            NodeId(one), [NodeId(other) for other in nodes if other != one]
+        )
         for other in nodes:
             if other > one and other not in watched:
                 return one, other
@@ -127,7 +129,7 @@ async def test_half_open_connection_is_reestablished(cluster):
     await asyncio.sleep(SETTLED_S)
     dials, waits = strangers(cluster)
     cluster.loop.network.partition([dials], [waits])
-    cluster.nodes[waits].serving.transport.suspect([NodeId(dials)])
+    cluster.nodes[waits].serving.transport.probe_suspect_peers([NodeId(dials)])
     await asyncio.sleep(SUSPECT_TIMEOUT_S + PROBE_TIMEOUT_S + 0.1)
     assert connected(cluster, dials, waits)
     assert not connected(cluster, waits, dials)

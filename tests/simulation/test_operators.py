@@ -11,10 +11,10 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from docservice.creation import NewDocument
 from docservice.session import Session
-from kvnode.admin.health import CheckSeverity, failure_texts, run_checks
+from kvnode.admin.health import CheckSeverity, failed_check_messages, run_checks
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
-from kvnode.admin.recovery import recover
+from kvnode.admin.recovery import recover_deleted_document
 from kvnode.admin.reports import (
     report_document_replicas,
     report_members,
@@ -22,7 +22,7 @@ from kvnode.admin.reports import (
     report_ring,
     report_status,
 )
-from kvnode.errors import Refused, Unavailable
+from kvnode.errors import AdminRequestRefused, Unavailable
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
@@ -48,13 +48,13 @@ async def test_repair_job_finishes_only_after_all_peers_are_compared(cluster):
     antientropy = cluster.nodes["a1"].serving.background.antientropy
     await cluster.lose("a3")
     job = antientropy.repair_now()
-    assert job.total == 2 * len(cluster.ring.partitions_of(NodeId("a1")))
-    await cluster.until(lambda: job.detail["peers"] == ["a3"], 20.0, lambda: job)
-    assert (job.state, job.done) == (JobState.RUNNING, job.total // 2)
+    assert job.items_total == 2 * len(cluster.ring.partitions_of(NodeId("a1")))
+    await cluster.until(lambda: job.extra_progress_fields["peers"] == ["a3"], 20.0, lambda: job)
+    assert (job.state, job.items_done) == (JobState.RUNNING, job.items_total // 2)
     assert antientropy.repair_now() is job
     await cluster.restart("a3")
     await cluster.until(lambda: job.state is JobState.DONE, 90.0, lambda: job)
-    assert job.done == job.total
+    assert job.items_done == job.items_total
 
 
 @simulated(seeds=2)
@@ -120,7 +120,9 @@ async def test_admin_views_include_an_unreachable_region(cluster):
     *_, b1, _, _, _ = report_members(serving)["members"]
     assert (b1.id, b1.region, b1.state) == ("b1", "b", "alive")
     assert b1.watermark_ms >= report_regions(serving).regions["b"].watermark_ms
-    assert "cannot reach" not in repr(failure_texts(run_checks(serving), CheckSeverity.WARNING))
+    assert "cannot reach" not in repr(
+        failed_check_messages(run_checks(serving), CheckSeverity.WARNING)
+    )
     cluster.cut_off("b")
     cut_ms = serving.clock.wall_ms()
     await asyncio.sleep(20.0)
@@ -131,7 +133,9 @@ async def test_admin_views_include_an_unreachable_region(cluster):
     assert report_members(serving)["members"][-1].state == "unreachable"
     since_ms = report_regions(serving).regions["b"].cut_off_since_ms
     assert cut_ms <= since_ms < cut_ms + 15_000
-    assert "cannot reach region b" in failure_texts(run_checks(serving), CheckSeverity.WARNING)
+    assert "cannot reach region b" in failed_check_messages(
+        run_checks(serving), CheckSeverity.WARNING
+    )
     await cluster.heal()
     await level(cluster)
     assert report_regions(serving).regions["b"].cut_off_since_ms is None
@@ -144,12 +148,12 @@ async def test_recovering_a_deleted_document_creates_exactly_one_new_document(cl
     def asked(name, document_id, tenant=""):
         node = cluster.nodes[name].serving
         body = b'{"by": "anna"}'
-        answer = recover(node, tenant, document_id, body, "bert" if tenant else "")
+        answer = recover_deleted_document(node, tenant, document_id, body, "bert" if tenant else "")
         return cluster.loop.spawn(cluster.nodes[name].process, answer)
 
     created = await cluster.create("a1", "deleted by mistake", write=3, ttl_s=1000)
     deleted = created.document_id
-    with pytest.raises(Refused, match="is not deleted"):
+    with pytest.raises(AdminRequestRefused, match="is not deleted"):
         await asked("a1", deleted)
     await cluster.delete("a2", deleted, write=3)
     found = await asked("a3", deleted)
@@ -158,7 +162,9 @@ async def test_recovering_a_deleted_document_creates_exactly_one_new_document(cl
     assert new not in (None, deleted)
     copies = [cluster.nodes[owner].stored(new) for owner in cluster.owners(new)]
     assert {copy.create.content for copy in copies if copy} == {b"deleted by mistake"}
-    assert {copy.create.expires_at_ms for copy in copies if copy} == {created.create.expires_at_ms}
+    assert {copy.create.expires_at_ms for copy in copies if copy} == {
+        created.stored_document.expires_at_ms
+    }
     assert cluster.nodes["a2"].stored(deleted).tombstone is not None
     (line,) = cluster.nodes["a3"].events("document.recovered")
     assert line.fields == {
@@ -167,7 +173,7 @@ async def test_recovering_a_deleted_document_creates_exactly_one_new_document(cl
         "by": "anna",
     }
     await purged(cluster, deleted)
-    with pytest.raises(Refused, match="was deleted and purged"):
+    with pytest.raises(AdminRequestRefused, match="was deleted and purged"):
         await asked("a1", deleted)
 
 
@@ -178,11 +184,11 @@ async def test_recovered_document_belongs_to_the_original_tenant(cluster):
     created = await cluster.create("a1", "of a shop", write=3)
     await cluster.delete("a1", created.document_id, write=3)
     # The shop's name for what is stored under this id.
-    known = node.stored_id(created.document_id, "shop")
+    known = node.tenant_scoped_document_id(created.document_id, "shop")
     found = await cluster.loop.spawn(
-        cluster.nodes["a1"].process, recover(node, "shop", known, b"", "bert")
+        cluster.nodes["a1"].process, recover_deleted_document(node, "shop", known, b"", "bert")
     )
-    stored = node.stored_id(parse_document_id(found.id), "shop")
+    stored = node.tenant_scoped_document_id(parse_document_id(found.id), "shop")
     assert cluster.nodes["a1"].stored(stored).create.content == b"of a shop"
     (line,) = cluster.nodes["a1"].events("document.recovered")
     assert (line.fields["tenant"], line.fields["by"]) == ("shop", "bert")
@@ -206,10 +212,10 @@ async def test_losing_a_drained_node_loses_no_data(cluster):
     replica, job = serving.replica, serving.background.drain.begin()
     assert replica.hints.stored_count > 0
     assert replica.outbox.backlog_count("b") > 0
-    assert job.total == replica.hints.stored_count + replica.outbox.backlog_count("b")
+    assert job.items_total == replica.hints.stored_count + replica.outbox.backlog_count("b")
     assert unready_reasons(serving) == ["an operator is draining it"]
     await cluster.until(lambda: job.state is JobState.DONE, 60.0, lambda: job)
-    assert (job.done, job.detail["writes"]) == (job.total, 0)
+    assert (job.items_done, job.extra_progress_fields["writes"]) == (job.items_total, 0)
     assert unready_reasons(serving) == ["an operator has drained it"]
     cluster.power_off("a1")
     for name in ("a3", *cluster.region("b")):
@@ -280,9 +286,9 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
     node = cluster.nodes["a1"].serving
     others = [member(f"a{number}", number=number) for number in range(1, 1001)]
     own = node.rings.layouts["a"]
-    node.rings.adopt(replace(own, epoch=2, members=tuple(others)))
+    node.rings.install_layout(replace(own, epoch=2, members=tuple(others)))
     node.gossip.membership.set_members(node.rings.nodes_of("a"), node.clock.monotonic_s())
-    for number, peer in enumerate(node.peers):
+    for number, peer in enumerate(node.peers_in_region):
         node.replica.clock_guard.skews.observe(peer, 0, 1, number)
         node.transport.response_stats[peer] = {op: ResponseStats() for op in Op if op > Op.REFUSED}
     registry = CollectorRegistry()
@@ -294,7 +300,7 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
 @contextmanager
 def traced(machine, tracer):
     """Trace the requests to a machine in this block, as children of the yielded span."""
-    request, context = tracer.begin("request", "server"), machine.process.context
+    request, context = tracer.begin_span("request", "server"), machine.process.context
     context.run(CURRENT_SPAN.set, request)
     yield request
     context.run(CURRENT_SPAN.set, None)
@@ -303,7 +309,7 @@ def traced(machine, tracer):
 def spans(cluster, request):
     """Return the spans of a trace, collected from all nodes."""
     tracers = [machine.serving.tracer for machine in cluster.nodes.values()]
-    return [span for tracer in tracers for span in tracer.store.trace(request.trace_id)]
+    return [span for tracer in tracers for span in tracer.store.spans_of_trace(request.trace_id)]
 
 
 def asked(found, name):

@@ -6,7 +6,7 @@ import pytest
 
 from docservice.client import How, NewDocument, Retrying, SteleError, errors
 from docservice.documents import DocumentDeleted, DocumentNotFound
-from kvnode.errors import KeyDeleted, KeyReused, StoreError
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
 from kvnode.topology.ids import format_document_id
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
@@ -107,7 +107,7 @@ _WORDS = {
     DocumentDeleted: "deleted",
     KeyDeleted: "deleted",
     errors.Deleted: "deleted",
-    KeyReused: "reused",
+    IdempotencyKeyReused: "reused",
     errors.KeyReused: "reused",
 }
 
@@ -124,7 +124,7 @@ def at_a_machine(cluster, which):
             return "created before" if created.replayed else "created"
         if what == "read":
             found = await cluster.read(via, id_of_key("key"), read=2)
-            return found.create.content.decode()
+            return found.stored_document.content.decode()
         await cluster.delete(via, id_of_key("key"), write=2)
         return "done"
 

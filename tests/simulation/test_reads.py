@@ -58,7 +58,7 @@ async def test_corrupt_records_are_never_served(cluster):
                     await cluster.read(via, created.document_id, read=level)
             else:
                 found = await cluster.read(via, created.document_id, read=level)
-                assert found.create == created.create
+                assert found.stored_document == created.stored_document
         assert damaged.serving.replica.corrupt_record_count > counted
         counted = damaged.serving.replica.corrupt_record_count
         damaged.damage(created.document_id, position)
@@ -119,12 +119,12 @@ async def test_write_stored_only_as_hints_is_readable_while_all_replicas_are_dow
     for via in ("a4", "a5", DOCS):
         for level in (1, 2):
             found = await cluster.read(via, document_id, read=level)
-            assert found.create == created.create
+            assert found.stored_document == created.stored_document
     await cluster.restart(*owners)
     await settle(cluster)
     for owner in owners:
         record = cluster.nodes[owner].stored(document_id)
-        assert record.create == created.create
+        assert record.create == created.stored_document
 
 
 @simulated(settings_of(5), seeds=2)
@@ -142,7 +142,7 @@ async def test_hint_on_a_fallback_node_is_not_served_after_the_document_is_delet
     await cluster.until(lambda: cluster.agree(*owners), 10.0, "the owners are apart")
     await cluster.delete("a1", created.document_id, write=3)
     found = await cluster.read("a4", created.document_id)
-    assert found.create == created.create
+    assert found.stored_document == created.stored_document
     cluster.loop.network.heal_all()
     await cluster.ready()
     assert hints(cluster)

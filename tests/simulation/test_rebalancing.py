@@ -11,10 +11,10 @@ from itertools import product
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, Found
+from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import StoreError
 from kvnode.topology.ids import NodeId, partition_of
-from kvnode.topology.layout import Phase
+from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.layout import start_layout_change as first_step_of
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
@@ -39,8 +39,8 @@ def begin(cluster, *, add=(), remove=()):
     first = cluster.rings.layouts[REGION].ids[0]
     layouts = cluster.nodes[first].serving.layouts
     joining, leaving = [spare(cluster, name) for name in add], [NodeId(name) for name in remove]
-    layout = first_step_of(layouts.own_layout, add=joining, remove=leaving)
-    layouts.begin(layout)
+    layout = first_step_of(layouts.own_region_layout, add=joining, remove=leaving)
+    layouts.begin_layout_change(layout)
     return layout
 
 
@@ -50,12 +50,12 @@ def phases(cluster):
     for machine in cluster.alive():
         if machine.node is not None:
             layouts = machine.serving.layouts
-            own = layouts.own_layout
+            own = layouts.own_region_layout
             found.append(
                 f"{machine.name}: {own.epoch} {own.phase.name}, {layouts._member_progress}, "
-                f"{machine.serving.background.transfer.progress()}, "
-                f"{machine.serving.background.transfer.pending_handover()}, "
-                f"unaware {layouts.outdated_nodes()}"
+                f"{machine.serving.background.transfer.moved_and_total_partition_counts()}, "
+                f"{machine.serving.background.transfer.describe_pending_handover()}, "
+                f"unaware {layouts.remote_nodes_with_outdated_layout()}"
             )
     return found
 
@@ -66,7 +66,7 @@ async def changed(cluster, within_s=300.0):
     def over():
         layout = cluster.rings.layouts[REGION]
         return layout.is_stable and all(
-            cluster.nodes[node].serving.layouts.own_layout == layout for node in layout.ids
+            cluster.nodes[node].serving.layouts.own_region_layout == layout for node in layout.ids
         )
 
     await cluster.until(over, within_s, lambda: phases(cluster))
@@ -96,7 +96,9 @@ async def test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout(cluste
     copy = await cluster.copied("a2")
     begin(cluster, add=("a4",))
     await cluster.until(
-        lambda: cluster.rings.layouts[REGION].phase is Phase.SWITCH, 60, lambda: phases(cluster)
+        lambda: cluster.rings.layouts[REGION].phase is RebalancePhase.SWITCH,
+        60,
+        lambda: phases(cluster),
     )
     await asyncio.sleep(1.0)
     await cluster.lose("a2", "a3")
@@ -140,9 +142,9 @@ async def test_joining_node_keeps_accepting_writes_across_rebalancing_phases(clu
     refused = []
     begin(cluster, add=("a4",))
     layouts = cluster.nodes["a4"].serving.layouts
-    await cluster.until(lambda: layouts.may_coordinate, 5.0, lambda: phases(cluster))
+    await cluster.until(lambda: layouts.may_coordinate_writes, 5.0, lambda: phases(cluster))
     while not cluster.rings.layouts[REGION].is_stable:
-        if not layouts.may_coordinate:
+        if not layouts.may_coordinate_writes:
             refused.append(cluster.loop.time())
         await asyncio.sleep(0.001)
     assert refused == []
@@ -157,7 +159,8 @@ async def test_queued_write_reaches_the_other_region_after_its_partition_moves(c
     begin(cluster, add=("a4",))
     await cluster.until(
         lambda: all(
-            one.layouts.own_layout.phase is Phase.RETIRE and one.background.transfer.is_done()
+            one.layouts.own_region_layout.phase is RebalancePhase.RETIRE
+            and one.background.transfer.is_done()
             for one in members
         ),
         60.0,
@@ -194,7 +197,7 @@ async def test_writes_accepted_under_a_stale_layout_reach_the_current_replicas(c
     assert moved
     for one in moved:
         assert alone.stored(one.document_id) is None
-        assert (await cluster.read("a2", one.document_id, read=2)).create is not None
+        assert (await cluster.read("a2", one.document_id, read=2)).stored_document is not None
 
 
 @simulated(
@@ -241,7 +244,12 @@ async def test_delete_is_visible_across_a_network_partition_during_rebalancing(c
     layout = begin(cluster, add=("a4",))
     moved = _of(documents, layout.partitions_gained_by(NodeId("a4")))
     halves = cluster.loop.stream("halves")
-    for phase in (Phase.FILL, Phase.LEVEL, Phase.SWITCH, Phase.RETIRE):
+    for phase in (
+        RebalancePhase.FILL,
+        RebalancePhase.LEVEL,
+        RebalancePhase.SWITCH,
+        RebalancePhase.RETIRE,
+    ):
         await begun(cluster, phase)
         await asyncio.sleep(after_s)
         here = halves.choice(_HALVES)
@@ -273,7 +281,7 @@ async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster)
     layout = begin(cluster, add=("a4",))
     moved = _of(documents, layout.partitions_gained_by(NodeId("a4")))
     await cluster.until(lambda: not any(_fenced(cluster)), 60, lambda: phases(cluster))
-    assert cluster.rings.layouts[REGION].phase is Phase.FILL
+    assert cluster.rings.layouts[REGION].phase is RebalancePhase.FILL
     # The repair that ends a probation would bring the writes too, if it came late enough.
     probation = cluster.nodes["a4"].serving.replica.probation
     for partition in list(probation.started_at_s):
@@ -290,7 +298,7 @@ async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster)
     cluster.power_off(old)
     cluster.loop.network.heal_all()
     await cluster.restart(old)
-    await begun(cluster, Phase.SWITCH)
+    await begun(cluster, RebalancePhase.SWITCH)
     for one in ids:
         await read_at(cluster, "a4", one, read=3)
     await changed(cluster)
@@ -305,14 +313,16 @@ async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
     layout = begin(cluster, add=("a4",))
     partitions = layout.partitions_gained_by(NodeId("a4"))
     keys = [key for n in range(40) if _of([id_of_key(key := f"key {n}")], partitions)]
-    await begun(cluster, Phase.LEVEL)
+    await begun(cluster, RebalancePhase.LEVEL)
     latency_s = cluster.loop.network.latency_s
     # It is the last one to finish.
     latency_s.update({("a4", name): (0.2, 0.2) for name in _ALL})
     newcomer = cluster.nodes["a4"].serving
 
     def only_it_is_left():
-        told = [cluster.nodes[name].serving.layouts.blocking_members() for name in ("a2", "a4")]
+        told = [
+            cluster.nodes[name].serving.layouts.members_blocking_phase() for name in ("a2", "a4")
+        ]
         return newcomer.background.transfer.is_done() and all(list(one) == ["a4"] for one in told)
 
     await cluster.until(only_it_is_left, 60.0, lambda: phases(cluster), poll_s=0.000_2)
@@ -324,12 +334,14 @@ async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
         with contextlib.suppress(*_ANY):
             await cluster.create("a3", key, key=key, write=1, sloppy=False, timeout_s=0.1)
     await cluster.until(
-        lambda: newcomer.layouts.own_layout.phase is Phase.SWITCH, 5.0, lambda: phases(cluster)
+        lambda: newcomer.layouts.own_region_layout.phase is RebalancePhase.SWITCH,
+        5.0,
+        lambda: phases(cluster),
     )
     for key in keys:
         await read_at(cluster, "a3", id_of_key(key))
         await read_at(cluster, "a4", id_of_key(key))
-    shown = [op.document_id for op in cluster.history if isinstance(op.answer, Found)]
+    shown = [op.document_id for op in cluster.history if isinstance(op.answer, FoundDocument)]
     missed = [op.document_id for op in cluster.history if isinstance(op.answer, DocumentNotFound)]
     assert missed
     again = [one for one in missed if one in shown]
@@ -356,11 +368,11 @@ def _owners(owners, document_id):
 
 def _fenced(cluster):
     newcomer = cluster.nodes["a4"].serving
-    if newcomer.layouts.own_layout.phase is Phase.STABLE:
+    if newcomer.layouts.own_region_layout.phase is RebalancePhase.STABLE:
         return [True]
     return [
         newcomer.replica.fenced[one]
-        for one in newcomer.layouts.own_layout.partitions_gained_by(NodeId("a4"))
+        for one in newcomer.layouts.own_region_layout.partitions_gained_by(NodeId("a4"))
     ]
 
 

@@ -10,10 +10,10 @@ from typing import NamedTuple
 import pytest
 
 from docservice.documents import DocumentDeleted
-from kvnode.errors import KeyReused, Unavailable
-from kvnode.storage.keys import vote_key
+from kvnode.errors import IdempotencyKeyReused, Unavailable
+from kvnode.storage.keys import idempotency_vote_key
 from kvnode.topology.ids import NodeId, partition_of
-from kvnode.topology.layout import Phase
+from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import HintSettings
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import REGION, settings_of
@@ -94,14 +94,14 @@ async def test_write_in_flight_during_a_phase_change_reaches_the_new_replica(clu
     # What was on its way to it is lost.
     network.reset(via, way.newcomer)
     network.heal(via, way.newcomer)
-    await begun(cluster, Phase.LEVEL)
+    await begun(cluster, RebalancePhase.LEVEL)
     _fast(cluster, way.newcomer)
     await asyncio.gather(*under_way)
     cluster.power_off(via)
     network.heal_all()
     network.latency_s.clear()
     await cluster.restart(via)
-    await begun(cluster, Phase.SWITCH)
+    await begun(cluster, RebalancePhase.SWITCH)
     for one in ids:
         await read_at(cluster, way.newcomer, one, read=3)
     await changed(cluster)
@@ -113,7 +113,7 @@ async def test_old_replica_hands_over_the_only_copy_of_a_record_before_dropping_
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
     (via,) = way.outside
-    await begun(cluster, Phase.SWITCH)
+    await begun(cluster, RebalancePhase.SWITCH)
     await asyncio.sleep(1.0)
     cluster.loop.network.partition((via, way.loses), (*way.stay, way.newcomer))
     await _unconnected(cluster, via, *way.stay, way.newcomer)
@@ -133,7 +133,7 @@ async def test_old_replica_rejects_writes_from_an_outdated_coordinator(cluster):
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
     (via,) = way.outside
-    await begun(cluster, Phase.SWITCH)
+    await begun(cluster, RebalancePhase.SWITCH)
     await _left_to(cluster, way.newcomer)
     for name in cluster.nodes:
         if name != via:
@@ -141,9 +141,11 @@ async def test_old_replica_rejects_writes_from_an_outdated_coordinator(cluster):
     _fast(cluster, way.newcomer)
     former = cluster.nodes[way.loses].serving.layouts
     await cluster.until(
-        lambda: former.own_layout.phase is Phase.RETIRE, 5.0, lambda: phases(cluster)
+        lambda: former.own_region_layout.phase is RebalancePhase.RETIRE,
+        5.0,
+        lambda: phases(cluster),
     )
-    assert cluster.nodes[via].serving.layouts.own_layout.phase is Phase.SWITCH
+    assert cluster.nodes[via].serving.layouts.own_region_layout.phase is RebalancePhase.SWITCH
     await asyncio.gather(*(deleted(cluster, via, one) for one in way.of(documents)))
     cluster.loop.network.heal_all()
     await changed(cluster)
@@ -173,7 +175,10 @@ async def test_hint_for_an_old_replica_is_sent_to_a_current_one(cluster, killed)
     assert all(cluster.hints_of(via, way.loses, one) for one in ids)
     holder = cluster.nodes[via]
     await cluster.until(
-        lambda: holder.node is not None and holder.serving.layouts.own_layout.phase is Phase.RETIRE,
+        lambda: (
+            holder.node is not None
+            and holder.serving.layouts.own_region_layout.phase is RebalancePhase.RETIRE
+        ),
         120.0,
         lambda: phases(cluster),
         poll_s=0.01,
@@ -199,7 +204,10 @@ async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(
     way = moved(cluster, layout, "a4")
     lost, newcomer = cluster.nodes[way.stay[0]], cluster.nodes["a4"]
     await cluster.until(
-        lambda: newcomer.serving.layouts.own_layout == layout, 5.0, "not heard", poll_s=0.000_1
+        lambda: newcomer.serving.layouts.own_region_layout == layout,
+        5.0,
+        "not heard",
+        poll_s=0.000_1,
     )
     others = [name for name in cluster.nodes if name not in (lost.name, "a4")]
     cluster.loop.network.partition((lost.name, "a4"), others)
@@ -237,7 +245,7 @@ async def test_only_one_conflicting_create_succeeds_while_a_replica_is_added(clu
     await cluster.ready()
     await _left_to(cluster, way.newcomer)
     slow = [asyncio.ensure_future(_claimed(cluster, via, key, "first")) for key in keys]
-    rows = [vote_key(id_of_key(key)) for key in keys]
+    rows = [idempotency_vote_key(id_of_key(key)) for key in keys]
     voters = [cluster.nodes[name].disk for name in way.stay]
     await cluster.until(
         lambda: all(row in disk.values for row in rows for disk in voters),
@@ -248,14 +256,16 @@ async def test_only_one_conflicting_create_succeeds_while_a_replica_is_added(clu
     )
     cluster.pause(via)
     awake = cluster.nodes[one].serving.layouts
-    await cluster.until(lambda: awake.own_layout.phase is Phase.LEVEL, 5.0, lambda: phases(cluster))
+    await cluster.until(
+        lambda: awake.own_region_layout.phase is RebalancePhase.LEVEL, 5.0, lambda: phases(cluster)
+    )
     _fast(cluster, way.newcomer)
     prompt = [_claimed(cluster, one, key, "later", timeout_s=1.5) for key in keys]
     won = await asyncio.gather(*prompt, return_exceptions=True)
     cluster.resume(via)
     won += await asyncio.gather(*slow, return_exceptions=True)
     refused = [one for one in won if isinstance(one, BaseException)]
-    assert all(isinstance(one, KeyReused | Unavailable) for one in refused), refused
+    assert all(isinstance(one, IdempotencyKeyReused | Unavailable) for one in refused), refused
     assert len(refused) >= len(keys), "both bodies were acknowledged"
     await changed(cluster)
 
@@ -273,11 +283,12 @@ async def _left_to(cluster, newcomer):
     def all_finished_earlier_requests():
         newest = cluster.rings.layouts[REGION].epoch
         return all(
-            one.own_layout.epoch == newest and one.all_finished_earlier_requests() for one in told
+            one.own_region_layout.epoch == newest and one.all_finished_prior_phase_requests()
+            for one in told
         )
 
     def left():
-        return all([*one.blocking_members()] == [newcomer] for one in told)
+        return all([*one.members_blocking_phase()] == [newcomer] for one in told)
 
     for met in (all_finished_earlier_requests, left):
         await cluster.until(met, 60.0, lambda: phases(cluster), poll_s=0.001)

@@ -12,7 +12,7 @@ import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound, SessionUnreachable
 from kvnode.admin.metrics.node import node_metrics
-from kvnode.errors import Refused, StoreError, Unavailable
+from kvnode.errors import AdminRequestRefused, StoreError, Unavailable
 from kvnode.storage.keys import region_state_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.simulation.clients import SimSession
@@ -146,7 +146,7 @@ async def test_wrongly_declaring_a_region_gone_resurrects_nothing(cluster):
     say(cluster, A[cluster.loop.seed % 3], "b", gone=True)
     await purged(cluster, A, dead)
     shown = await cluster.read("b1", dead)
-    assert shown.create.content == b"document 0", "nobody there knows better"
+    assert shown.stored_document.content == b"document 0", "nobody there knows better"
     watch, misled_s = cluster.watch, cluster.loop.time()
     assert [name for name in cluster.machines if watch.is_misled(name, misled_s)] == [*B]
     assert watch.away_between(misled_s, misled_s) == ["b"]
@@ -171,7 +171,7 @@ async def test_wrongly_declaring_a_region_gone_resurrects_nothing(cluster):
         with pytest.raises(DocumentNotFound):
             await cluster.read(name, dead, read=2)
         found = await cluster.read(name, beyond.document_id, read=2)
-        assert found.create.content == b"beyond", "it is too young to have been purged"
+        assert found.stored_document.content == b"beyond", "it is too young to have been purged"
         with pytest.raises((DocumentDeleted, DocumentNotFound)):
             await cluster.read(name, documents[1].document_id, read=2)
 
@@ -263,14 +263,14 @@ async def test_operator_must_restore_service_if_two_regions_declare_each_other_g
     say(cluster, "b1", "a", gone=True)
     await heard(cluster, A, "b", 1)
     await heard(cluster, B, "a", 1)
-    assert (await cluster.read("a2", created.document_id)).create.content == b"content"
-    assert (await cluster.read("b2", created.document_id)).create.content == b"content"
+    assert (await cluster.read("a2", created.document_id)).stored_document.content == b"content"
+    assert (await cluster.read("b2", created.document_id)).stored_document.content == b"content"
     cluster.loop.network.heal_all()
     for region in "ab":
         await heard(cluster, (*A, *B), region, 1)
     assert all(_unready(cluster, name) for name in (*A, *B))
     trusted = cluster.nodes["a1"].serving
-    with pytest.raises(Refused, match="region a is declared gone"):
+    with pytest.raises(AdminRequestRefused, match="region a is declared gone"):
         trusted.background.ledger.unfence_all()
     say(cluster, "a1", "a", gone=False)
     say(cluster, "a1", "b", gone=False)
@@ -301,7 +301,7 @@ async def test_session_read_fails_instead_of_returning_404_if_the_document_was_l
         with pytest.raises(DocumentNotFound):
             await cluster.read(via, lost.document_id)
         found = await cluster.read(via, kept.document_id, session=session)
-        assert found.create.content == b"kept"
+        assert found.stored_document.content == b"kept"
 
 
 @simulated(COMPARED, seeds=2)

@@ -9,7 +9,7 @@ import asyncio
 import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
-from kvnode.errors import KeyReused, StoreError, Unavailable, WriteTimeout
+from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.replica.outbox import CURSOR_ROW
 from kvnode.storage.keys import OUTBOX_PREFIX, outbox_cursor_key
 from kvnode.topology.ids import NodeId
@@ -77,7 +77,7 @@ async def test_crashed_coordinator_ships_acknowledged_writes_after_restart(clust
     await cluster.heal()
     await asyncio.sleep(3)
     told = cluster.nodes["b1"].serving.watermarks.region_watermark_ms("a")
-    assert all(one.create.created_at_ms >= told - 10_000 for one in created)
+    assert all(one.stored_document.created_at_ms >= told - 10_000 for one in created)
     assert logged(cluster) >= 5
     await cluster.restart("a1")
     await level(cluster)
@@ -189,7 +189,9 @@ async def test_overflowing_outbox_drops_entries_of_purged_documents(cluster):
         await cluster.create(holder, f"document {number}", key=f"key {number}")
     outbox = machine.serving.replica.outbox
     await cluster.until(
-        lambda: not outbox.exceeds_size_limit, 20, lambda: f"{outbox.held_bytes} bytes wait"
+        lambda: not outbox.exceeds_size_limit,
+        20,
+        lambda: f"{outbox.largest_backlog_bytes} bytes wait",
     )
     await cluster.heal()
     await level(cluster)
@@ -275,7 +277,7 @@ async def test_a_purge_waits_for_a_region_that_is_cut_off(cluster):
     assert {reason for _, reason in vetoes(cluster)} <= {"outbox", "unreachable", "timeout"}
     assert {node[0] for node, reason in vetoes(cluster) if reason != "outbox"} <= {"b"}
     found = await cluster.read("b2", documents[1].document_id)
-    assert found.create.content == b"document 1"
+    assert found.stored_document.content == b"document 1"
     await cluster.heal()
     await level(cluster)
     await ended(cluster)
@@ -314,7 +316,7 @@ async def test_new_document_is_readable_from_another_region(cluster):
             found = await cluster.read(B[number % 3], created.document_id)
         except DocumentNotFound:
             pytest.fail("what one region has acknowledged is absent in the other")
-        assert found.create.content == f"document {number}".encode()
+        assert found.stored_document.content == f"document {number}".encode()
     asked = [cluster.nodes[name].serving.other_regions.found_count for name in B]
     assert sum(asked) > 0
 
@@ -383,7 +385,7 @@ async def test_conflicting_creates_never_both_succeed_if_one_coordinator_is_paus
         cluster.resume("b1")
         answers = await asyncio.gather(prompt, late, return_exceptions=True)
         refused = [one for one in answers if isinstance(one, BaseException)]
-        assert all(isinstance(one, KeyReused | Unavailable) for one in refused)
+        assert all(isinstance(one, IdempotencyKeyReused | Unavailable) for one in refused)
         assert refused, "both bodies were acknowledged"
     await level(cluster)
 
@@ -410,4 +412,4 @@ async def test_fenced_remote_replicas_do_not_count_towards_a_quorum(cluster):
             await cluster.create("a1", "half", write=2, sloppy=False, each_region=True)
     await level(cluster)
     found = await cluster.read("a1", there.document_id, read=2, sloppy=False, each_region=True)
-    assert found.create.content == b"there"
+    assert found.stored_document.content == b"there"

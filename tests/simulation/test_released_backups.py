@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batch_by_replicas, restore_phases
-from kvnode.errors import Refused
+from cluster.backup.restoring import batch_by_replicas, documents_then_tombstones
+from kvnode.errors import AdminRequestRefused
 from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import format_document_id, parse_document_id
-from kvnode.views.backup import Line, RestoreBatch
+from kvnode.views.backup import BackupLine, RestoreBatch
 from tests.simulation.run import simulated
 
 
@@ -23,11 +23,11 @@ from tests.simulation.run import simulated
 async def test_backup_written_by_an_earlier_release_can_be_restored(cluster, commit):
     backup = open_backup(Path(__file__).with_name("released_backups") / commit)
     assert not any(fault for _, fault in backup.verify_files())
-    for phase in restore_phases(backup):
+    for phase in documents_then_tombstones(backup):
         for _, batch in batch_by_replicas(phase, [["a1"]]):
-            restored = await cluster.nodes["a1"].serving.background.restorer.handle(batch)
+            restored = await cluster.nodes["a1"].serving.background.restorer.restore_batch(batch)
             assert not restored.failed
-    lines = list(backup.newest_lines())
+    lines = list(backup.newest_records())
     assert {line.content: line.deleted_at_ms is None for line in lines} == {
         "kept": True,
         "added": True,
@@ -45,6 +45,6 @@ async def test_restoring_v2_records_is_rejected_until_the_upgrade_is_finalized(
 ):
     node = cluster.nodes["a1"].serving
     monkeypatch.setattr(node.replica.format, "allows_v2", False)
-    batch = RestoreBatch([Line(format_document_id(bytes(16)), "x" * 2049, 1)])
-    with pytest.raises(Refused, match="stele upgrade finalize"):
-        await node.background.restorer.handle(batch)
+    batch = RestoreBatch([BackupLine(format_document_id(bytes(16)), "x" * 2049, 1)])
+    with pytest.raises(AdminRequestRefused, match="stele upgrade finalize"):
+        await node.background.restorer.restore_batch(batch)

@@ -2,10 +2,10 @@
 
 import asyncio
 
-from kvnode.admin.health import CheckSeverity, failed_handshakes, failure_texts, run_checks
+from kvnode.admin.health import CheckSeverity, failed_check_messages, failed_handshakes, run_checks
 from kvnode.rpc.rejections import Refusal
-from kvnode.security.listener import UNKNOWN_HOST
-from kvnode.views.rejections import Rejection
+from kvnode.security.listener import UNRESOLVABLE_HOST_REASON
+from kvnode.views.rejections import HandshakeRejection
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 from tests.simulation.test_rebalancing import changed
@@ -15,13 +15,21 @@ from tests.simulation.test_rebalancing import changed
 async def test_an_unresolvable_host_is_reported_only_while_its_node_is_a_member(cluster):
     """Regression: `stele status` stayed degraded once a removed pod's DNS name was gone."""
     node = cluster.nodes["a1"].serving
-    node.layout_changes.leave("a4")
+    node.layout_changes.start_node_removal("a4")
     await changed(cluster)
     cluster.kill("a3", "a4")
     await asyncio.sleep(1.0)
-    node.transport._record_rejection("a4", Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST))
+    node.transport._record_rejection(
+        "a4", Refusal(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
+    )
     assert not [
-        text for text in failure_texts(run_checks(node), CheckSeverity.WARNING) if "a4" in text
+        text
+        for text in failed_check_messages(run_checks(node), CheckSeverity.WARNING)
+        if "a4" in text
     ]
-    node.transport._record_rejection("a3", Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST))
-    assert failed_handshakes(node) == {"a3": Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST)}
+    node.transport._record_rejection(
+        "a3", Refusal(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
+    )
+    assert failed_handshakes(node) == {
+        "a3": Refusal(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
+    }

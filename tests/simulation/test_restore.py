@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from cluster.backup.manifest import Manifest
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batch_by_replicas, restore_phases
+from cluster.backup.restoring import batch_by_replicas, documents_then_tombstones
 from cluster.backup.taking import take_backup
-from docservice.documents import Created, Found
+from docservice.documents import CreateSuccess, FoundDocument
 from kvnode.errors import StoreError
 from kvnode.storage.keys import record_key
-from kvnode.store import Stored
-from kvnode.views.backup import Line, RestoreResult
+from kvnode.store import WriteResult
+from kvnode.views.backup import BackupLine, RestoreResult
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.checker.workload import SHORT_LIVES, Workload
 from tests.simulation.cluster import settings_of
@@ -69,9 +69,13 @@ def settled(operations):
     alive = {
         op.document_id: None
         for op in operations
-        if isinstance(op.answer, Created) and op.ttl_s is None and op.document_id not in touched
+        if isinstance(op.answer, CreateSuccess)
+        and op.ttl_s is None
+        and op.document_id not in touched
     }
-    dead = {op.document_id: None for op in deletes if isinstance(op.answer, Stored | Found)}
+    dead = {
+        op.document_id: None for op in deletes if isinstance(op.answer, WriteResult | FoundDocument)
+    }
     return alive, dead
 
 
@@ -129,7 +133,7 @@ def bring_back(seed, *, tombstones=True):
         if not alone:
             await use(cluster)
             await cluster.restart("a1")
-        assert not (await restore(cluster, backup)).possibly_deleted
+        assert not (await restore(cluster, backup)).skipped_as_possibly_deleted
         await cluster.until_none(lambda: missing(cluster, alive), 60.0)
         await cluster.until_none(lambda: differences(cluster), 60.0)
         assert resurrected(cluster, dead) == []
@@ -164,11 +168,13 @@ def test_restore_must_send_tombstones_last_to_avoid_losing_live_documents(living
 
     async def another(cluster):
         await asyncio.sleep(2 * RETENTION_S)
-        total, phases = RestoreResult(), restore_phases(found[0])
+        total, phases = RestoreResult(), documents_then_tombstones(found[0])
         for phase in phases if living_first else reversed(phases):
             await send(cluster, phase, total)
             await asyncio.sleep(PURGED_WITHIN_S)
-        assert (total.restored, total.possibly_deleted) == ((1, 0) if living_first else (0, 1))
+        assert (total.restored, total.skipped_as_possibly_deleted) == (
+            (1, 0) if living_first else (0, 1)
+        )
 
     found = []
     simulate(scenario, 0, ending(partitions=1))
@@ -188,7 +194,7 @@ async def test_restore_into_the_same_cluster_resurrects_no_purged_document(clust
     for one in (before, doomed):
         await purged(cluster, one.document_id)
     done = await restore(cluster, backup)
-    assert (done.already_present, done.expired, done.possibly_deleted) == (1, 1, 1)
+    assert (done.already_present, done.expired, done.skipped_as_possibly_deleted) == (1, 1, 1)
     await asyncio.sleep(10.0)
     assert not holders(cluster, before.document_id)
     assert not holders(cluster, doomed.document_id)
@@ -225,7 +231,7 @@ async def test_backup_timestamp_is_capped_at_the_node_clock_if_the_backup_host_c
         ahead = await take_backup(
             SimNodes(cluster), Path(directory), lambda: clock.wall_ms() + 3_600_000
         )
-    assert ahead.layer.complete_to_ms <= clock.wall_ms()
+    assert ahead.new_layer.complete_to_ms <= clock.wall_ms()
 
 
 @pytest.mark.parametrize("noticed", [True, False])
@@ -266,9 +272,9 @@ class SimBackup(msgspec.Struct):
     """An in-memory backup with the interface of ``cluster.backup.reading.Backup``."""
 
     manifest: Manifest
-    lines: list[Line]
+    lines: list[BackupLine]
 
-    def newest_lines(self):
+    def newest_records(self):
         return iter(self.lines)
 
     def but(self, keep):
@@ -282,13 +288,13 @@ async def taken(cluster, directory=None):
         target = directory or Path(own)
         await backed_up(cluster, target)
         found = open_backup(target)
-        return SimBackup(found.manifest, list(found.newest_lines()))
+        return SimBackup(found.manifest, list(found.newest_records()))
 
 
 async def restore(cluster, backup):
     """Do what ``stele restore`` does, one batch at a time."""
     total = RestoreResult()
-    for phase in restore_phases(backup):
+    for phase in documents_then_tombstones(backup):
         await send(cluster, phase, total)
     return total
 
@@ -301,7 +307,7 @@ async def send(cluster, phase, total):
             answer = RestoreResult(failed=len(batch.lines))
             if not machine.process.dead:
                 restoring = machine.serving.background.restorer
-                answer = await cluster.loop.spawn(machine.process, restoring.handle(batch))
+                answer = await cluster.loop.spawn(machine.process, restoring.restore_batch(batch))
             if not answer.failed:
                 total.add(answer)
                 break

@@ -142,20 +142,20 @@ async def test_session_never_reads_the_losing_version_of_a_key_conflict(cluster)
     cluster.cut_off("a1")
     first = await cluster.create("a1", "first", key=key, session=session)
     await cluster.until(
-        lambda: cluster.nodes["a2"].clock.wall_ms() > first.create.created_at_ms,
+        lambda: cluster.nodes["a2"].clock.wall_ms() > first.stored_document.created_at_ms,
         10.0,
         "its clock is behind",
     )
     await cluster.create("a2", "second", key=key)
     document_id = id_of_key(key)
     other = await cluster.read("a2", document_id)
-    assert other.create.content == b"second"
+    assert other.stored_document.content == b"second"
     with pytest.raises(Unavailable):
         await cluster.read("a2", document_id, session=session)
     cluster.loop.network.heal_all()
     await cluster.ready()
     found = await cluster.read("a2", document_id, session=session)
-    assert found.create.content == b"first"
+    assert found.stored_document.content == b"first"
 
 
 @each_seed(3)
@@ -184,7 +184,7 @@ async def must_read(cluster, via, created, session):
         found = await cluster.read(via, created.document_id, session=session)
     except Unavailable as error:
         pytest.fail(f"not found, though it can be reached: {error}")
-    assert found.create == created.create
+    assert found.stored_document == created.stored_document
 
 
 def asked_elsewhere(cluster, region):

@@ -14,7 +14,7 @@ from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import record_key
-from kvnode.topology.layout import Phase
+from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
@@ -317,7 +317,7 @@ async def test_exactly_one_concurrent_take_request_succeeds_in_every_phase_of_a_
         assert Counter(outcomes) == ONE_WINNER
         seen.add(cluster.rings.layouts[REGION].phase)
         await asyncio.sleep(2.0)
-    assert seen >= {*Phase} - {Phase.STABLE}
+    assert seen >= {*RebalancePhase} - {RebalancePhase.STABLE}
 
 
 async def moving(cluster, phase):
@@ -333,7 +333,7 @@ async def moving(cluster, phase):
 
 @simulated(settings_of(spares=1, **UNREPAIRED), seeds=2)
 async def test_take_request_fails_if_the_network_splits_in_half_during_rebalancing(cluster):
-    document_id = await moving(cluster, Phase.SWITCH)
+    document_id = await moving(cluster, RebalancePhase.SWITCH)
     await cluster.until(lambda: not is_on_probation(cluster, "a4"), 5.0, "a4 is on probation")
     cluster.loop.network.partition(["a1", "a2"], ["a3", "a4"])
     await asyncio.sleep(2 * HEARTBEAT_TIMEOUT_S)
@@ -344,7 +344,7 @@ async def test_take_request_fails_if_the_network_splits_in_half_during_rebalanci
 async def test_replicas_reject_a_take_request_if_its_coordinator_has_an_outdated_layout(cluster):
     """The coordinator would count two old replicas as a majority, and another take two new ones."""
     outdated = cluster.rings.by_region[REGION]
-    document_id = await moving(cluster, Phase.SWITCH)
+    document_id = await moving(cluster, RebalancePhase.SWITCH)
     rings = cluster.nodes["b1"].serving.rings
     current, rings.by_region[REGION] = rings.by_region[REGION], outdated
     assert await take(cluster, "b1", document_id, timeout_s=1.0) == "unavailable"

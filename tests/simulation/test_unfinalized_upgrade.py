@@ -42,7 +42,9 @@ async def check_rejected(cluster, via):
     ):
         with pytest.raises(UpgradeNotFinalized, match="`stele upgrade finalize`"):
             await call()
-    assert (await cluster.read(via, kept.document_id, read=3)).create == kept.create
+    assert (
+        await cluster.read(via, kept.document_id, read=3)
+    ).stored_document == kept.stored_document
 
 
 @pytest.mark.usefixtures("old_format")
@@ -56,12 +58,12 @@ async def test_requests_that_need_the_new_format_are_rejected_until_the_upgrade_
         cluster.create("a1", LARGE), cluster.create("a1", "small"), return_exceptions=True
     )
     assert isinstance(large, UpgradeNotFinalized)
-    assert small.create.content == b"small", "it shares a batch with a rejected create"
+    assert small.stored_document.content == b"small", "it shares a batch with a rejected create"
 
 
 @simulated(SETTINGS)
 async def test_document_service_sends_no_new_format_requests_to_old_nodes(cluster):
     """Old nodes would close the connection, or report a corrupt record."""
     transport = cluster.docs._client._transport
-    transport.newest_peer_format = lambda _: OLDEST_FORMAT
+    transport.newest_data_format_of_peer = lambda _: OLDEST_FORMAT
     await check_rejected(cluster, DOCS)

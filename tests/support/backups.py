@@ -6,13 +6,13 @@ import msgspec
 
 from cluster.backup.manifest import (
     MANIFEST_VERSION_MAX,
-    File,
-    Layer,
+    BackupFile,
+    BackupLayer,
+    LayerPart,
     Manifest,
-    Part,
     write_manifest,
 )
-from cluster.backup.storage import Directory
+from cluster.backup.storage import DirectoryStorage
 from cluster.zstd import zstd
 from kvnode.topology.ids import parse_document_id, partition_of
 
@@ -29,8 +29,8 @@ def write_backup(directory, *layers, cluster_id="5e" * 16, secret_id="", complet
         data = _write(directory, f"{number}.jsonl.zst", zstd.compress(text))
         index = _write(directory, f"{number}.index", b"")
         version = max((line.record_version for line in lines), default=1)
-        part = Part(0, _PARTITIONS - 1, len(lines), data, index, version)
-        written.append(Layer(complete_to_ms=complete_to_ms, finished_ms=2_000, parts=[part]))
+        part = LayerPart(0, _PARTITIONS - 1, len(lines), data, index, version)
+        written.append(BackupLayer(complete_to_ms=complete_to_ms, finished_ms=2_000, parts=[part]))
     newest = {line.id: line for lines in layers for line in lines if not line.purged}
     deletions = sum(line.deleted_at_ms is not None for line in newest.values())
     manifest = Manifest(
@@ -43,7 +43,7 @@ def write_backup(directory, *layers, cluster_id="5e" * 16, secret_id="", complet
         deletions=deletions,
         layers=written,
     )
-    write_manifest(Directory(directory), manifest)
+    write_manifest(DirectoryStorage(directory), manifest)
     return directory
 
 
@@ -55,4 +55,4 @@ def _partition(text):
 
 def _write(directory, name, content):
     (directory / name).write_bytes(content)
-    return File(name, len(content), hashlib.sha256(content).hexdigest())
+    return BackupFile(name, len(content), hashlib.sha256(content).hexdigest())

@@ -11,7 +11,7 @@ from kvnode.topology.settings import ClusterSettings
 from tests.support.rings import member, rings_with
 
 #: An unlimited budget for what background work may read and send.
-UNBOUNDED = SimpleNamespace(allowed_bytes=lambda *_: 1 << 40, spend=lambda *_: None)
+UNBOUNDED = SimpleNamespace(allowed_bytes=lambda *_: 1 << 40, spend_bytes=lambda *_: None)
 
 
 def context_of(node=NodeId("a1"), **parts):  # noqa: B008
@@ -26,10 +26,10 @@ def context_of(node=NodeId("a1"), **parts):  # noqa: B008
         "node_settings": member(node, rings.region_of.get(node, "a")),
         "incarnation": Incarnation(1, bytes(INCARNATION_ID_BYTES)),
         "rings": rings,
-        "budget": UNBOUNDED,
+        "background_throttle": UNBOUNDED,
         "log": structlog.get_logger(),
-        "is_up": lambda _: True,
-        "is_down_beyond_retention": lambda _: False,
+        "is_node_up": lambda _: True,
+        "is_down_past_tombstone_retention": lambda _: False,
         "set_writes_allowed": lambda _: None,
     }
     assert parts.keys() <= known.keys(), parts.keys() - known.keys()

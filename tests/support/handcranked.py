@@ -47,7 +47,7 @@ class HandCrankedLoop:
     def monotonic_s(self):
         return self.now_s
 
-    elapsed_s = monotonic_s
+    monotonic_with_suspend_s = monotonic_s
 
     def call_soon(self, callback, *args):
         """Schedule a callback for the next time that the test advances the loop."""

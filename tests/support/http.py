@@ -106,7 +106,7 @@ class StoppedWallClock:
         """The event loop's time, plus the time that the test has skipped."""
         return asyncio.get_running_loop().time() + self.ahead_s
 
-    elapsed_s = monotonic_s
+    monotonic_with_suspend_s = monotonic_s
 
 
 class CountedRequests:
@@ -288,7 +288,7 @@ class Served:
         early.
         """
         self.clock.ahead_s += seconds
-        self.listener.tick()
+        self.listener.run_periodic_checks()
 
     async def connect(self):
         return await Wire.open(self.port)
@@ -356,7 +356,7 @@ class LocalReplica:
         return self.answers
 
     def confirm_with_peer(self, partition, document_id, header, options, deadline_s, done):
-        assert (options.quorum, options.each_region) == (2, False)
+        assert (options.quorum, options.quorum_in_each_region) == (2, False)
         assert partition == partition_of(document_id, self.partitions)
         assert header == header_of(encode(document_id, self._store.records[document_id]))
         assert deadline_s > 0

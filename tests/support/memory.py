@@ -11,7 +11,7 @@ from itertools import islice
 from math import inf
 
 from kvnode.errors import CorruptBlock
-from kvnode.ports import SalvageResult
+from kvnode.ports import CorruptionTolerantScanResult
 from kvnode.storage.commit import Engine
 
 
@@ -54,7 +54,7 @@ class MemoryEngine(Engine):
             raise CorruptBlock(f"the value of {key.hex()} is damaged")
         return self._disk.values.get(key)
 
-    def salvage(self, start, stop, limit, bytes_max=inf):
+    def scan_skipping_corruption(self, start, stop, limit, bytes_max=inf):
         pairs: list[tuple[bytes, bytes]] = []
         gaps: list[tuple[bytes, bytes]] = []
         for key in self._keys(start, stop):
@@ -65,7 +65,7 @@ class MemoryEngine(Engine):
             else:
                 pairs.append((key, self._disk.values[key]))
                 bytes_max -= len(pairs[-1][1])
-        return SalvageResult(pairs, gaps)
+        return CorruptionTolerantScanResult(pairs, gaps)
 
     def _keys(self, start, stop):
         keys = self._disk.sorted_keys
@@ -76,8 +76,8 @@ class MemoryEngine(Engine):
         """Return the size of the range. There is nothing to compact in memory."""
         return self.size_bytes(start, stop)
 
-    async def expunge(self, start, stop):
-        await self.durable()
+    async def erase_deleted_from_disk(self, start, stop):
+        await self.wait_until_durable()
         old_values = self._disk.old_values or {}
         for key in [key for key in old_values if start <= key < stop]:
             del old_values[key]

@@ -42,7 +42,7 @@ class LoopClock:
     def monotonic_s(self):
         return self._loop.time()
 
-    def elapsed_s(self):
+    def monotonic_with_suspend_s(self):
         return self._loop.time()
 
     def wall_ms(self):
@@ -79,7 +79,7 @@ class Owner:
         try:
             self._handlers[op](_Answer(on_outcome), 0, 1.0, fields)
         except StoreError as error:
-            on_outcome(RpcFailure(error.code, str(error), sent=False))
+            on_outcome(RpcFailure(error.code, str(error), may_have_executed=False))
 
 
 class Fate(Enum):
@@ -130,10 +130,12 @@ class Wire:
         if fate is Fate.READS:
             fate = Fate.HANGS if op in {Op.MERGE, Op.VOTE_MERGE} else Fate.ANSWERS
         if fate in {Fate.DOWN, Fate.GONE} or op in self.losing:
-            self._loop.call_soon(on_outcome, RpcFailure("unreachable", "it is gone", sent=False))
+            self._loop.call_soon(
+                on_outcome, RpcFailure("unreachable", "it is gone", may_have_executed=False)
+            )
             return
         if fate is not Fate.ANSWERS:
-            lost = RpcFailure("timeout", "no answer in time", sent=True)
+            lost = RpcFailure("timeout", "no answer in time", may_have_executed=True)
             self._loop.call_at(deadline_s, on_outcome, lost)
             on_outcome = self.unheard.append
         if fate is not Fate.HANGS:
@@ -145,8 +147,8 @@ class Wire:
         """As ``kvnode.rpc.transport.Transport.connected``."""
         return self.fates.get(node) is not Fate.DOWN
 
-    def supports(self, node, _feature):
-        """As ``kvnode.rpc.transport.Transport.supports``."""
+    def peer_supports_feature(self, node, _feature):
+        """As ``kvnode.rpc.transport.Transport.peer_supports_feature``."""
         return self.connected(node) and node not in self.outdated
 
 
@@ -157,8 +159,8 @@ class _Answer:
     def reply(self, _request_id, fields, _size_bytes):
         self._on_outcome(_over_the_wire(fields))
 
-    def fail(self, _request_id, code, detail, *_extra):
-        self._on_outcome(RpcFailure(code, detail, sent=False))
+    def reply_with_error(self, _request_id, code, detail, *_extra):
+        self._on_outcome(RpcFailure(code, detail, may_have_executed=False))
 
     def abort(self, reason):
         raise AssertionError(reason)

@@ -125,7 +125,7 @@ class Asked:
         """Check that the request got no response, and return its (code, sent)."""
         outcome = await self.outcome()
         assert isinstance(outcome, RpcFailure), f"answered: {outcome}"
-        return outcome.code, outcome.sent
+        return outcome.code, outcome.may_have_executed
 
 
 def echo(connection, message):

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 from kvnode.replica.replica import Replica
-from kvnode.replica.residue import Residue
+from kvnode.replica.residue import PendingErasureRanges
 from kvnode.topology.settings import (
     ClusterSettings,
     HintSettings,
@@ -54,5 +54,5 @@ def disk_failed(error):
 
 
 def residue_of(engine):
-    """Return a ``Residue`` for a test of one replica part that marks the data it drops."""
-    return Residue(engine, SimpleNamespace(wall_ms=int), partitions=1, deadline_s=1.0)
+    """Return a ``PendingErasureRanges`` for testing a replica part that marks the data it drops."""
+    return PendingErasureRanges(engine, SimpleNamespace(wall_ms=int), partitions=1, deadline_s=1.0)

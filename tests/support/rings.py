@@ -1,6 +1,6 @@
 """Small rings for tests, given as the owners of each partition."""
 
-from kvnode.topology.layout import Layout, Phase
+from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import NodeSettings
 
@@ -25,6 +25,6 @@ def rings_with(owners):
         members = tuple(member(node, region) for node in nodes)
         held = tuple(by_partition)
         copies = max(map(len, held))
-        layouts.append(Layout(region, 1, Phase.STABLE, copies, members, held, held, held))
+        layouts.append(Layout(region, 1, RebalancePhase.STABLE, copies, members, held, held, held))
         region_of |= dict.fromkeys(nodes, region)
     return Rings(layouts, region_of)

@@ -37,7 +37,7 @@ class MemoryStore(standin.MemoryStore):
     async def create(self, records, options, deadline_s):
         assert len(dict(records)) == len(records)
         for document_id, _ in records:
-            assert options.keyed or document_id not in self.records
+            assert options.has_idempotency_key or document_id not in self.records
             self.writes.append(("create", document_id, deadline_s))
         try:
             await self._reached(options, len(records))
@@ -58,7 +58,9 @@ class MemoryStore(standin.MemoryStore):
 
     async def take(self, document_id, record, deadline_s):
         self.writes.append(("take", document_id, deadline_s))
-        await self._reached(WriteOptions(self.copies // 2 + 1, sloppy=False, each_region=True))
+        await self._reached(
+            WriteOptions(self.copies // 2 + 1, sloppy=False, quorum_in_each_region=True)
+        )
         return await super().take(document_id, record, deadline_s)
 
     def _merge(self, document_id, record, options):

@@ -21,8 +21,8 @@ from pathlib import Path
 import msgspec
 
 from kvnode.storage.database import build_write_batch, create_database, open_database
-from kvnode.storage.identity import decode_identity, decode_replacement_marker
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
+from kvnode.storage.identity import decode_identity, decode_replaced_database_marker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.recovery.logcheck import find_invalid_batch
 from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes
 
@@ -158,13 +158,13 @@ def found_after_power_cut(rows, under_way, chance, *, begun=False):
 
     Returns:
         The same rows, with the whole batch or without it. If the database was put aside, the rows
-        of the empty one in its place (``keys.REPLACEMENT_MARKER_KEY``).
+        of the empty one in its place (``keys.REPLACED_DATABASE_MARKER_KEY``).
     """
     with memory_directory() as name:
         directory = Path(name)
         left = _cut_off(directory, rows, under_way, chance, begun)
     found = found_at_start(left, decode_identity(rows[IDENTITY_KEY]))
-    if REPLACEMENT_MARKER_KEY in found:
+    if REPLACED_DATABASE_MARKER_KEY in found:
         return found
     assert found.pop(PADDING_KEY, None) is not None, "what was synced is lost"
     assert found in (rows, changed(rows, under_way)), "a batch is there in part, or a row is lost"
@@ -180,11 +180,13 @@ def found_at_start(files, identity):
         replace_if_corrupt(directory, identity, now_ms=0)
         with closing(open_database(directory)) as database:
             found = rows_in(database)
-    if REPLACEMENT_MARKER_KEY in found:
-        replaced = decode_replacement_marker(found[REPLACEMENT_MARKER_KEY])
+    if REPLACED_DATABASE_MARKER_KEY in found:
+        replaced = decode_replaced_database_marker(found[REPLACED_DATABASE_MARKER_KEY])
         # The path differs from run to run.
         reason = replaced.reason.replace(str(directory), "the database")
-        found[REPLACEMENT_MARKER_KEY] = msgspec.structs.replace(replaced, reason=reason).encode()
+        found[REPLACED_DATABASE_MARKER_KEY] = msgspec.structs.replace(
+            replaced, reason=reason
+        ).encode()
     return found
 
 

@@ -9,7 +9,7 @@ from cluster.planner import plan_cluster
 from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import new_authority
-from kvnode.security.contexts import NodeContexts
+from kvnode.security.contexts import NodeTlsContexts
 from kvnode.topology.settings import EdgeSettings
 
 CLUSTER = "0" * 32
@@ -42,7 +42,7 @@ def credentials(name, kind="node", *, cluster_id=CLUSTER, age_days=0):
 def contexts(name, kind="node", *, cluster_id=CLUSTER):
     """Return the TLS contexts for a member of a cluster."""
     own = credentials(name, kind, cluster_id=cluster_id)
-    return NodeContexts(authority(cluster_id).certificate, own)
+    return NodeTlsContexts(authority(cluster_id).certificate, own)
 
 
 def write_cluster(directory, hosts, *, port_base, **changed):

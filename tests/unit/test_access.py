@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.errors import CorruptBlock, Refused
+from kvnode.errors import AdminRequestRefused, CorruptBlock
 from kvnode.replica import access
 from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
@@ -19,11 +19,11 @@ from kvnode.rpc.operations import Op
 from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services import access as access_news
-from kvnode.services.access import AccessSync
+from kvnode.services.access import AccessRegistrySync
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.topology.ids import NodeId
 from kvnode.views.backup import encode_backup_time_entry
-from kvnode.views.nodes import Address, Quota
+from kvnode.views.nodes import NodeAddress, Quota
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
@@ -79,7 +79,7 @@ def book_of(*told):
 
 def content(book):
     return (
-        book.page(),
+        book.page_of_entries(),
         book.digest,
         book.revocation_cutoffs_s,
         book.quotas,
@@ -118,7 +118,7 @@ def test_access_registry_lists_issued_tokens_by_name_until_they_expire(monkeypat
 def test_registry_merge_is_commutative_associative_and_idempotent(one, other, third):
     together = content(book_of([*one, *other, *third]))
     assert content(book_of(third, one, other)) == together
-    assert content(book_of(one, book_of(other, third).page())) == together
+    assert content(book_of(one, book_of(other, third).page_of_entries())) == together
     assert content(book_of(one, one, other, third, other)) == together
 
 
@@ -143,13 +143,13 @@ def test_latest_quota_revocation_or_address_change_takes_effect_despite_clock_sk
     for name, at_s, number in said:
         book.set_quota(name, Quota(number, 1), at_s)
         assert book.quota(name) == Quota(number, 1)
-        issued_s = book.next_issue_time_s(name, at_s)
+        issued_s = book.next_token_issue_time_s(name, at_s)
         assert not book.is_revoked(name, issued_s)
         book.revoke(name, at_s, SKEW_S)
         assert book.is_revoked(name, issued_s)
         assert book.is_revoked(name, at_s + SKEW_S)
-        assert not book.is_revoked(name, book.next_issue_time_s(name, at_s))
-        moved = Address(f"host{at_s % 3}", 1, 2, 3)
+        assert not book.is_revoked(name, book.next_token_issue_time_s(name, at_s))
+        moved = NodeAddress(f"host{at_s % 3}", 1, 2, 3)
         book.set_address("a1", moved, at_s)
         assert book.addresses == {"a1": moved}
 
@@ -157,12 +157,12 @@ def test_latest_quota_revocation_or_address_change_takes_effect_despite_clock_sk
 def test_revocation_is_kept_until_its_last_token_expires():
     book = AccessRegistry()
     book.revoke("shop", NOW_S, SKEW_S)
-    book.set_address("a1", Address("a1.example", 1, 2, 3), NOW_S)
+    book.set_address("a1", NodeAddress("a1.example", 1, 2, 3), NOW_S)
     for quota in (Quota(5), Quota()):
         book.set_quota("lifted", quota, NOW_S)
     book.set_quota("bounded", Quota(bytes_per_s=1), NOW_S)
     assert [*book.quotas] == ["bounded"]
-    told, digest = book.page(), book.digest
+    told, digest = book.page_of_entries(), book.digest
     book.drop_expired(NOW_S + SKEW_S + TOKEN_LIFETIME_MAX_S - 1)
     assert book.is_revoked("shop", NOW_S)
     assert book.digest != digest, "the lifted quota is forgotten"
@@ -171,26 +171,28 @@ def test_revocation_is_kept_until_its_last_token_expires():
     news = b"tnew", struct.pack(">Q", late_s)
     assert book.merge([*told, news], late_s) == [news]
     kept = [entry for entry in told if entry[0] in (b"qbounded", b"na1")]
-    assert book.page() == [*kept, news]
+    assert book.page_of_entries() == [*kept, news]
     assert not book.is_revoked("shop", NOW_S)
 
 
 def test_full_access_registry_rejects_new_entries_from_operators_but_not_from_peers(monkeypatch):
     monkeypatch.setattr(access, "REVOKED_TOKEN_NAMES_MAX", 2)
     monkeypatch.setattr(access, "QUOTAS_MAX", 1)
-    monkeypatch.setattr(access, "ADDRESSES_MAX", 1)
+    monkeypatch.setattr(access, "NODE_ADDRESS_OVERRIDES_MAX", 1)
     book = AccessRegistry()
     book.revoke("a", NOW_S, SKEW_S)
     book.revoke("b", NOW_S, SKEW_S)
-    with pytest.raises(Refused, match=r"2 revoked tokens, and the limit is 2;.* 400 days"):
+    with pytest.raises(
+        AdminRequestRefused, match=r"2 revoked tokens, and the limit is 2;.* 400 days"
+    ):
         book.revoke("c", NOW_S, SKEW_S)
     book.revoke("a", NOW_S + DAY_S, SKEW_S)
     book.set_quota("", Quota(1), NOW_S)
-    with pytest.raises(Refused, match="1 tenant quotas"):
+    with pytest.raises(AdminRequestRefused, match="1 tenant quotas"):
         book.set_quota("shop", Quota(1), NOW_S)
-    book.set_address("a1", Address("10.0.0.1", 1, 2, 3), NOW_S)
-    with pytest.raises(Refused, match="1 node addresses"):
-        book.set_address("a2", Address("10.0.0.2", 1, 2, 3), NOW_S)
+    book.set_address("a1", NodeAddress("10.0.0.1", 1, 2, 3), NOW_S)
+    with pytest.raises(AdminRequestRefused, match="1 node addresses"):
+        book.set_address("a2", NodeAddress("10.0.0.2", 1, 2, 3), NOW_S)
     book.merge([(b"tc", struct.pack(">Q", NOW_S))], NOW_S)
     assert book.is_revoked("c", NOW_S)
     book.revoke("d", NOW_S + (TOKEN_LIFETIME_MAX_S + SKEW_S), SKEW_S)
@@ -239,7 +241,7 @@ def test_access_registry_merges_no_entry_of_a_message_if_one_entry_is_malformed(
     book = AccessRegistry()
     with pytest.raises((ValueError, TypeError)):
         book.merge([(b"tgood", struct.pack(">Q", NOW_S)), entry], NOW_S)
-    assert book.page() == []
+    assert book.page_of_entries() == []
 
 
 def test_pagination_returns_every_entry_once(monkeypatch):
@@ -248,7 +250,7 @@ def test_pagination_returns_every_entry_once(monkeypatch):
     book, found, after = AccessRegistry(), [], b""
     for number in range(7):
         book.revoke(f"token {number}", NOW_S, SKEW_S)
-    while page := book.page(after):
+    while page := book.page_of_entries(after):
         assert len(page) <= 3
         found += page
         after = page[-1][0]
@@ -266,14 +268,16 @@ def started(disk, now_s=NOW_S):
 def test_unknown_entries_from_a_newer_release_stay_on_disk():
     later = b"\xeeshop", b"something new"
     book = AccessRegistry()
-    assert book.merge([later, (b"tshop", struct.pack(">Q", NOW_S))], NOW_S) == book.page()
-    assert [key for key, _ in book.page()] == [b"tshop"]
+    assert (
+        book.merge([later, (b"tshop", struct.pack(">Q", NOW_S))], NOW_S) == book.page_of_entries()
+    )
+    assert [key for key, _ in book.page_of_entries()] == [b"tshop"]
     disk = MemoryDisk()
     disk.apply({ACCESS_CONTROL_PREFIX + later[0]: later[1]})
     restored, commit = started(disk)
     restored.drop_expired(NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
     commit()
-    assert restored.page() == []
+    assert restored.page_of_entries() == []
     assert disk.values == {ACCESS_CONTROL_PREFIX + later[0]: later[1]}
 
 
@@ -291,7 +295,7 @@ def test_registry_survives_restarts_and_deletes_expired_rows():
     restored, commit = started(disk)
     assert content(restored) == content(book)
     assert restored.backup_complete_until_s == NOW_S - 5
-    assert restored.next_issue_time_s("shop", NOW_S) == NOW_S + SKEW_S + 1
+    assert restored.next_token_issue_time_s("shop", NOW_S) == NOW_S + SKEW_S + 1
     _, commit = started(disk, NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
     commit()
     assert list(disk.values) == [ACCESS_CONTROL_PREFIX + b"q"]
@@ -323,7 +327,7 @@ class Nodes:
         self.under_way = deque()
         self.books = {node: AccessRegistry() for node in names}
         self.news = {
-            node: AccessSync(
+            node: AccessRegistrySync(
                 context_of(
                     node,
                     rings=rings_with({"a": [tuple(names)]}),
@@ -351,8 +355,8 @@ class Nodes:
 
     def link(self, one, other):
         self.links.append((one, other))
-        self.news[one].peer_linked(other)
-        self.news[other].peer_linked(one)
+        self.news[one].send_registry_to_new_peer(other)
+        self.news[other].send_registry_to_new_peer(one)
 
     def deliver(self):
         """Deliver messages until none are left, and return how many there were."""
@@ -452,13 +456,13 @@ def test_replaced_host_is_told_the_address_of_its_replacement(monkeypatch):
     connection.certificate = HostIdentity(("10.0.0.2", "a2.example"), 0)
     assert news.reject_replaced_host(NODES[1], connection) == ""
     news._clock.now_s = 100.0
-    news.set_address(NODES[1], Address("10.0.0.7", 1, 2, 3))
+    news.set_node_address(NODES[1], NodeAddress("10.0.0.7", 1, 2, 3))
     assert news.reject_replaced_host(NODES[1], connection).startswith("a2 is at 10.0.0.7")
     ((op, _, fields, _, _),) = sent
-    assert (op, fields) == (Op.ACCESS, [news._access_registry.page(), False])
+    assert (op, fields) == (Op.ACCESS, [news._access_registry.page_of_entries(), False])
     for now_s, returned in ((160.0, {"a2": "10.0.0.2"}), (161.0, {})):
         news._clock.now_s = now_s
-        assert news.reconnecting_replaced_hosts == returned
+        assert news.replaced_hosts_still_dialling == returned
 
 
 @pytest.mark.parametrize(
@@ -469,9 +473,9 @@ def test_host_counts_as_replaced_only_if_its_certificate_predates_the_address_ch
     host, since_s, was_replaced
 ):
     """A newer certificate may mean that the node was replaced a second time."""
-    book, now = AccessRegistry(), Address("10.0.0.7", 1, 2, 3)
+    book, now = AccessRegistry(), NodeAddress("10.0.0.7", 1, 2, 3)
     book.set_address("a1", now, NOW_S)
-    assert book.address_if_moved("a1", HostIdentity((host,), since_s)) == (
+    assert book.node_address_if_moved("a1", HostIdentity((host,), since_s)) == (
         now if was_replaced else None
     )
 
@@ -482,4 +486,4 @@ def test_document_service_cannot_revoke_tokens():
     hear = nodes.news[NODES[0]].handlers()[Op.ACCESS]
     with pytest.raises(ValueError, match="may not send token revocations"):
         hear(None, 0, 1.0, [f"{CLIENT_NAME_PREFIX}1", [entry], True])
-    assert nodes.books[NODES[0]].page() == []
+    assert nodes.books[NODES[0]].page_of_entries() == []

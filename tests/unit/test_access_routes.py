@@ -16,16 +16,16 @@ from kvnode.admin.access import access_routes
 from kvnode.admin.erasure import erase
 from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, AdminListenerConfig
-from kvnode.errors import Malformed
+from kvnode.errors import MalformedAdminRequest
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope, Signer, Verifier
-from kvnode.services.access import AccessSync
+from kvnode.services.access import AccessRegistrySync
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.erasure import EraseRequest
 from kvnode.views.layout import StagedChanges
-from kvnode.views.nodes import Address, Quota
+from kvnode.views.nodes import NodeAddress, Quota
 from tests.support.context import context_of
 from tests.support.http import StoppedWallClock
 from tests.support.names import NAMES
@@ -45,16 +45,16 @@ class StubNode:
         self.rings = SimpleNamespace(region_of={NodeId("a1"): "a", NodeId("a2"): "a"})
         self.layout_changes = SimpleNamespace(staged_changes=StagedChanges(add=(member("a9"),)))
         self.access = AccessRegistry()
-        self.access_sync = AccessSync(
+        self.access_sync = AccessRegistrySync(
             context_of(transport=TRANSPORT, clock=self.clock), self.access
         )
-        self.signer = Signer(SECRET, CLUSTER)
+        self.token_signer = Signer(SECRET, CLUSTER)
         self.log = structlog.get_logger()
         self.replica = self
         #: Number of waits for all changes to become durable.
         self.waits = 0
 
-    async def durable(self):
+    async def wait_until_durable(self):
         self.waits += 1
 
 
@@ -62,12 +62,12 @@ class StubNode:
 async def listening(node):
     operations = AdminListenerConfig(
         cluster_id=CLUSTER,
-        registry=CollectorRegistry(),
-        checks=list,
+        metrics_registry=CollectorRegistry(),
+        run_health_checks=list,
         routes=access_routes(node),
         jobs=Jobs(node.clock),
-        events=EventRing("b00t", 10),
-        traces=None,
+        log_event_buffer=EventRing("b00t", 10),
+        trace_endpoints=None,
     )
     listener = await AdminListener(operations).start("127.0.0.1", 0)
     try:
@@ -185,7 +185,7 @@ async def test_operator_can_set_tenant_quotas_and_node_addresses():
         status, _ = await said(client, "DELETE", f"/admin/tokens/{'x' * 129}")
         assert status == 400
     assert node.access.quota("") == Quota(5)
-    assert node.access.addresses == dict.fromkeys(("a2", "a9"), Address(**ADDRESS))
+    assert node.access.addresses == dict.fromkeys(("a2", "a9"), NodeAddress(**ADDRESS))
 
 
 async def test_error_for_an_invalid_tenant_name_gives_the_naming_rule():
@@ -194,7 +194,7 @@ async def test_error_for_an_invalid_tenant_name_gives_the_naming_rule():
         status, text = await said(client, "POST", "/admin/tenants/my%20shop")
     assert status == 400
     assert message in text
-    with pytest.raises(Malformed, match=message):
+    with pytest.raises(MalformedAdminRequest, match=message):
         await erase(node, EraseRequest(key="order-1", tenant="my shop"), "anna")
 
 
@@ -221,7 +221,7 @@ async def test_restoring_access_entries_from_a_backup_is_idempotent(secure):
     told, node = StubNode(), StubNode(secure=secure)
     told.access_sync.revoke("ann#2")
     told.access_sync.set_quota("shop", Quota(5, 6))
-    told.access_sync.set_address("a1", Address(**ADDRESS))
+    told.access_sync.set_node_address("a1", NodeAddress(**ADDRESS))
     entries = [
         [b64encode(part).decode() for part in one] for one in told.access.entries_for_restore()
     ]

@@ -14,9 +14,9 @@ from kvnode.security.tokens import (
     TOKEN_LENGTH_MAX,
     TOKEN_LIFETIME_MAX_S,
     Grant,
-    Rejected,
     Scope,
     Signer,
+    TokenRejected,
     TokenRejectionReason,
     Verifier,
 )
@@ -41,7 +41,7 @@ grants = st.builds(
 
 def reason(token, now_s=NOW_S):
     """Return why a token is rejected. The message must be a sentence that omits the token."""
-    with pytest.raises(Rejected) as refused:
+    with pytest.raises(TokenRejected) as refused:
         VERIFIER.verify(token, now_s)
     text = str(refused.value)
     assert text.endswith(".")

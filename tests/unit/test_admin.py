@@ -11,15 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 
-from cluster.edge.policy import SERVING_PATH
+from cluster.edge.policy import SERVING_HEALTH_CHECK_PATH
 from kvnode.admin import events, listener
 from kvnode.admin.events import EventRing, LogEventsEndpoint
 from kvnode.admin.health import Check, CheckSeverity
 from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
-from kvnode.errors import Malformed, Refused
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import format_document_id
-from kvnode.views.nodes import DEGRADED_HEADER
+from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
 from tests.support.http import StoppedWallClock
 
 ID = format_document_id(bytes(range(16)))
@@ -37,8 +37,8 @@ class Offered:
         #: The actions that requests have triggered.
         self.done = []
         self.operations = AdminListenerConfig(
-            registry=CollectorRegistry(),
-            checks=lambda: self.checks,
+            metrics_registry=CollectorRegistry(),
+            run_health_checks=lambda: self.checks,
             routes=[
                 Route(
                     "GET", "status", lambda brief: {"is_brief": brief}, supports_brief_response=True
@@ -52,24 +52,24 @@ class Offered:
                 Route("POST", "gone/{region}", self._gone),
             ],
             jobs=Jobs(StoppedWallClock()),
-            events=EventRing("b00t", kept),
-            traces=None,
+            log_event_buffer=EventRing("b00t", kept),
+            trace_endpoints=None,
             cluster_id="ab" * 16,
         )
         self.address = ("", 0)
 
     def _begin(self, node):
         def keep():
-            raise Refused("it goes on to its end")
+            raise AdminRequestRefused("it goes on to its end")
 
         if node != "a1":
-            raise Refused("this is a1")
+            raise AdminRequestRefused("this is a1")
         self.done.append(node)
         return self.operations.jobs.begin("drain", 3, keep)
 
     def _stage(self, body):
         if not body:
-            raise Malformed("the body is empty")
+            raise MalformedAdminRequest("the body is empty")
         return json.loads(body)
 
     async def _gone(self, region):
@@ -97,9 +97,9 @@ async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes(
     A node that is draining, or whose region was declared gone, must get no traffic.
     """
     async with listening() as (offered, client):
-        for path in ("/readyz", SERVING_PATH):
+        for path in ("/readyz", SERVING_HEALTH_CHECK_PATH):
             answer = await client.get(path)
-            assert (answer.status, DEGRADED_HEADER in answer.headers) == (200, False)
+            assert (answer.status, ENVOY_DEGRADED_HEADER in answer.headers) == (200, False)
         ready = {"ready": True, "reasons": [], "warnings": [CLOCK], "takes_part": True}
         assert await answer.json() == ready
         quorum, clock = (await (await client.get("/readyz?verbose")).json())["checks"]
@@ -109,8 +109,11 @@ async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes(
             offered.checks[0] = Check(check, CheckSeverity.UNREADY, "is not ready")
             answer = await client.get("/readyz")
             assert (answer.status, (await answer.json())["reasons"]) == (503, ["is not ready"])
-            answer, serves = await client.get(SERVING_PATH), check not in {"draining", "region"}
-            assert (answer.status, DEGRADED_HEADER in answer.headers) == (
+            answer, serves = (
+                await client.get(SERVING_HEALTH_CHECK_PATH),
+                check not in {"draining", "region"},
+            )
+            assert (answer.status, ENVOY_DEGRADED_HEADER in answer.headers) == (
                 200 if serves else 503,
                 serves,
             )
@@ -246,7 +249,7 @@ async def test_event_stream_replays_stored_events_and_then_sends_live_ones(monke
     A reader that reconnects resumes where it stopped, or is told how many events it missed.
     """
     async with listening(kept=3) as (offered, client):
-        ring = offered.operations.events
+        ring = offered.operations.log_event_buffer
         happen(ring, 2)
         async with client.get("/admin/events") as stream:
             assert stream.headers["Content-Type"] == "text/event-stream"
@@ -293,7 +296,7 @@ async def test_stalled_event_reader_is_disconnected_and_counted(monkeypatch):
     """This must work even if no further events arrive."""
     monkeypatch.setattr(events, "READER_STALL_TIMEOUT_S", 0.05)
     async with listening() as (offered, _), asyncio.timeout(PATIENCE_S):
-        ring = offered.operations.events
+        ring = offered.operations.log_event_buffer
         for _ in range(20):
             ring.append(json.dumps({"text": "x" * 1_000_000}))
         reader, writer = await asyncio.open_connection(*offered.address, limit=1)
@@ -385,9 +388,9 @@ def test_event_reader_gets_every_event_in_order_or_is_told_how_many_it_missed(st
             continue
         for event in ring.events_after(positions[number], 3):
             seen[number] += 1
-            assert event.number == seen[number] + missed[number]
-            assert event.line == f"line {event.number}"
-            positions[number] = event.number
+            assert event.sequence_number == seen[number] + missed[number]
+            assert event.json_line == f"line {event.sequence_number}"
+            positions[number] = event.sequence_number
             last_ids[number] = ring.id_of(event)
 
 

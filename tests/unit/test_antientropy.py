@@ -10,14 +10,14 @@ import pytest
 
 from kvnode.record import Create, Record
 from kvnode.rpc.operations import Op
-from kvnode.services.budget import BURST_DURATION_S, Budget
+from kvnode.services.budget import BURST_DURATION_S, BackgroundThrottle
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.exchange import RepairStats
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
-from kvnode.topology.layout import Layout, Phase
+from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.settings import AntiEntropySettings, RegionSettings
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
@@ -47,9 +47,9 @@ class Region:
             antientropy=AntiEntropySettings(interval_s=INTERVAL_S),
             regions=RegionSettings(compare_interval_s=INTERVAL_S),
             requester=self.wire.asker(self.clock),
-            merges=self.wire.merges(),
-            budget=Budget({"anti-entropy": rate_bytes_per_s}),
-            is_up=self.wire.connected,
+            merge_batcher=self.wire.merges(),
+            background_throttle=BackgroundThrottle({"anti-entropy": rate_bytes_per_s}),
+            is_node_up=self.wire.connected,
             jobs=Jobs(self.clock),
             clock=self.clock,
             entropy=SimpleNamespace(uniform=lambda low, high: 0.5 * (low < high)),
@@ -73,7 +73,7 @@ class Region:
         ids = [DocumentId(bytes(13) + n.to_bytes(1, "big") + bytes([n, 0])) for n in range(count)]
         for one in ids:
             self.nodes[A1].join(one, Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16)))
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
         return ids
 
 
@@ -106,14 +106,18 @@ async def test_manual_repair_starts_at_once_and_reports_progress():
     await region.fill(10)
     region.service.totals.pushed = 1000
     job = region.service.repair_now()
-    assert (job.total, job.done, job.detail["peers"]) == (2 * PARTITIONS, 0, [A2, A3])
+    assert (job.items_total, job.items_done, job.extra_progress_fields["peers"]) == (
+        2 * PARTITIONS,
+        0,
+        [A2, A3],
+    )
     seen = []
     while job.state is JobState.RUNNING:
-        assert await region.service.run_once() is Work.BUSY
-        seen.append(job.done)
+        assert await region.service.run_once() is RunOutcome.BUSY
+        seen.append(job.items_done)
     assert seen == [16, 32, 48, 64]
-    assert await region.service.run_once() is Work.IDLE
-    assert job.detail == {"peers": [], "pushed": 20, "pulled": 0}
+    assert await region.service.run_once() is RunOutcome.IDLE
+    assert job.extra_progress_fields == {"peers": [], "pushed": 20, "pulled": 0}
 
 
 @virtually
@@ -176,10 +180,10 @@ async def test_peers_are_repaired_in_turn_and_a_down_peer_does_not_block_the_oth
     job = region.service.repair_now()
     await region.run(20.0)
     assert {node for node, _ in region.wire.sent} == {A3}
-    assert (job.state, job.detail["peers"]) == (JobState.RUNNING, [A2])
-    assert (job.done, job.total) == (PARTITIONS, 2 * PARTITIONS)
+    assert (job.state, job.extra_progress_fields["peers"]) == (JobState.RUNNING, [A2])
+    assert (job.items_done, job.items_total) == (PARTITIONS, 2 * PARTITIONS)
     assert region.service.repair_now() is job
-    assert job.done == 0, "it covers what was written since"
+    assert job.items_done == 0, "it covers what was written since"
     region.wire.fates = {}
     await region.run(20.0)
     assert job.state is JobState.DONE
@@ -270,7 +274,9 @@ async def test_repair_rounds_adapt_to_layout_changes():
     a4, layout = NodeId("a4"), region.rings.layouts["a"]
     members = (*layout.members, member("a4", number=4))
     owners = ((A1, A2),) * 3 + ((A1, a4),) * 5 + ((a4, A2),) * (PARTITIONS - 8)
-    region.rings.adopt(Layout("a", 2, Phase.STABLE, 2, members, owners, owners, owners))
+    region.rings.install_layout(
+        Layout("a", 2, RebalancePhase.STABLE, 2, members, owners, owners, owners)
+    )
     region.needed = [A3]
     region.service.layout_changed()
     rounds = region.service.rounds
@@ -292,7 +298,9 @@ async def test_repair_rounds_adapt_to_layout_changes():
     assert job.state is JobState.DONE
     region.needed = []
     region.service.repair_now()
-    region.rings.adopt(Layout("a", 3, Phase.STABLE, 1, members, *[((A1,),) * PARTITIONS] * 3))
+    region.rings.install_layout(
+        Layout("a", 3, RebalancePhase.STABLE, 1, members, *[((A1,),) * PARTITIONS] * 3)
+    )
     region.service.layout_changed()
     assert region.service.rounds == {}
     await region.run(1.0)
@@ -307,7 +315,7 @@ async def test_repair_stops_waiting_for_a_peer_once_its_region_is_declared_perma
     region.wire.fates = {A3: Fate.DOWN}
     job = region.service.repair_now()
     await region.run(20.0)
-    assert job.detail["peers"] == [A3]
+    assert job.extra_progress_fields["peers"] == [A3]
     region.replica.region_states.merge({"b": 1})
     assert region.service.repair_now() is job
     await region.run(20.0)
@@ -358,7 +366,7 @@ async def test_interrupted_round_restarts_from_the_beginning(again):
     if again:
         for _ in range(2):
             await region.service.run_once()
-        assert region.service.repair_now().done == 0
+        assert region.service.repair_now().items_done == 0
     else:
         region.wire.fates = {A2: Fate.GONE}
         await region.run(0.4)
@@ -380,7 +388,7 @@ async def test_repair_job_status_stays_unchanged_after_the_job_finishes_or_is_ca
     else:
         await region.run(20.0)
     ended = msgspec.structs.astuple(job)
-    assert (job.done == job.total) is not cancelled
+    assert (job.items_done == job.items_total) is not cancelled
     await region.fill(5)
     await region.run(1.5 * INTERVAL_S)
     assert region.service.totals.pushed == 10

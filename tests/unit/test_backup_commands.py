@@ -18,25 +18,25 @@ from cluster.admin.fanout import Unreachable
 from cluster.backup.exporting import ExportFormat as Written
 from cluster.backup.exporting import live_documents, open_export, read_exported_lines
 from cluster.backup.manifest import read_manifest, write_manifest
-from cluster.backup.storage import Directory
+from cluster.backup.storage import DirectoryStorage
 from cluster.commands import backup as taking
 from cluster.commands import export, restore
 from cluster.commands.options import OutputFormat, Reporter
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.loading.documents import Document
-from cluster.loading.files import Source, read_items
+from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputFormat, InputOptions
-from kvnode.config.encodings import Unreadable
+from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.ids import format_document_id
-from kvnode.views.backup import Line, RestoreResult
+from kvnode.views.backup import BackupLine, RestoreResult
 from tests.support.backups import write_backup
 from tests.support.records import document_ids
 from tests.unit.test_commands import ROOT, SETTINGS, stele
 
 NOW_MS = 10_000
 _LINE = st.builds(
-    Line,
+    BackupLine,
     document_ids.map(format_document_id),
     st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
     | st.text("ab ,;\"'\r\n\t%\0\ufeff`", max_size=12),
@@ -47,7 +47,7 @@ _LINES = st.lists(_LINE, min_size=1, max_size=8, unique_by=lambda line: line.id)
 
 
 def documents_in(path, form):
-    items = list(read_items([Source(path)], InputOptions(file_format=form)))
+    items = list(parse_input_files([InputFile(path)], InputOptions(file_format=form)))
     assert all(isinstance(item, Document) for item in items), items
     return [(item.content, item.ttl_seconds, item.idempotency_key) for item in items]
 
@@ -98,18 +98,23 @@ def test_text_export_writes_only_the_content_to_each_file(place, line):
 
 
 def test_export_with_ids_round_trips(place):
-    path, line = place / "with-ids", Line(format_document_id(bytes(16)), "Grüße\n", 7, 8, "ab")
+    path, line = (
+        place / "with-ids",
+        BackupLine(format_document_id(bytes(16)), "Grüße\n", 7, 8, "ab"),
+    )
     with open_export(path, Written.JSONL, NOW_MS, with_ids=True) as write:
         assert write(line)
-    assert list(read_exported_lines([Source(path)])) == [line]
+    assert list(read_exported_lines([InputFile(path)])) == [line]
 
 
 @pytest.mark.parametrize("text", ["{", '{"content": "x"}', '{"id": "x", "content": "x"}'])
 def test_invalid_export_line_is_rejected_with_file_and_line_number(place, text):
     path = place / "other"
     path.write_text(f"\n{text}\n")
-    with pytest.raises(Unreadable, match=r"other:2 is not a line from `stele export --with-ids`"):
-        list(read_exported_lines([Source(path)]))
+    with pytest.raises(
+        UnreadableFileError, match=r"other:2 is not a line from `stele export --with-ids`"
+    ):
+        list(read_exported_lines([InputFile(path)]))
 
 
 def test_time_without_a_zone_is_parsed_as_utc(monkeypatch):
@@ -123,8 +128,16 @@ def test_time_without_a_zone_is_parsed_as_utc(monkeypatch):
 
 
 def test_export_selects_live_documents_by_creation_time():
-    alive = [Line("a", "1", 10), Line("b", "2", 20, NOW_MS + 1), Line("c", "3", 30)]
-    gone = [Line("d", "4", 20, NOW_MS), Line("e", "5", 20, deleted_at_ms=30), Line("f")]
+    alive = [
+        BackupLine("a", "1", 10),
+        BackupLine("b", "2", 20, NOW_MS + 1),
+        BackupLine("c", "3", 30),
+    ]
+    gone = [
+        BackupLine("d", "4", 20, NOW_MS),
+        BackupLine("e", "5", 20, deleted_at_ms=30),
+        BackupLine("f"),
+    ]
     assert [line.id for line in live_documents([*gone, *alive], NOW_MS)] == ["a", "b", "c"]
     assert [line.id for line in live_documents([*gone, *alive], NOW_MS, 20, 30)] == ["b"]
 
@@ -135,9 +148,9 @@ UNREAD = {"b1": "it does not answer", "b2": "No route to host"}
 def backup_with(tmp_path, *lines, access=(), **doubts):
     """Create a backup whose last run could not read all data."""
     directory = write_backup(tmp_path / "backup", lines)
-    found = read_manifest(Directory(directory))
+    found = read_manifest(DirectoryStorage(directory))
     layers = [replace(one, **doubts) for one in found.layers]
-    write_manifest(Directory(directory), replace(found, layers=layers, access=access))
+    write_manifest(DirectoryStorage(directory), replace(found, layers=layers, access=access))
     return directory
 
 
@@ -191,7 +204,9 @@ def test_complete_backup_still_reports_a_node_that_could_not_be_read(tmp_path, c
 def test_verify_does_not_count_expired_documents(tmp_path, capsys):
     now_ms = time.time_ns() // 1_000_000
     ends = (0, now_ms - 1_000, now_ms + 900_000)
-    lines = [Line(format_document_id(bytes([n]) * 16), "x", 1, end) for n, end in enumerate(ends)]
+    lines = [
+        BackupLine(format_document_id(bytes([n]) * 16), "x", 1, end) for n, end in enumerate(ends)
+    ]
     out, _ = stele(capsys, "backup", "verify", str(backup_with(tmp_path, *lines)))
     assert "with 2 documents" in out
 
@@ -260,7 +275,7 @@ def test_systemd_unit_writes_a_world_readable_backup_age_metric(tmp_path):
 
 def test_excel_csv_starts_with_a_byte_order_mark(tmp_path, capsys):
     """Without it Excel shows "Grüße" as "GrÃ¼ÃŸe"."""
-    line = Line(format_document_id(bytes(16)), "Grüße", 1)
+    line = BackupLine(format_document_id(bytes(16)), "Grüße", 1)
     backup, table = str(backup_with(tmp_path, line)), tmp_path / "docs.csv"
     stele(capsys, "export", str(table), "--from", backup, "--excel")
     assert table.read_bytes().startswith(b'\xef\xbb\xbf"content"')
@@ -273,7 +288,12 @@ def test_excel_csv_starts_with_a_byte_order_mark(tmp_path, capsys):
 def test_json_output_of_restore_keeps_the_field_names_of_earlier_releases(capsys):
     """The Python names of some fields differ from their keys."""
     total = RestoreResult(
-        restored=1, already_present=2, deletions=3, still_deleted=4, expired=5, possibly_deleted=6
+        restored=1,
+        already_present=2,
+        deletions=3,
+        still_deleted=4,
+        expired=5,
+        skipped_as_possibly_deleted=6,
     )
     restore._print_result(Reporter(OutputFormat.JSON), total, time.monotonic())
     printed = json.loads(capsys.readouterr().out)

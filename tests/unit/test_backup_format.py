@@ -14,27 +14,27 @@ from msgspec.structs import replace
 
 from cluster import backup
 from cluster.backup import reading, taking, writing
-from cluster.backup.index import Index, IndexWriter, range_digest
+from cluster.backup.index import Index, IndexWriter, tree_range_digest
 from cluster.backup.manifest import (
-    File,
-    Layer,
+    BackupFile,
+    BackupLayer,
+    LayerPart,
     Manifest,
-    Part,
-    make_deletions_complete_to_lookup,
+    deletes_backed_up_until_lookup,
     read_manifest,
     write_manifest,
 )
 from cluster.backup.reading import open_backup
-from cluster.backup.storage import BackupError, Directory
+from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.writing import (
-    LAYERS_MAX,
+    UNMERGED_LAYERS_MAX,
     LayerWriter,
-    PartitionGroup,
+    PartitionGroupBuffer,
     layers_to_merge,
     merge_layers,
 )
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
-from kvnode.views.backup import Line, TreeRange
+from kvnode.views.backup import BackupLine, MerkleTreeRange
 
 PARTITIONS = 4
 EMPTY = Manifest(1, "c0ffee", PARTITIONS, 1000, "5ec7e7")
@@ -45,13 +45,13 @@ IDS = [
 ]
 
 states = st.builds(
-    Line, st.sampled_from(IDS), content=st.text(max_size=9), created_at_ms=st.just(1)
+    BackupLine, st.sampled_from(IDS), content=st.text(max_size=9), created_at_ms=st.just(1)
 )
 lines = (
     states
     | states.map(lambda line: replace(line, deleted_at_ms=2, delete_at_ms=3))
-    | st.builds(Line, st.sampled_from(IDS), deleted_at_ms=st.just(2))
-    | st.builds(Line, st.sampled_from(IDS), purged=st.just(True))
+    | st.builds(BackupLine, st.sampled_from(IDS), deleted_at_ms=st.just(2))
+    | st.builds(BackupLine, st.sampled_from(IDS), purged=st.just(True))
 )
 
 
@@ -69,15 +69,17 @@ def partition(line):
 def add_layer(directory, manifest, found, places=None):
     """Write a layer, two partitions at a time. Within them, lines keep the order of ``found``."""
     number = len(manifest.layers)
-    with LayerWriter(Directory(directory), f"{number}.records", Layer(number, number)) as writer:
+    with LayerWriter(
+        DirectoryStorage(directory), f"{number}.records", BackupLayer(number, number)
+    ) as writer:
         for first in range(0, PARTITIONS, 2):
-            group = PartitionGroup(directory, first + 2, places or {} if first == 0 else {})
+            group = PartitionGroupBuffer(directory, first + 2, places or {} if first == 0 else {})
             for line in found:
                 if partition(line) in (first, first + 1):
                     group.write(partition(line), msgspec.json.encode(line))
-            writer.add(group)
+            writer.add_partition_group(group)
     manifest = replace(manifest, layers=[*manifest.layers, writer.layer])
-    write_manifest(Directory(directory), manifest)
+    write_manifest(DirectoryStorage(directory), manifest)
     return manifest
 
 
@@ -100,7 +102,7 @@ def test_reading_a_backup_returns_only_the_newest_version_of_each_document(layer
     newest = {}
     with TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patch:
         patch.setattr(writing, "_ZSTD_FRAME_INPUT_BYTES", size)
-        patch.setattr(writing, "PART_TARGET_BYTES", size)
+        patch.setattr(writing, "DATA_FILE_TARGET_BYTES", size)
         patch.setattr(reading, "_PARTITION_MEMORY_BYTES_MAX", size)
         directory, manifest = Path(place), EMPTY
         for found in layers:
@@ -108,7 +110,7 @@ def test_reading_a_backup_returns_only_the_newest_version_of_each_document(layer
             newest |= {line.id: line for line in found}
         opened = open_backup(directory)
         assert not any(fault for _, fault in opened.verify_files())
-        read = list(opened.newest_lines())
+        read = list(opened.newest_records())
         assert {line.id: line for line in read} == {
             one: line for one, line in newest.items() if not line.purged
         }
@@ -127,15 +129,15 @@ def test_merging_incremental_backup_layers_does_not_change_the_backed_up_documen
         directory, manifest = Path(place), EMPTY
         for found in layers:
             manifest = add_layer(directory, manifest, found)
-        before = {line.id: line for line in open_backup(directory).newest_lines()}
+        before = {line.id: line for line in open_backup(directory).newest_records()}
         first = data.draw(st.integers(0, len(layers) - 1))
         last = data.draw(st.integers(first + 1, len(layers)))
         merged = merge_layers(
-            Directory(directory), manifest, manifest.layers[first:last], "merged.records"
+            DirectoryStorage(directory), manifest, manifest.layers[first:last], "merged.records"
         )
         layers_now = [*manifest.layers[:first], merged, *manifest.layers[last:]]
-        write_manifest(Directory(directory), replace(manifest, layers=layers_now))
-        assert {line.id: line for line in open_backup(directory).newest_lines()} == before
+        write_manifest(DirectoryStorage(directory), replace(manifest, layers=layers_now))
+        assert {line.id: line for line in open_backup(directory).newest_records()} == before
 
 
 @pytest.mark.parametrize("grows", [0, 1, 7])
@@ -147,31 +149,33 @@ def test_number_of_backup_layers_stays_bounded_over_a_thousand_incremental_backu
             size = sum(one.parts[0].data.bytes for one in chosen)
             written += size
             layers = [*layers[: -len(chosen)], sized(size, number)]
-        assert len(layers) <= 2 * LAYERS_MAX
+        assert len(layers) <= 2 * UNMERGED_LAYERS_MAX
     assert written <= 12 * sum(one.parts[0].data.bytes for one in layers)
 
 
 def sized(size, number):
-    part = Part(0, 0, 1, File(f"{number}/data", size, ""), File(f"{number}/index", 0, ""))
-    return Layer(number, number, parts=[part])
+    part = LayerPart(
+        0, 0, 1, BackupFile(f"{number}/data", size, ""), BackupFile(f"{number}/index", 0, "")
+    )
+    return BackupLayer(number, number, parts=[part])
 
 
 @pytest.mark.parametrize("doubt", [{"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
 def test_merging_backup_layers_preserves_the_time_of_the_last_complete_backup(doubt):
     """Regression: after 128 runs with a region unreachable, that time was lost."""
-    layers = [sized(1, number) for number in range(1, LAYERS_MAX)]
-    for number in range(LAYERS_MAX, 20 * LAYERS_MAX):
+    layers = [sized(1, number) for number in range(1, UNMERGED_LAYERS_MAX)]
+    for number in range(UNMERGED_LAYERS_MAX, 20 * UNMERGED_LAYERS_MAX):
         layers.append(replace(sized(1, number), **doubt))
         if chosen := layers_to_merge(layers):
             at = layers.index(chosen[0])
             layers[at : at + len(chosen)] = [replace(chosen[-1], parts=[])]
-        assert replace(EMPTY, layers=layers).complete_to_ms >= LAYERS_MAX - 1
-        assert make_deletions_complete_to_lookup(layers)(0) >= LAYERS_MAX - 1
-    assert len(layers) <= 2 * LAYERS_MAX
+        assert replace(EMPTY, layers=layers).complete_to_ms >= UNMERGED_LAYERS_MAX - 1
+        assert deletes_backed_up_until_lookup(layers)(0) >= UNMERGED_LAYERS_MAX - 1
+    assert len(layers) <= 2 * UNMERGED_LAYERS_MAX
 
 
 def test_corrupt_file_is_reported_by_name(tmp_path):
-    add_layer(tmp_path, EMPTY, [Line(IDS[0], "x")])
+    add_layer(tmp_path, EMPTY, [BackupLine(IDS[0], "x")])
     data, index = open_backup(tmp_path).manifest.files()
     path = tmp_path / data.name
     path.write_bytes(bytes([path.read_bytes()[0] ^ 1]) + path.read_bytes()[1:])
@@ -181,7 +185,7 @@ def test_corrupt_file_is_reported_by_name(tmp_path):
         "can't be read (No such file or directory)",
     ]
     with pytest.raises(BackupError, match="can't be read"):
-        list(open_backup(tmp_path).newest_lines())
+        list(open_backup(tmp_path).newest_records())
 
 
 @pytest.mark.parametrize(
@@ -196,28 +200,28 @@ def test_corrupt_file_is_reported_by_name(tmp_path):
     ],
 )
 def test_rejects_an_invalid_manifest(tmp_path, change, why):
-    write_manifest(Directory(tmp_path), EMPTY)
+    write_manifest(DirectoryStorage(tmp_path), EMPTY)
     path = tmp_path / "manifest.json"
     path.write_bytes(msgspec.json.encode(msgspec.json.decode(path.read_bytes()) | change))
     with pytest.raises(BackupError, match=why):
-        read_manifest(Directory(tmp_path))
+        read_manifest(DirectoryStorage(tmp_path))
 
 
 def test_rejects_manifest_paths_outside_the_backup_directory(tmp_path):
-    manifest = add_layer(tmp_path, EMPTY, [Line(IDS[0], "x")])
+    manifest = add_layer(tmp_path, EMPTY, [BackupLine(IDS[0], "x")])
     text = msgspec.json.encode(manifest).decode()
     for name in ("../elsewhere", "/elsewhere"):
         changed = text.replace(manifest.files()[0].name, name)
         (tmp_path / "manifest.json").write_text(changed)
         with pytest.raises(BackupError, match="outside the backup"):
-            read_manifest(Directory(tmp_path))
+            read_manifest(DirectoryStorage(tmp_path))
 
 
 records = st.dictionaries(
     st.binary(min_size=16, max_size=16), st.integers(1, 2**64 - 1), max_size=5
 )
 places = st.dictionaries(
-    st.builds(TreeRange, st.integers(0, 1), st.integers(0, 2), st.integers(0, 3)),
+    st.builds(MerkleTreeRange, st.integers(0, 1), st.integers(0, 2), st.integers(0, 3)),
     records,
     max_size=6,
 )
@@ -232,32 +236,34 @@ def test_latest_index_entry_wins_across_layers(layers):
         for changed in layers:
             manifest = add_layer(directory, manifest, [], changed)
             known |= changed
-        index = Index(Directory(directory), manifest.layers)
+        index = Index(DirectoryStorage(directory), manifest.layers)
         held = {key: found for key, found in known.items() if found}
-        digests = {**index.range_digests(0), **index.range_digests(1)}
-        assert digests == {key: range_digest(found) for key, found in held.items()}
+        digests = {**index.tree_range_digests(0), **index.tree_range_digests(1)}
+        assert digests == {key: tree_range_digest(found) for key, found in held.items()}
         assert {key: index.records(key) for key in held} == held
         assert sum(index.count_documents_and_tombstones()) == sum(map(len, held.values()))
         if layers:
             merged = [
-                merge_layers(Directory(directory), manifest, manifest.layers, "merged.records")
+                merge_layers(
+                    DirectoryStorage(directory), manifest, manifest.layers, "merged.records"
+                )
             ]
-            again = Index(Directory(directory), merged)
+            again = Index(DirectoryStorage(directory), merged)
             assert (
-                again.records_by_range(range(PARTITIONS))
-                == index.records_by_range(range(PARTITIONS))
+                again.record_digests_by_tree_range(range(PARTITIONS))
+                == index.record_digests_by_tree_range(range(PARTITIONS))
                 == known
             )
 
 
 def test_truncated_index_prevents_incremental_backup(tmp_path):
-    (layer,) = add_layer(tmp_path, EMPTY, [], {TreeRange(0, 0, 0): {bytes(16): 7}}).layers
+    (layer,) = add_layer(tmp_path, EMPTY, [], {MerkleTreeRange(0, 0, 0): {bytes(16): 7}}).layers
     path = tmp_path / layer.parts[0].index.name
     whole = path.read_bytes()
     for damaged in (whole[:-1], whole[:9], b"", whole + b"x"):
         path.write_bytes(damaged)
         with pytest.raises(BackupError, match="nothing can be added"):
-            Index(Directory(tmp_path), [layer])
+            Index(DirectoryStorage(tmp_path), [layer])
 
 
 def test_empty_index_encodes_as_four_zero_bytes():
@@ -269,12 +275,14 @@ def test_deletes_that_an_older_release_logged_in_a_backup_are_kept_until_a_compl
     tmp_path, doubt
 ):
     """The journal may hold deletes that the incomplete runs since then have missed."""
-    manifest = add_layer(tmp_path, EMPTY, [Line(IDS[0], "a secret", 1)])
-    manifest = add_layer(tmp_path, manifest, [Line(IDS[0], deleted_at_ms=9, delete_at_ms=10**14)])
+    manifest = add_layer(tmp_path, EMPTY, [BackupLine(IDS[0], "a secret", 1)])
+    manifest = add_layer(
+        tmp_path, manifest, [BackupLine(IDS[0], deleted_at_ms=9, delete_at_ms=10**14)]
+    )
     whole, journal = manifest.layers
     manifest = replace(manifest, layers=[whole, replace(journal, kind="deletions")])
-    taking._add_layer(Directory(tmp_path), manifest, Layer(2, 2, **doubt))
-    (line,) = open_backup(tmp_path).newest_lines()
+    taking._add_layer_to_manifest(DirectoryStorage(tmp_path), manifest, BackupLayer(2, 2, **doubt))
+    (line,) = open_backup(tmp_path).newest_records()
     assert (line.deleted_at_ms is not None) is bool(doubt)
 
 
@@ -282,16 +290,16 @@ def test_deletes_that_an_older_release_logged_in_a_backup_are_kept_until_a_compl
 def test_reader_continues_when_a_concurrent_backup_run_replaces_files(
     tmp_path, monkeypatch, already_read
 ):
-    monkeypatch.setattr(writing, "PART_TARGET_BYTES", 1)
-    storage, manifest = Directory(tmp_path), EMPTY
+    monkeypatch.setattr(writing, "DATA_FILE_TARGET_BYTES", 1)
+    storage, manifest = DirectoryStorage(tmp_path), EMPTY
     for text in ("old", "new"):
-        manifest = add_layer(tmp_path, manifest, [Line(one, text, 1) for one in IDS])
+        manifest = add_layer(tmp_path, manifest, [BackupLine(one, text, 1) for one in IDS])
     reader = open_backup(tmp_path)
-    lines = reader.newest_lines()
+    lines = reader.newest_records()
     found = [next(lines) for _ in range(already_read)]
-    taking._commit_layers(
+    taking._write_manifest_and_prune_files(
         storage, manifest, [merge_layers(storage, manifest, manifest.layers, "merged.records")]
     )
     assert [path.name for path in tmp_path.glob("*.records")] == ["merged.records"]
-    assert [*found, *lines] == [Line(one, "new", 1) for one in IDS]
+    assert [*found, *lines] == [BackupLine(one, "new", 1) for one in IDS]
     assert {fault for _, fault in reader.verify_files()} == {""}

@@ -13,33 +13,33 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.backup import nodes as asking
-from cluster.backup.nodes import NodeFailed, Nodes
+from cluster.backup.nodes import NodeConnectionPool, NodeFailed
 from kvnode.codec import encode
-from kvnode.errors import Malformed
+from kvnode.errors import MalformedAdminRequest
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.services.backup.reading import BackupReader
-from kvnode.services.budget import Budget
+from kvnode.services.budget import BackgroundThrottle
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HttpSettings
 from kvnode.views.backup import (
     DELETED,
     IDS_PER_REQUEST_MAX,
     LASTING,
-    TREES_PER_REQUEST_MAX,
+    MERKLE_TREES_PER_REQUEST_MAX,
     BackupInfo,
+    BackupLine,
+    BackupPage,
+    BackupPageRequest,
     HintedWritesRequest,
-    Line,
-    PageRequest,
+    MerkleTreeDigests,
+    MerkleTreeRange,
+    MerkleTreesRequest,
+    MerkleTreesResponse,
     RecordsRequest,
-    Rows,
-    Tree,
-    TreeRange,
-    Trees,
-    TreesRequest,
 )
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
@@ -71,7 +71,7 @@ class Cluster:
                 replica=replica,
                 rings=rings,
                 requester=self.wire.asker(clock),
-                budget=Budget({}),
+                background_throttle=BackgroundThrottle({}),
                 clock=clock,
                 http=HttpSettings(request_timeout_ms=REQUEST_MS),
             )
@@ -81,14 +81,14 @@ class Cluster:
         kept = []
         store = self.asked.replica.hints
         store.store_hint(target, document_id, encode(document_id, record), kept.append)
-        await self.asked.replica.durable()
+        await self.asked.replica.wait_until_durable()
         assert kept == [True]
 
     async def hinted(self):
         """Return all hints that the node lists for the first partition."""
         question, rows = HintedWritesRequest(0), []
         for _ in range(100):
-            answer = await self.reading.query(question)
+            answer = await self.reading.handle_decoded_request(question)
             assert len(answer.rows) <= reading.PAGE_RECORDS
             rows += answer.rows
             if not answer.after:
@@ -109,22 +109,24 @@ async def test_each_hint_is_listed_once_at_any_page_size(page, monkeypatch):
     assert found == [one for _, one in hints if one != DOCUMENTS[-1]]
     for one in DOCUMENTS:
         cluster.asked.join(one, ALIVE)
-    await cluster.asked.replica.durable()
+    await cluster.asked.replica.wait_until_durable()
     found, left = (
         [],
-        PageRequest([TreeRange(0, LASTING, 0, 1 << 14), TreeRange(0, LASTING, 1 << 14, 1 << 14)]),
+        BackupPageRequest(
+            [MerkleTreeRange(0, LASTING, 0, 1 << 14), MerkleTreeRange(0, LASTING, 1 << 14, 1 << 14)]
+        ),
     )
     while left.tree_ranges:
-        answer = await cluster.reading.handle(msgspec.msgpack.encode(left))
-        rows = msgspec.msgpack.decode(answer, type=Rows)
+        answer = await cluster.reading.handle_encoded_request(msgspec.msgpack.encode(left))
+        rows = msgspec.msgpack.decode(answer, type=BackupPage)
         found, left = (
             found + [row.id for row in rows.rows],
-            PageRequest(rows.remaining_ranges, rows.after),
+            BackupPageRequest(rows.remaining_ranges, rows.after),
         )
     assert found == DOCUMENTS[:-1]
     # Empty ranges count towards the page limit too.
-    answer = await cluster.reading.query(
-        PageRequest([TreeRange(0, LASTING, 9 + n) for n in range(300)])
+    answer = await cluster.reading.handle_decoded_request(
+        BackupPageRequest([MerkleTreeRange(0, LASTING, 9 + n) for n in range(300)])
     )
     assert len(answer.remaining_ranges) == 300 - page
 
@@ -133,7 +135,7 @@ async def test_each_hint_is_listed_once_at_any_page_size(page, monkeypatch):
 async def test_node_pauses_between_backup_pages_to_limit_its_load(monkeypatch):
     told = []
     monkeypatch.setattr(
-        Budget, "required_pause_s", lambda *_, more: told.append(more) or 5.0 * more
+        BackgroundThrottle, "required_pause_s", lambda *_, more: told.append(more) or 5.0 * more
     )
     cluster, loop = Cluster(), asyncio.get_running_loop()
     began_s = loop.time()
@@ -161,11 +163,13 @@ async def test_hint_paging_skips_nothing_if_hints_are_delivered_between_pages(mo
     for one in DOCUMENTS[1:3]:
         await cluster.hint(A2, one, ALIVE)
     await cluster.hint(A3, DOCUMENTS[0], ALIVE)
-    answer = await cluster.reading.query(HintedWritesRequest(0))
+    answer = await cluster.reading.handle_decoded_request(HintedWritesRequest(0))
     for one, value in store.page_for_target(A2, b"", 9):
         assert store.remove_hint(A2, one, value, "delivered")
-    await cluster.asked.replica.durable()
-    then = await cluster.reading.query(HintedWritesRequest(0, answer.target, answer.after))
+    await cluster.asked.replica.wait_until_durable()
+    then = await cluster.reading.handle_decoded_request(
+        HintedWritesRequest(0, answer.target, answer.after)
+    )
     assert [row.id for row in then.rows] == [DOCUMENTS[0]]
 
 
@@ -175,11 +179,13 @@ async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
     """The delete may have been in flight during the backup, and dated by a clock that is ahead."""
     cluster = Cluster()
     for owner in cluster.owners.values():
-        owner.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=5_000))
+        owner.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=5_000))
     sure_ms = 5_000 + cluster.asked.replica.lifecycle.clock_skew_max_ms + REQUEST_MS
-    answer = await cluster.reading.query(RecordsRequest(DOCUMENTS[:1], sure_ms + spare_ms))
+    answer = await cluster.reading.handle_decoded_request(
+        RecordsRequest(DOCUMENTS[:1], sure_ms + spare_ms)
+    )
     purged, lost = ([], DOCUMENTS[:1]) if spare_ms else (DOCUMENTS[:1], [])
-    assert (answer.absent_ids, answer.lost_ids) == (purged, lost)
+    assert (answer.absent_ids, answer.lost_document_ids) == (purged, lost)
 
 
 @pytest.mark.parametrize(
@@ -198,8 +204,8 @@ async def test_backup_treats_a_document_as_absent_only_if_a_majority_of_replicas
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     cluster.asked.replica.fenced[0] = not is_sure
     asked = [DOCUMENTS[0], DOCUMENTS[-1]]
-    answer = await cluster.reading.query(RecordsRequest(asked))
-    assert (answer.rows, answer.absent_ids, answer.lost_ids) == ([], asked[:absent], [])
+    answer = await cluster.reading.handle_decoded_request(RecordsRequest(asked))
+    assert (answer.rows, answer.absent_ids, answer.lost_document_ids) == ([], asked[:absent], [])
 
 
 @pytest.mark.parametrize("hinted", [False, True])
@@ -214,13 +220,17 @@ async def test_merkle_tree_response_reports_whether_the_node_serves_the_partitio
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     replica = cluster.asked.replica
     replica.fenced[0], replica._owns_partition = not is_readable, lambda _: owns
-    (tree,) = (await cluster.reading.query(TreesRequest([0], include_leaves=False))).trees
+    (tree,) = (
+        await cluster.reading.handle_decoded_request(MerkleTreesRequest([0], include_leaves=False))
+    ).trees
     has_some = owns or hinted
     assert (tree.is_serving, tree.is_fenced) == (is_readable and owns, has_some and not is_readable)
     assert tree.has_hints == (hinted and is_readable)
     if not tree.is_serving:
         with pytest.raises(ValueError, match="does not serve partition 0"):
-            await cluster.reading.query(PageRequest([TreeRange(0, LASTING, 0)]))
+            await cluster.reading.handle_decoded_request(
+                BackupPageRequest([MerkleTreeRange(0, LASTING, 0)])
+            )
 
 
 @pytest.mark.parametrize("leaves", [False, True])
@@ -229,13 +239,15 @@ async def test_merkle_tree_response_has_bucket_digests_and_purge_progress(leaves
     cluster = Cluster()
     replica = cluster.asked.replica
     replica._clock.began_ms = 9 * replica.lifecycle.bucket_ms
-    replica.clock_guard.confirm()
+    replica.clock_guard.accept_current_time()
     cluster.asked.join(DOCUMENTS[0], GONE)
     replica.set_purge_state(0, PurgeState(3, 3, 1))
     digest = digest_of(DOCUMENTS[0], encode(DOCUMENTS[0], GONE))
     buckets = [(DELETED, 10**9 // replica.lifecycle.bucket_ms, digest)]
-    tree = Tree(0, True, False, False, bytes(leaves << 18), buckets, 9, 3)
-    assert await cluster.reading.query(TreesRequest([0], leaves)) == Trees([tree])
+    tree = MerkleTreeDigests(0, True, False, False, bytes(leaves << 18), buckets, 9, 3)
+    assert await cluster.reading.handle_decoded_request(
+        MerkleTreesRequest([0], leaves)
+    ) == MerkleTreesResponse([tree])
 
 
 @pytest.mark.parametrize("is_gone", [False, True])
@@ -248,30 +260,30 @@ async def test_backup_can_confirm_that_a_document_is_absent_without_a_permanentl
     cluster.wire.fates[b1] = Fate.DOWN
     if is_gone:
         cluster.asked.replica.region_states.merge({"b": 1})
-    answer = await cluster.reading.query(RecordsRequest(DOCUMENTS[:1]))
+    answer = await cluster.reading.handle_decoded_request(RecordsRequest(DOCUMENTS[:1]))
     assert answer.absent_ids == DOCUMENTS[:is_gone]
 
 
 @pytest.mark.parametrize(
     "question",
     [
-        TreesRequest([0] * (TREES_PER_REQUEST_MAX + 1), include_leaves=False),
-        TreesRequest([2], include_leaves=False),
+        MerkleTreesRequest([0] * (MERKLE_TREES_PER_REQUEST_MAX + 1), include_leaves=False),
+        MerkleTreesRequest([2], include_leaves=False),
         RecordsRequest([bytes(16)] * (IDS_PER_REQUEST_MAX + 1)),
         RecordsRequest([b"short"]),
         HintedWritesRequest(0, after=b"short"),
-        PageRequest([], after=b"short"),
-        PageRequest([TreeRange(0, DELETED, -1)]),
-        PageRequest([TreeRange(2, LASTING, 0)]),
-        PageRequest([TreeRange(0, LASTING, 1 << 15)]),
-        PageRequest([TreeRange(1, LASTING, (1 << 15) - 1, 2)]),
-        PageRequest([TreeRange(0, DELETED, 1 << 48)]),
+        BackupPageRequest([], after=b"short"),
+        BackupPageRequest([MerkleTreeRange(0, DELETED, -1)]),
+        BackupPageRequest([MerkleTreeRange(2, LASTING, 0)]),
+        BackupPageRequest([MerkleTreeRange(0, LASTING, 1 << 15)]),
+        BackupPageRequest([MerkleTreeRange(1, LASTING, (1 << 15) - 1, 2)]),
+        BackupPageRequest([MerkleTreeRange(0, DELETED, 1 << 48)]),
     ],
 )
 @virtually
 async def test_rejects_oversized_or_invalid_backup_requests(question):
-    with pytest.raises(Malformed, match="invalid backup request"):
-        await Cluster().reading.handle(msgspec.msgpack.encode(question))
+    with pytest.raises(MalformedAdminRequest, match="invalid backup request"):
+        await Cluster().reading.handle_encoded_request(msgspec.msgpack.encode(question))
 
 
 ID = bytes(range(16))
@@ -289,7 +301,7 @@ def with_text(record, content, *, summed):
 def test_record_round_trips_through_json(document_id, record, content, summed):
     encoded = encode(document_id, with_text(record, content, summed=summed))
     text = msgspec.json.encode(record_to_line(document_id, encoded))
-    assert line_to_record(msgspec.json.decode(text, type=Line)) == (document_id, encoded)
+    assert line_to_record(msgspec.json.decode(text, type=BackupLine)) == (document_id, encoded)
 
 
 def test_json_line_omits_unset_fields():
@@ -314,22 +326,25 @@ def test_json_line_omits_unset_fields():
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        (Line("not an id", "x"), "invalid document id"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f"), "has no content or tombstone"),
+        (BackupLine("not an id", "x"), "invalid document id"),
+        (BackupLine("00010203-0405-0607-0809-0a0b0c0d0e0f"), "has no content or tombstone"),
         (
-            Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", purged=True),
+            BackupLine("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", purged=True),
             "has no content or tombstone",
         ),
         (
-            Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", fingerprint="abcd"),
+            BackupLine("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", fingerprint="abcd"),
             "must have 32 hex digits",
         ),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", checksum="xyz"), "non-hexadecimal"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", -1), "a timestamp must"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", 1, 1 << 64), "a timestamp must"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", deleted_at_ms=-1), "a timestamp must"),
         (
-            Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", delete_at_ms=1 << 64),
+            BackupLine("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", checksum="xyz"),
+            "non-hexadecimal",
+        ),
+        (BackupLine("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", -1), "a timestamp must"),
+        (BackupLine("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", 1, 1 << 64), "a timestamp must"),
+        (BackupLine("00010203-0405-0607-0809-0a0b0c0d0e0f", deleted_at_ms=-1), "a timestamp must"),
+        (
+            BackupLine("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", delete_at_ms=1 << 64),
             "a timestamp must",
         ),
     ],
@@ -340,7 +355,7 @@ def test_rejects_a_line_that_is_not_a_valid_record(line, why):
 
 
 ABOUT = msgspec.json.encode(BackupInfo("a1", "a", "", 1, 1, 2, 0, {}, "", 0))
-TREES = msgspec.msgpack.encode(Trees([]))
+TREES = msgspec.msgpack.encode(MerkleTreesResponse([]))
 
 
 def answer(body):
@@ -392,9 +407,11 @@ async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
     monkeypatch.setattr(asking, "_TIMEOUT_S", 0.1)
     settings, connections = a1
     connections += [[answer(ABOUT)], [b""]]
-    with Nodes(settings) as nodes:
+    with NodeConnectionPool(settings) as nodes:
         with pytest.raises(NodeFailed, match=r"a1: no response within 0\.1 s"):
-            await nodes.query("a1", TreesRequest([0], include_leaves=False), Trees)
+            await nodes.query(
+                "a1", MerkleTreesRequest([0], include_leaves=False), MerkleTreesResponse
+            )
         assert nodes.errors_by_node == {"a1": "no response within 0.1 s"}
         assert nodes.available_nodes() == []
 
@@ -403,10 +420,10 @@ async def test_backup_reconnects_after_the_node_closes_an_idle_connection(a1):
     """Servers close idle connections, and a backup may pause between two requests."""
     settings, connections = a1
     connections += [[answer(ABOUT)], [answer(TREES), answer(TREES)], [answer(TREES)]]
-    with Nodes(settings) as nodes:
+    with NodeConnectionPool(settings) as nodes:
         for _ in range(3):
-            assert await nodes.query("a1", TreesRequest([0], include_leaves=False), Trees) == Trees(
-                []
-            )
+            assert await nodes.query(
+                "a1", MerkleTreesRequest([0], include_leaves=False), MerkleTreesResponse
+            ) == MerkleTreesResponse([])
         assert nodes.errors_by_node == {}
     assert connections == []

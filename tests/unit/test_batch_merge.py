@@ -14,7 +14,12 @@ from kvnode.replica import hashtree, presence
 from kvnode.replica import records as stored
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult
-from kvnode.storage.keys import EXPIRY_INDEX_PREFIX, LEAF_CHANGES_PREFIX, document_id_of, record_key
+from kvnode.storage.keys import (
+    EXPIRY_INDEX_PREFIX,
+    MERKLE_LEAF_CHANGES_PREFIX,
+    document_id_of,
+    record_key,
+)
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
 from tests.support.handcranked import HandCrankedLoop
@@ -52,7 +57,7 @@ CONDITIONS = [
     lambda _: None,
     lambda replica: setattr(replica, "disk_low", True),
     lambda replica: replica.set_fenced(0, True),
-    lambda replica: replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=1)),
+    lambda replica: replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=1)),
 ]
 
 
@@ -69,7 +74,11 @@ class Merged:
 
     def rows(self):
         """Return all rows except the leaf change log, which also lists reverted changes."""
-        rows = {key: one for key, one in self.disk.values.items() if key[:1] != LEAF_CHANGES_PREFIX}
+        rows = {
+            key: one
+            for key, one in self.disk.values.items()
+            if key[:1] != MERKLE_LEAF_CHANGES_PREFIX
+        }
         return rows, self.replica.records.forest.total_digest
 
     def merge_all(self, pairs, sender_purged):
@@ -81,7 +90,7 @@ class Merged:
         for index, (document_id, encoded) in enumerate(pairs):
             try:
                 verify(document_id, encoded)
-                vouched = sender_purged == self.replica.purged_up_to(document_id)
+                vouched = sender_purged == self.replica.purged_up_to_bucket(document_id)
                 held = self.replica.merge_verified(document_id, encoded, vouched=vouched)
             except StoreError as error:
                 discrepancies[index] = error
@@ -131,9 +140,9 @@ def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_p
 
 #: Used when the native core is not built.
 test_batch_merge_equals_single_merges_without_the_native_core = patch.multiple(
-    stored, core=None, Presence=presence._Presence
+    stored, core=None, Presence=presence._StoredIdFilter
 )(
-    patch.object(hashtree, "add_leaves", hashtree._add_leaves)(
+    patch.object(hashtree, "add_leaves", hashtree._xor_records_into_leaves)(
         test_batch_merge_equals_merging_records_one_by_one
     )
 )
@@ -214,7 +223,7 @@ def test_record_in_an_unreadable_block_is_never_reported_absent(stored, damaged)
         life.join(document_id, LIVE)
     life.restart()
     life.disk.damaged = {record_key(document_id) for document_id in damaged & stored}
-    while life.replica.records.scan_next_id_page(2):
+    while life.replica.records.load_next_page_into_id_filter(2):
         pass
     for document_id in IDS:
         if document_id in damaged & stored:
@@ -254,7 +263,7 @@ def test_corrupt_expired_record_is_removed_using_the_expiry_index(was):
     ends = lifetime_of(encode(IDS[0], was)).family is not Family.LASTING
     assert bool(life.indexed()) == ends
     for bucket in list(life.replica.records.forest.all_buckets()):
-        for document_id, _ in life.replica.records.entries_in_bucket(bucket, b"", len(IDS)):
+        for document_id, _ in life.replica.records.expiry_entries_in_bucket(bucket, b"", len(IDS)):
             assert life.replica.remove_obsolete(document_id, bucket, expiring=LATER, deleted=LATER)
     life.loop.run_all()
     assert (record_key(IDS[0]) in life.disk.values) != ends
@@ -280,7 +289,7 @@ def test_counts_and_expiry_index_stay_correct_after_corruption(was, becomes, oth
     lifetime = sorted(one for one, family in families.items() if family is not Family.LASTING)
     assert life.indexed() == lifetime
     for bucket in list(life.replica.records.forest.all_buckets()):
-        for document_id, _ in life.replica.records.entries_in_bucket(bucket, b"", len(IDS)):
+        for document_id, _ in life.replica.records.expiry_entries_in_bucket(bucket, b"", len(IDS)):
             life.replica.remove_obsolete(document_id, bucket, expiring=LATER, deleted=LATER)
     life.loop.run_all()
     assert (life.replica.records.deleted_count, life.indexed()) == (0, [])

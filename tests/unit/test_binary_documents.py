@@ -15,16 +15,16 @@ from cluster.backup.locations import storage_at
 from cluster.backup.restoring import RestoreItem, batch_by_replicas
 from cluster.backup.storage import BackupError
 from cluster.commands.documents import _print_document
-from cluster.loading.documents import Document, Rejection
-from cluster.loading.files import Source, read_items
+from cluster.loading.documents import Document, RejectedInput
+from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputFormat, InputOptions
 from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.codec import encode
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_to_record, record_to_line
-from kvnode.views.backup import REQUEST_BYTES_MAX, RecordsRequest, Rows
+from kvnode.views.backup import REQUEST_BYTES_MAX, BackupPage, RecordsRequest
 from tests.support.owners import virtually
 from tests.unit.test_backup_reading import A2, ALIVE, DOCUMENTS, Cluster
 
@@ -46,12 +46,12 @@ def test_content_attributes_and_key_survive_export_and_load(tmp_path_factory, so
     line = line_with(content, media_type=media, key="the key")
     with open_export(path, Written.JSONL, 0) as write:
         write(line)
-    (loaded,) = read_items([Source(path)], LARGE)
-    assert (loaded.data, loaded.idempotency_key) == (content, "the key")
+    (loaded,) = parse_input_files([InputFile(path)], LARGE)
+    assert (loaded.content_as_bytes, loaded.idempotency_key) == (content, "the key")
     assert loaded.attributes == (media and {"media_type": media})
     with open_export(path, Written.JSONL, 0, with_ids=True) as write:
         write(line)
-    assert list(read_exported_lines([Source(path)])) == [line]
+    assert list(read_exported_lines([InputFile(path)])) == [line]
 
 
 @pytest.mark.parametrize("content", [b"\x1f\x8b\x08", b"\xff\xfea\0", b"a\0b", b" "])
@@ -60,10 +60,11 @@ def test_loading_a_file_as_binary_preserves_bytes_that_loading_it_as_text_does_n
 ):
     (path := tmp_path / "file").write_bytes(content)
     (binary,), (text,) = (
-        read_items([Source(path)], InputOptions(f)) for f in (InputFormat.BINARY, InputFormat.TEXT)
+        parse_input_files([InputFile(path)], InputOptions(f))
+        for f in (InputFormat.BINARY, InputFormat.TEXT)
     )
-    assert binary.data == content
-    assert isinstance(text, Rejection) or text.data != content
+    assert binary.content_as_bytes == content
+    assert isinstance(text, RejectedInput) or text.content_as_bytes != content
 
 
 @pytest.mark.parametrize(
@@ -77,9 +78,9 @@ def test_loading_a_file_as_binary_preserves_bytes_that_loading_it_as_text_does_n
 )
 def test_invalid_encoding_or_attributes_are_rejected(tmp_path, fields, reason):
     (path := tmp_path / "a.jsonl").write_text(json.dumps(fields))
-    (item,) = read_items([Source(path)], InputOptions())
+    (item,) = parse_input_files([InputFile(path)], InputOptions())
     assert reason in item.reason
-    *_, item = read_items([Source(path)], InputOptions(column="content"))
+    *_, item = parse_input_files([InputFile(path)], InputOptions(content_column="content"))
     assert isinstance(item, Document), "--column still ignores all other fields"
 
 
@@ -101,13 +102,15 @@ async def test_node_limits_backup_page_size_and_refuses_to_send_version_2_record
     monkeypatch.setattr(reading, "PAGE_BYTES", 1)
 
     async def ask(*fields):
-        response = await cluster.reading.handle(msgspec.msgpack.encode(RecordsRequest(*fields)))
-        return msgspec.msgpack.decode(response, type=Rows)
+        response = await cluster.reading.handle_encoded_request(
+            msgspec.msgpack.encode(RecordsRequest(*fields))
+        )
+        return msgspec.msgpack.decode(response, type=BackupPage)
 
     page = await ask(DOCUMENTS[:2], 0, 2)
     assert (len(page.rows), page.skipped_id_count) == (1, 1)
     assert len((await ask(DOCUMENTS[1:2])).rows) == 1
-    with pytest.raises(Refused, match="upgrade the `stele` command"):
+    with pytest.raises(AdminRequestRefused, match="upgrade the `stele` command"):
         await ask(DOCUMENTS[:2])
 
 

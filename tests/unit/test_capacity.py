@@ -20,13 +20,13 @@ from kvnode.capacity.capacity import (
 )
 from kvnode.capacity.limits import (
     MemoryMonitor,
+    cap_connections_to_file_limit,
     connections_within_file_limit,
-    fit_to_file_limit,
-    rejection_slots_within_file_limit,
+    spare_connections_for_rejecting,
 )
 from kvnode.errors import CannotStart
 from kvnode.topology.settings import HttpSettings
-from kvnode.views.findings import describe, make_finding
+from kvnode.views.findings import describe_finding, make_finding
 
 MIB = 1024 * 1024
 
@@ -54,10 +54,10 @@ def test_node_warns_for_a_limited_time_after_it_rejects_a_client_for_lack_of_cap
     capacity.count_rejection(Resource.CONNECTIONS)
     ((missing, why),) = capacity.shortage_warnings.items()
     assert why == "recently rejected new clients: all 7 connections were in use"
-    assert "connections_max" in describe(make_finding(missing.value, "a1", why=why)).advice
+    assert "connections_max" in describe_finding(make_finding(missing.value, "a1", why=why)).advice
     now_s[0] += SHORTAGE_WARNING_DURATION_S
-    assert capacity.warning_text == ""
-    assert capacity.view().rejections_by_resource == {"connections": 1, "memory": 0}
+    assert capacity.shortage_warning_text == ""
+    assert capacity.usage_report().rejections_by_resource == {"connections": 1, "memory": 0}
 
 
 def test_low_memory_is_reported_until_it_clears():
@@ -67,13 +67,13 @@ def test_low_memory_is_reported_until_it_clears():
     assert capacity.reserve_memory(MIB)
     left[0] = MEMORY_HEADROOM_BYTES - 1
     capacity.measure_memory()
-    assert "only 63 MiB of memory are left" in capacity.warning_text
-    assert capacity.view().exhausted_resources == ["memory"]
+    assert "only 63 MiB of memory are left" in capacity.shortage_warning_text
+    assert capacity.usage_report().exhausted_resources == ["memory"]
     assert not capacity.reserve_memory(MIB)
     assert capacity.reserve_memory(1024)
     left[0] = MEMORY_HEADROOM_BYTES
     capacity.measure_memory()
-    assert capacity.warning_text == ""
+    assert capacity.shortage_warning_text == ""
 
 
 @pytest.mark.parametrize(
@@ -130,13 +130,13 @@ def test_low_open_file_limit_lowers_the_connection_limit_and_node_suggests_a_suf
     log = structlog.wrap_logger(None, processors=[told])
     room = connections_within_file_limit(limit, len(PLAN.node), tables=tables)
     try:
-        found = fit_to_file_limit(wanting(wanted), limit, log, tables=tables)
+        found = cap_connections_to_file_limit(wanting(wanted), limit, log, tables=tables)
     except CannotStart as refusal:
         assert room < min(wanted, 16)
         said = str(refusal)
     else:
         assert found == wanting(min(wanted, room))
-        refused = rejection_slots_within_file_limit(found, limit, tables=tables)
+        refused = spare_connections_for_rejecting(found, limit, tables=tables)
         assert 64 <= refused <= 1024
         assert found.http.connections_max + refused - 64 <= room
         if room >= wanted:
@@ -146,7 +146,9 @@ def test_low_open_file_limit_lowers_the_connection_limit_and_node_suggests_a_suf
     assert f"may open {limit} files" in said
     needed = int(said.rpartition("LimitNOFILE=")[2].split()[0])
     assert needed > limit
-    assert fit_to_file_limit(wanting(wanted), needed, log, tables=tables) == wanting(wanted)
+    assert cap_connections_to_file_limit(wanting(wanted), needed, log, tables=tables) == wanting(
+        wanted
+    )
     assert connections_within_file_limit(needed - 3, len(PLAN.node), tables=tables) < wanted
 
 
@@ -156,7 +158,7 @@ def test_default_settings_fit_the_default_file_limit():
         connections_within_file_limit(4096, len(PLAN.node), tables=True)
         > HttpSettings().connections_max
     )
-    assert rejection_slots_within_file_limit(PLAN, 4096, tables=True) == 1024
+    assert spare_connections_for_rejecting(PLAN, 4096, tables=True) == 1024
 
 
 def test_soft_file_limit_is_raised_to_the_hard_limit():

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cluster.planner import plan_cluster
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_trust_bundle
-from kvnode.config.secret import permission_problem
+from kvnode.config.secret import file_permission_problem
 from kvnode.config.template import render_cluster_file
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
@@ -25,8 +25,8 @@ from kvnode.security.authority import (
     expires_at_s,
     new_authority,
 )
-from kvnode.security.contexts import NodeContexts, client_context
-from kvnode.security.identity import Subject, peer_issued_at_s, peer_subject
+from kvnode.security.contexts import NodeTlsContexts, client_context
+from kvnode.security.identity import Subject, peer_certificate_issued_at_s, peer_subject
 from tests.support.trusted import CLUSTER, DAY_S, authority, contexts, credentials
 
 OURS, A1 = authority().certificate, credentials("a1")
@@ -58,7 +58,7 @@ def test_issued_certificate_has_the_right_subject_and_expiry_time():
     assert certificate_subject(signs.certificate) is None
     begins = x509.load_pem_x509_certificate(node.certificate.encode()).not_valid_before_utc
     peer = {"notBefore": f"{begins:%b %d %H:%M:%S %Y} GMT"}
-    assert peer_issued_at_s(peer) == now_s, "a revocation counts for those from before"
+    assert peer_certificate_issued_at_s(peer) == now_s, "a revocation counts for those from before"
     assert expires_at_s(node.certificate) == now_s + CERTIFICATE_VALIDITY_DAYS * DAY_S
     assert expires_at_s(signs.certificate) == now_s + CA_VALIDITY_DAYS * DAY_S
 
@@ -89,7 +89,7 @@ def test_each_side_sees_the_subject_of_the_peer_certificate():
 
 
 def test_expired_certificate_can_be_renewed():
-    listener = NodeContexts(OURS, credentials("a1", age_days=9)).ops_server_context
+    listener = NodeTlsContexts(OURS, credentials("a1", age_days=9)).ops_server_context
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
         shake(listener, client_context(OURS))
     shake(listener, client_context(OURS, allow_expired=True))
@@ -112,7 +112,7 @@ def test_expired_certificate_can_be_renewed():
 def test_secret_file_readable_by_others_is_rejected_unless_it_is_a_mounted_secret(
     tmp_path, mode, owner, group, is_exposed
 ):
-    why = permission_problem(
+    why = file_permission_problem(
         tmp_path, os.stat_result((stat.S_IFREG | mode, 1, 1, 1, owner, group, 0, 0, 0, 0))
     )
     assert bool(why) == is_exposed
@@ -122,7 +122,7 @@ def test_secret_file_readable_by_others_is_rejected_unless_it_is_a_mounted_secre
 def test_client_can_verify_a_node_by_its_address_alone():
     hosts = ["10.0.0.1", "a1.example"]
     own = authority().issue_credentials("node", CLUSTER, "a1", hosts, now_s=time.time())
-    listener = NodeContexts(OURS, own).http_server_context
+    listener = NodeTlsContexts(OURS, own).http_server_context
     browser = ssl.create_default_context(cadata=OURS)
     for host in (*hosts, "localhost"):
         shake(listener, browser, host)
@@ -132,7 +132,7 @@ def test_client_can_verify_a_node_by_its_address_alone():
 
 def test_renewal_with_an_unusable_key_changes_nothing():
     """An encrypted key must not trigger a password prompt, which would block the process."""
-    shows = NodeContexts(OURS, A1)
+    shows = NodeTlsContexts(OURS, A1)
     before = shows.rpc_client_context
     with pytest.raises(ssl.SSLError):
         shows.renew(replace(credentials("a2"), key=A1.key))

@@ -9,10 +9,10 @@ from copy import copy
 import pytest
 from msgspec.structs import replace
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, Found
+from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import Unavailable, WriteTimeout
 from kvnode.record import Record, Tombstone
-from kvnode.store import Fetched, WriteOptions
+from kvnode.store import ReadResult, WriteOptions
 from tests.simulation.checker.checks import judge, judge_converged
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.run import simulate
@@ -70,12 +70,12 @@ def told(cluster, monkeypatch):
 
 
 def found(create, answered):
-    return Found(create, Fetched(Record(create), answered, answered, 3))
+    return FoundDocument(create, ReadResult(Record(create), answered, answered, 3))
 
 
 def test_detects_a_document_missing_from_one_replica(told, monkeypatch):
     """After healing, every replica has every document, unless a fault destroyed all copies."""
-    whole = Record(told.of("of one")[READ].answer.create)
+    whole = Record(told.of("of one")[READ].answer.stored_document)
     assert told.broken_if_left("of one", whole, whole, whole) == set()
     assert told.broken_if_left("of one", whole, None, whole) == {"I1"}
     monkeypatch.setitem(told.known.atlas.lost, told.of("of one")[READ].document_id, None)
@@ -85,7 +85,7 @@ def test_detects_a_document_missing_from_one_replica(told, monkeypatch):
 def test_detects_a_replica_that_lacks_an_unpurged_tombstone(told, monkeypatch):
     """A replica that still has the live document would resurrect it on the others."""
     its = told.of("deleted")
-    alive = Record(its[CREATE].answer.create)
+    alive = Record(its[CREATE].answer.stored_document)
     deleted = Record(alive.create, Tombstone(1, 2))
     assert told.broken_if_left("deleted", deleted, deleted, deleted) == set()
     assert told.broken_if_left("deleted", deleted, deleted, alive) == {"I4"}
@@ -112,7 +112,7 @@ def test_detects_a_read_that_resurrects_a_deleted_document(told, monkeypatch):
     A timed-out create that takes effect after the purge is a legitimate reuse of the key.
     """
     its = told.of("deleted")
-    create, read = its[CREATE].answer.create, its[READ]
+    create, read = its[CREATE].answer.stored_document, its[READ]
     read.answer = found(create, 2)
     assert told.broken() == {"I3"}
     read.answer = found(create, 1)
@@ -130,9 +130,9 @@ def test_detects_key_reuse_before_the_purge(told, monkeypatch):
     its = told.of("deleted")
     again = copy(its[CREATE])
     again.invoked_s = its[DELETE].answered_s + 60.0
-    later_ms = its[CREATE].answer.create.created_at_ms + 60_000
-    create = replace(its[CREATE].answer.create, created_at_ms=later_ms)
-    again.answer = replace(its[CREATE].answer, create=create)
+    later_ms = its[CREATE].answer.stored_document.created_at_ms + 60_000
+    create = replace(its[CREATE].answer.stored_document, created_at_ms=later_ms)
+    again.answer = replace(its[CREATE].answer, stored_document=create)
     told.history.append(again)
     assert told.broken() == {"I10"}
     monkeypatch.setitem(told.known.purged_s, again.document_id, its[DELETE].answered_s + 1.0)
@@ -148,8 +148,8 @@ def test_checker_reports_a_key_that_is_reused_within_the_tombstone_retention_per
         (told.known.bounds.life_s, {"I13"}),
         (told.known.bounds.life_s + 1, set()),
     ):
-        later_ms = first.answer.create.created_at_ms + int(1000 * later_s)
-        second.answer = found(replace(first.answer.create, created_at_ms=later_ms), 2)
+        later_ms = first.answer.stored_document.created_at_ms + int(1000 * later_s)
+        second.answer = found(replace(first.answer.stored_document, created_at_ms=later_ms), 2)
         second.heard_before = (first,)
         assert told.broken() == broken
 
@@ -164,7 +164,7 @@ def test_checker_reports_two_successful_quorum_creates_with_one_key_but_differen
 
 def test_detects_a_read_with_wrong_content(told):
     read = told.of("of two")[READ]
-    read.answer = found(replace(read.answer.create, content=b"of twp"), 2)
+    read.answer = found(replace(read.answer.stored_document, content=b"of twp"), 2)
     assert {"I8", "I11"} <= told.broken()
 
 
@@ -200,8 +200,8 @@ def test_invariants_are_relaxed_for_a_region_declared_gone(told, via, monkeypatc
     for one in told.history:
         one.via = via if one.kind is READ else "a1"
     monkeypatch.setitem(known.gone_s, its[READ].document_id, its[DELETE].invoked_s)
-    its[READ].answer = found(its[CREATE].answer.create, 1)
-    kept[CREATE].options = WriteOptions(2, sloppy=False, each_region=True)
+    its[READ].answer = found(its[CREATE].answer.stored_document, 1)
+    kept[CREATE].options = WriteOptions(2, sloppy=False, quorum_in_each_region=True)
     kept[READ].answer = DocumentNotFound(acked=2, required=2)
     assert told.broken() == {"I1", "I4"}
     given_up.append("b")

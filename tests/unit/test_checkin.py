@@ -12,7 +12,11 @@ from hypothesis import strategies as st
 from kvnode.replica.cluster_state import Incarnation, Incarnations
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.checkin import LEASE_FRACTION_OF_RETENTION, CheckIn, lease_expiry_s
+from kvnode.services.membership.checkin import (
+    LEASE_TO_TOMBSTONE_RETENTION_RATIO,
+    DiskFreshnessCheckIn,
+    lease_expiry_s,
+)
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
@@ -29,7 +33,7 @@ PARTITIONS = 4
 LEASE_S, GRACE_S = 100.0, 7.0
 #: The nodes of this region that share a partition with a1.
 LENDERS = {one for owners in OWNERS["a"] if A1 in owners for one in owners if one != A1}
-LOST = RpcFailure("timeout", "no answer in time", sent=True)
+LOST = RpcFailure("timeout", "no answer in time", may_have_executed=True)
 OWN = Incarnation(3, b"the 3rd.")
 OTHER = Incarnation(9, b"another.")
 
@@ -54,7 +58,7 @@ class Node:
         self.sent = []
         self.counts = []
         self.events = []
-        self.checkin = CheckIn(
+        self.checkin = DiskFreshnessCheckIn(
             context_of(
                 A1,
                 replica=self.replica,
@@ -75,7 +79,7 @@ class Node:
     def connected(self, peer):
         return peer in self.up
 
-    is_persistent = connected
+    keeps_connection_open_to = connected
 
     def request(self, peer, op, *rest):
         assert op is Op.CHECKIN
@@ -160,11 +164,11 @@ async def test_node_serves_a_partition_only_while_enough_replicas_have_renewed_i
         until_s = node.replica.leased_until_s
         assert {one: until_s[one] for one in model.until_s} == model.until_s
         joining = [one for one, end_s in model.until_s.items() if end_s <= node.clock.now_s]
-        assert node.checkin.joining_partitions == joining
+        assert node.checkin.partitions_without_lease == joining
         waiting = [one for one in model.unanswered if one in node.up]
-        assert node.checkin.peers_awaiting_checkin == waiting
+        assert node.checkin.peers_yet_to_confirm_our_disk == waiting
         for one in NODES[1:]:
-            assert node.checkin.is_checked_in_with_peer(one) == (
+            assert node.checkin.has_peer_confirmed_our_disk(one) == (
                 one in node.up and one not in waiting
             )
     assert node.events == []
@@ -181,9 +185,11 @@ def test_node_computes_a_lease_for_a_newly_assigned_partition_and_keeps_its_othe
     node.clock.now_s += 1
     layout = node.rings.layouts["a"]
     owners = ((A2, A3), (A1, A2), (A2,), (A1, A3))
-    node.rings.adopt(msgspec.structs.replace(layout, old=owners, new=owners, target=owners))
+    node.rings.install_layout(
+        msgspec.structs.replace(layout, old=owners, new=owners, target=owners)
+    )
     node.checkin.layout_changed()
-    assert node.checkin.joining_partitions == []
+    assert node.checkin.partitions_without_lease == []
     assert node.replica.leased_until_s[1] == before[1]
     assert node.replica.leased_until_s[3] == lease_expiry_s([50.0], LEASE_S)
 
@@ -200,7 +206,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     assert node.sent.pop(0)[1] == [OWN, ()]
     node.checkin._send_checkin(A2)
     vouched, owed = [], []
-    node.replica.incarnations.verify_disk_from_peer = vouched.append
+    node.replica.incarnations.verify_own_disk_from_peer_report = vouched.append
     node.replica.outbox.schedule_full_repair = lambda: owed.append(1)
     others = [["a3", [4, b"the 4th."]]]
     later = Incarnation(7, b"the 7th.")
@@ -222,7 +228,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
     assert node.incarnations.has_own_incarnation(OTHER)
-    assert node.checkin.peers_awaiting_checkin == [A2]
+    assert node.checkin.peers_yet_to_confirm_our_disk == [A2]
 
 
 def test_node_distrusts_its_copy_of_a_partition_if_it_missed_a_tombstone_purge():
@@ -235,7 +241,7 @@ def test_node_distrusts_its_copy_of_a_partition_if_it_missed_a_tombstone_purge()
         node.checkin.peer_connected(A2)
         node.sent.pop()[2](wrong)
         assert node.events.pop()[0] == "checkin.refused"
-        assert node.checkin.peers_awaiting_checkin == [A2]
+        assert node.checkin.peers_yet_to_confirm_our_disk == [A2]
     node.checkin.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100], [3, 5, 100]], []])
     assert node.replica.fenced == [False, True, False, False]
@@ -254,12 +260,12 @@ async def test_node_gets_no_lease_until_it_has_checked_in_with_every_live_replic
     for peer in (A2, A3):
         node.checkin.peer_connected(peer)
         node.sent.pop()[2]([[], [], []])
-    assert node.checkin.joining_partitions == [0, 1]
+    assert node.checkin.partitions_without_lease == [0, 1]
     await node.checkin.run_once()
     (peer, _, on_outcome) = node.sent.pop()
     assert peer == B1
     on_outcome([[], [], []])
-    assert node.checkin.joining_partitions == []
+    assert node.checkin.partitions_without_lease == []
 
 
 def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_sharing_a_partition(
@@ -271,7 +277,9 @@ def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_shari
     stranger = NodeId("c9")
     layout = node.rings.layouts["a"]
     owners = ((A1, A2), (A1, A2), (A1, A2), (A3,))
-    node.rings.adopt(msgspec.structs.replace(layout, old=owners, new=owners, target=owners))
+    node.rings.install_layout(
+        msgspec.structs.replace(layout, old=owners, new=owners, target=owners)
+    )
     node.checkin.layout_changed()
     for one in (A2, A3, B1, stranger):
         node.replica.incarnations.store_gossiped_incarnation(one, OTHER)
@@ -289,7 +297,7 @@ def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_shari
 def test_checkin_reply_lists_known_node_incarnations_and_tombstone_purge_progress():
     node, replies = Node(), []
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
-    node.replica.merge_peer_purge_mark(0, 5, 100)
+    node.replica.merge_peer_purge_progress(0, 5, 100)
     for count, (incarnation, known) in enumerate([(OWN, []), (OTHER, []), (OTHER, [list(OWN)])]):
         meet = node.checkin.handlers()[Op.CHECKIN]
         meet(connection, 1, 1.0, ["a2", list(incarnation), known])
@@ -309,7 +317,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
 def test_lease_of_a_node_expires_before_its_peers_can_purge_tombstones_without_it(heard_s, kept_s):
     """A peer does not purge without a node that it heard from within the tombstone retention."""
-    end_s = lease_expiry_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
+    end_s = lease_expiry_s(heard_s, LEASE_TO_TOMBSTONE_RETENTION_RATIO * kept_s)
     if end_s == -inf:
         return
     still_minding = [

@@ -143,7 +143,10 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
     def counted(method):
         return lambda *given: calls.update([method.__name__]) or method(*given)
 
-    for method in (_Assignment._cheapest_paths, _Assignment._candidates_by_cost):
+    for method in (
+        _Assignment._cheapest_replica_move_chains,
+        _Assignment._candidate_nodes_by_move_cost,
+    ):
         monkeypatch.setattr(_Assignment, method.__name__, counted(method))
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}") for i in range(300)]
     _initial_assignment.cache_clear()
@@ -151,8 +154,8 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
     assert set(loads_of(before).values()) == {10, 11}
     without = assign_owners(nodes[1:], 1024, 3, before)
     assert moves(before, without) == loads_of(before)[nodes[0].node_id]
-    assert calls["_cheapest_paths"] <= 30
-    assert calls["_candidates_by_cost"] < 27_000
+    assert calls["_cheapest_replica_move_chains"] <= 30
+    assert calls["_candidate_nodes_by_move_cost"] < 27_000
 
 
 @settings(max_examples=20)

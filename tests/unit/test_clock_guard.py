@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.clocks.guard import (
-    JUMP_CONFIRMATION_MAX_S,
+    JUMP_CONFIRMATION_WAIT_MAX_S,
     PEER_JUMP_REPORT_TIMEOUT_MS,
     SKEW_MEASUREMENT_TTL_MS,
     ClockGuard,
@@ -25,33 +25,33 @@ class Machine:
         self.true_ms, self.ahead_ms = START_MS, 0
         self._settings = LifecycleSettings(**settings)
         self.guard = ClockGuard(self, self._settings)
-        self.guard.confirm()
+        self.guard.accept_current_time()
 
     def wall_ms(self):
         return self.true_ms + self.ahead_ms
 
-    def elapsed_s(self):
+    def monotonic_with_suspend_s(self):
         return (self.true_ms - START_MS) / 1000
 
     def run(self, for_ms, tick_ms=1000):
         for _ in range(for_ms // tick_ms):
             self.true_ms += tick_ms
-            self.guard.check()
+            self.guard.check_for_jump()
 
     def restart(self, down_ms=0, *, wiped=False):
-        checkpoint = self.guard.checkpoint()
+        checkpoint = self.guard.state_to_save()
         self.true_ms += down_ms
         self.guard = ClockGuard(self, self._settings)
         if not wiped:
-            self.guard.restore(checkpoint)
+            self.guard.restore_saved_state(checkpoint)
 
     def hear(self, *peers_ahead_ms):
         for number, ahead_ms in enumerate(peers_ahead_ms):
-            self.guard.observe(f"a{number}", self.wall_ms(), self.true_ms + ahead_ms)
+            self.guard.record_peer_time(f"a{number}", self.wall_ms(), self.true_ms + ahead_ms)
 
     def probe(self, *jump_ms, ahead_ms=0):
         reply = ProbeReply(b"", self.wall_ms() + ahead_ms, *jump_ms)
-        self.guard.observe_probe("a0", self.wall_ms(), reply)
+        self.guard.record_clock_probe_reply("a0", self.wall_ms(), reply)
 
 
 _wrong_ms = st.integers(60_000, 10**11) | st.integers(-(10**11), -60_000)
@@ -66,25 +66,27 @@ def test_temporary_clock_jump_is_never_trusted_even_across_restarts(faults):
             machine.restart()
         machine.run(1000 * lasts_s)
         assert (
-            machine.guard.certainly_passed_ms()
+            machine.guard.earliest_possible_now_ms()
             <= machine.true_ms
-            <= machine.guard.latest_possible_ms()
+            <= machine.guard.latest_possible_now_ms()
         )
         machine.ahead_ms = 0
         machine.run(1000)
-        assert machine.guard.certainly_passed_ms() == machine.true_ms
+        assert machine.guard.earliest_possible_now_ms() == machine.true_ms
         assert not machine.guard.is_wrong_or_jumped_back
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-@pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, JUMP_CONFIRMATION_MAX_S)])
+@pytest.mark.parametrize(
+    ("size_ms", "wait_s"), [(20_000, 20), (10**10, JUMP_CONFIRMATION_WAIT_MAX_S)]
+)
 def test_node_accepts_a_clock_jump_after_waiting_for_the_length_of_the_jump_or_at_most_a_day(
     sign, size_ms, wait_s
 ):
     machine = Machine()
     machine.ahead_ms = sign * size_ms
-    machine.guard.check()
-    assert machine.guard.seconds_until_confirmed == wait_s
+    machine.guard.check_for_jump()
+    assert machine.guard.seconds_until_jump_accepted == wait_s
     machine.run(int(1000 * wait_s) - 2000, 2000)
     assert machine.guard.jump_ms == sign * size_ms
     machine.restart()
@@ -134,14 +136,14 @@ def test_local_clock_counts_as_wrong_if_most_peers_disagree_with_it(peers_ahead_
     machine = Machine()
     machine.hear(*peers_ahead_ms)
     assert (machine.guard.is_wrong, bool(machine.guard.wrong_clock_message)) == (is_wrong, is_wrong)
-    assert machine.guard.certainly_passed_ms() == (0 if is_wrong else machine.true_ms)
+    assert machine.guard.earliest_possible_now_ms() == (0 if is_wrong else machine.true_ms)
 
 
 def test_clock_jump_on_one_node_is_detected_at_once_and_not_trusted():
     machine = Machine()
     machine.hear(0, 0)
     machine.ahead_ms = 20_000
-    assert machine.guard.certainly_passed_ms() == 0
+    assert machine.guard.earliest_possible_now_ms() == 0
     assert machine.guard.wrong_clock_message == "its clock is 20 s ahead of those of most peers"
     machine.run(SKEW_MEASUREMENT_TTL_MS - 1000)
     assert (machine.guard.is_wrong, machine.guard.jump_ms) == (True, 20_000)
@@ -173,10 +175,10 @@ def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)
     machine.run(2 * PEER_JUMP_REPORT_TIMEOUT_MS)
-    assert (machine.guard.checkpoint(), machine.guard.jump_to_report_ms()) == (None, None)
+    assert (machine.guard.state_to_save(), machine.guard.jump_size_for_peers_ms()) == (None, None)
     assert not machine.guard.is_future(machine.true_ms + HOUR_MS)
     machine.probe(None)
     assert machine.guard.is_future(machine.true_ms + HOUR_MS)
-    assert machine.guard.jump_to_report_ms() is None
+    assert machine.guard.jump_size_for_peers_ms() is None
     machine.run(PEER_JUMP_REPORT_TIMEOUT_MS)
-    assert machine.guard.jump_to_report_ms() == 0
+    assert machine.guard.jump_size_for_peers_ms() == 0

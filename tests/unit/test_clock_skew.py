@@ -24,7 +24,7 @@ def test_estimated_skew_bounds_contain_the_true_skew_for_any_network_delay(ahead
     for at_ms, there_ms, back_ms in exchanges:
         exchange(skews, at_ms, ahead_ms, there_ms, back_ms)
         skew = skews.get(PEER)
-        assert abs(ahead_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
+        assert abs(ahead_ms / 1000 - skew.peer_ahead_s) <= skew.uncertainty_s + 1e-6
         assert skew.min_offset_s <= abs(ahead_ms) / 1000 + 1e-6
 
 
@@ -38,7 +38,7 @@ def test_clock_step_is_detected_by_the_next_measurement(there_ms, back_ms, set_b
     exchange(skews, 1000.0, set_by_ms, there_ms, back_ms)
     skew = skews.get(PEER)
     assert skew.min_offset_s > 0.05
-    assert abs(set_by_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
+    assert abs(set_by_ms / 1000 - skew.peer_ahead_s) <= skew.uncertainty_s + 1e-6
 
 
 def test_slow_round_trip_does_not_widen_the_skew_bounds():
@@ -46,7 +46,7 @@ def test_slow_round_trip_does_not_widen_the_skew_bounds():
     skews = ClockSkews()
     exchange(skews, 0.0, 40.0, 0.4, 0.4)
     quick = skews.get(PEER)
-    assert quick.error_s <= 0.002
+    assert quick.uncertainty_s <= 0.002
     exchange(skews, 1000.0, 40.0, 60_000.0, 0.4)
     assert skews.get(PEER) == quick
 

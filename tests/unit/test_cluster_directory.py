@@ -121,7 +121,7 @@ def test_clean_command_keeps_and_reports_data_behind_a_symlink(var, tmp_path):
     var.node_directory("a1").symlink_to(disk)
     (disk / "CURRENT").touch()
     said = StringIO()
-    launch.clean(var, Console(file=said, width=1000))
+    launch.stop_and_delete_cluster(var, Console(file=said, width=1000))
     assert not var.root.exists()
     assert (disk / "CURRENT").exists()
     assert f"kept {disk} (not created by Stele, or behind a symlink)" in said.getvalue()
@@ -150,10 +150,10 @@ def test_clean_command_removes_nothing_while_a_disk_is_mounted(var):
     with small_disk(directory, 1 << 20):
         (directory / "CURRENT").touch()
         with pytest.raises(UsageError, match=r"nodes/a2 is a mount point.*unmount"):
-            launch.clean(var, Console(file=StringIO()))
+            launch.stop_and_delete_cluster(var, Console(file=StringIO()))
         assert (directory / "CURRENT").exists()
     assert var.node_directory("a1").exists()
-    launch.clean(var, Console(file=StringIO()))
+    launch.stop_and_delete_cluster(var, Console(file=StringIO()))
     assert not var.root.exists()
 
 
@@ -164,7 +164,7 @@ def test_symlinked_cluster_file_is_edited_in_place(var, tmp_path):
     kept.write_text(f"# checked\n{kept.read_text()}")
     var.cluster_file.symlink_to(kept)
     heavy = replace(SETTINGS.node[0], weight=2.0)
-    var.rewrite(replace(SETTINGS, node=(heavy, *SETTINGS.node[1:])))
+    var.update_nodes_in_cluster_file(replace(SETTINGS, node=(heavy, *SETTINGS.node[1:])))
     assert var.cluster_file.is_symlink()
     assert kept.read_text().startswith("# checked")
     assert var.settings().node[0] == heavy
@@ -174,32 +174,38 @@ def test_symlinked_cluster_file_is_edited_in_place(var, tmp_path):
 def test_directory_lock_excludes_concurrent_commands(tmp_path):
     """Two first starts at once would otherwise mix two clusters in one directory."""
     var = ClusterDirectory(tmp_path / "deep" / "var")
-    with pytest.raises(UsageError, match="there is no cluster"), var.locked():
+    with pytest.raises(UsageError, match="there is no cluster"), var.lock_local_cluster():
         pass
-    with var.locked(create=True):
-        with pytest.raises(UsageError, match="another command is changing"), var.locked():
+    with var.lock_local_cluster(create=True):
+        with (
+            pytest.raises(UsageError, match="another command is changing"),
+            var.lock_local_cluster(),
+        ):
             pass
         _initialise(var)
-    with var.locked():
+    with var.lock_local_cluster():
         assert var.settings() == SETTINGS
 
 
 def test_locking_a_cluster_directory_does_not_remove_it_if_empty_and_fails_if_it_is_a_file(var):
     """A rejected command must change nothing: the directory may have a custom owner and mode."""
     for make in (False, True):
-        with var.locked(create=make):
+        with var.lock_local_cluster(create=make):
             pass
         assert var.root.is_dir()
     file = ClusterDirectory(var.root / "file")
     file.root.touch()
-    with pytest.raises(UsageError, match="cannot be used"), file.locked(create=True):
+    with pytest.raises(UsageError, match="cannot be used"), file.lock_local_cluster(create=True):
         pass
 
 
 def test_printed_commands_include_the_cluster_directory():
     """Advice that acts on another cluster would be worse than none."""
-    assert ClusterDirectory(Path("var")).command("stele down") == "`stele down`"
-    assert ClusterDirectory(Path("/x")).command("stele start a2") == "`stele start a2 --var /x`"
+    assert ClusterDirectory(Path("var")).command_for_cluster("stele down") == "`stele down`"
+    assert (
+        ClusterDirectory(Path("/x")).command_for_cluster("stele start a2")
+        == "`stele start a2 --var /x`"
+    )
     told = "a2 is down; `stele start a2` starts it, `stele stop a2 --var y` is for another"
     assert ClusterDirectory(Path("/x")).add_cluster_option_to_commands(told) == told.replace(
         "a2` s", "a2 --var /x` s"
@@ -219,7 +225,7 @@ def test_printed_commands_include_the_cluster_directory():
 def test_printed_command_shell_quotes_the_cluster_directory(name):
     """The path must reach the program as one argument."""
     var = ClusterDirectory(Path("/tmp") / name)
-    program, *arguments = shlex.split(var.command("stele stop a2").strip("`"))
+    program, *arguments = shlex.split(var.command_for_cluster("stele stop a2").strip("`"))
     assert (program, arguments) == ("stele", ["stop", "a2", "--var", str(var.root)])
 
 
@@ -233,7 +239,7 @@ def test_printed_command_runs_this_installation_of_stele_whatever_the_search_pat
     monkeypatch.chdir(tmp_path)
     for path in ("/nowhere", str(tmp_path)):
         monkeypatch.setenv("PATH", path)
-        typed = ClusterDirectory(Path("var")).command("stele status").strip("`")
+        typed = ClusterDirectory(Path("var")).command_for_cluster("stele status").strip("`")
         program, *rest = shlex.split(typed)
         assert Path(program).samefile(Path(sys.executable).with_name("stele"))
         assert rest == ["status"]

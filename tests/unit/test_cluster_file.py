@@ -114,7 +114,7 @@ def test_a_written_cluster_file_reads_back_as_the_same_settings(tmp_path_factory
 def test_cluster_file_documents_every_setting_and_its_default():
     text = render_cluster_file(msgspec.structs.replace(plan(), secure=True))
     parsed = tomllib.loads(re.sub(r"^# (?=[a-z_]+ = |\[[a-z]+\])", "", text, flags=re.MULTILINE))
-    assert {f"{table}.{key}" for table in plan().tables for key in parsed[table]} == set(
+    assert {f"{table}.{key}" for table in plan().values_by_section for key in parsed[table]} == set(
         SETTING_DESCRIPTIONS
     )
     assert len(re.findall(r"\bDefault\b", text)) == len(SETTING_DESCRIPTIONS)

@@ -12,12 +12,20 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvnode import codec, storage
-from kvnode.codec import HEADER_BYTES, RECORD_BYTES_MAX, VERSION, decode, encode, header_of, verify
+from kvnode.codec import (
+    HEADER_BYTES,
+    NEWEST_RECORD_VERSION,
+    RECORD_BYTES_MAX,
+    decode,
+    encode,
+    header_of,
+    verify,
+)
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.record import (
     ATTRIBUTES_BYTES_MAX,
     CONTENT_BYTES_MAX,
-    NEVER_MS,
+    NEVER_EXPIRES_MS,
     V1_CONTENT_BYTES_MAX,
     Create,
     Record,
@@ -31,10 +39,10 @@ from kvnode.storage.keys import (
     hint_key,
     hint_prefix,
     hint_target_of,
+    idempotency_vote_key,
     partition_range,
     prefix_end_key,
     record_key,
-    vote_key,
 )
 from kvnode.topology.ids import NodeId, parse_document_id, partition_of
 from tests.support.pages import example_bytes
@@ -121,7 +129,7 @@ def test_document_is_deleted_exactly_at_its_expiry_time():
     record = Record(msgspec.structs.replace(CREATE, expires_at_ms=1000))
     assert record.status(999) is Status.ACTIVE
     assert record.status(1000) is record.status(1 << 62) is Status.DELETED
-    lasting = Record(msgspec.structs.replace(CREATE, expires_at_ms=NEVER_MS))
+    lasting = Record(msgspec.structs.replace(CREATE, expires_at_ms=NEVER_EXPIRES_MS))
     assert lasting.status(1 << 62) is Status.ACTIVE
     # A tombstone may arrive without its create, which may be late or lost.
     for create in (lasting.create, None):
@@ -209,7 +217,7 @@ def test_detects_a_record_stored_under_the_wrong_id(a, b, record):
 def test_arbitrary_bytes_are_rejected_without_crashing(stored):
     """A broken disk can contain any bytes."""
     assert refused(ID, stored)
-    assert refused(ID, with_crc(ID, stored)) or 1 <= stored[0] <= VERSION
+    assert refused(ID, with_crc(ID, stored)) or 1 <= stored[0] <= NEWEST_RECORD_VERSION
 
 
 @pytest.mark.parametrize(
@@ -245,10 +253,15 @@ def test_rejects_records_that_are_too_long_or_not_canonical():
             verify(ID, with_crc(ID, body))
 
 
-@given(st.integers(VERSION + 1, 255), st.sampled_from([1, HEADER_BYTES, RECORD_BYTES_MAX + 1]))
+@given(
+    st.integers(NEWEST_RECORD_VERSION + 1, 255),
+    st.sampled_from([1, HEADER_BYTES, RECORD_BYTES_MAX + 1]),
+)
 def test_newer_record_version_is_reported_as_unsupported_instead_of_corrupt(version, size):
     encoded = with_crc(ID, bytes([version]) + bytes(size))
-    with pytest.raises(UnsupportedFormat, match=f"version {version}, .* up to {VERSION}: upgrade"):
+    with pytest.raises(
+        UnsupportedFormat, match=f"version {version}, .* up to {NEWEST_RECORD_VERSION}: upgrade"
+    ):
         verify(ID, encoded)
     with pytest.raises(CorruptRecord):
         verify(ID, encoded[:-1] + b"x")
@@ -262,7 +275,7 @@ def test_records_votes_and_the_hints_for_each_node_have_disjoint_storage_key_ran
     hint, record, vote = (
         hint_key(target, document_id),
         record_key(document_id),
-        vote_key(document_id),
+        idempotency_vote_key(document_id),
     )
     assert [key[:1] for key in (hint, record, vote)] == [b"h", b"r", b"v"]
     assert len(record) == len(vote) == 17

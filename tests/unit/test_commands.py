@@ -18,17 +18,17 @@ import typer
 from cluster import __main__ as entry
 from cluster.admin import jobs, routes
 from cluster.admin.api import NoResponse
-from cluster.backup.manifest import Layer, write_manifest
+from cluster.backup.manifest import BackupLayer, write_manifest
 from cluster.backup.reading import open_backup
-from cluster.backup.storage import Directory
+from cluster.backup.storage import DirectoryStorage
 from cluster.commands import access
-from cluster.commands.options import complete_node
+from cluster.commands.options import autocomplete_node_id
 from cluster.directory import ClusterDirectory
 from cluster.local.survey import query_nodes
 from cluster.planner import plan_cluster
 from docservice.client import errors
 from kvnode.config.template import render_cluster_file
-from kvnode.views.backup import Line
+from kvnode.views.backup import BackupLine
 from kvnode.views.cluster import NodeState
 from kvnode.views.layout import LayoutView, MemberPartitionCounts, RegionLayout
 from tests.support.backups import write_backup
@@ -101,7 +101,7 @@ def test_failed_put_prints_a_shell_quoted_key_for_the_retry(key, tmp_path, capsy
     def lost(*_):
         raise errors.NoAnswer("the server hung up", "unknown")
 
-    monkeypatch.setattr(access.DocumentInvocation, "send_all", lost)
+    monkeypatch.setattr(access.DocumentInvocation, "send_operations", lost)
     _, said = stele(capsys, "put", "--key", key, content=b"text", exit_code=3)
     advice = re.search("retrying with (.*) cannot create a duplicate", said)
     assert advice is not None, said
@@ -220,10 +220,10 @@ def test_stele_up_lists_the_options_that_differ_from_the_existing_cluster(tmp_pa
 
 def test_shell_completion_lists_nodes_of_the_selected_cluster(tmp_path):
     context = SimpleNamespace(params={"var": tmp_path})
-    assert complete_node(context, "") == []
+    assert autocomplete_node_id(context, "") == []
     (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
-    assert complete_node(context, "a") == ["a1", "a2", "a3"]
-    assert complete_node(context, "a3") == ["a3"]
+    assert autocomplete_node_id(context, "a") == ["a1", "a2", "a3"]
+    assert autocomplete_node_id(context, "a3") == ["a3"]
 
 
 def test_layout_plan_command_reports_unreachable_nodes_instead_of_assuming_nothing_is_staged(
@@ -283,10 +283,10 @@ def test_backup_age_is_measured_from_the_last_complete_run(tmp_path, capsys):
     """A run that could not read enough nodes does not count, however recent it is."""
     directory = write_backup(tmp_path / 'a "b"', [], complete_to_ms=7_500)
     whole = open_backup(directory).manifest
-    doubtful = Layer(complete_to_ms=9_000, finished_ms=9_000, doubtful=[3])
-    journal = Layer(complete_to_ms=9_500, finished_ms=9_500, kind="deletions")
+    doubtful = BackupLayer(complete_to_ms=9_000, finished_ms=9_000, doubtful=[3])
+    journal = BackupLayer(complete_to_ms=9_500, finished_ms=9_500, kind="deletions")
     layers = [*whole.layers, doubtful, journal]
-    write_manifest(Directory(directory), msgspec.structs.replace(whole, layers=layers))
+    write_manifest(DirectoryStorage(directory), msgspec.structs.replace(whole, layers=layers))
     age = ("prometheus", "backup", str(directory))
     name = "stele_backup_complete_timestamp_seconds"
     last = stele(capsys, *age)[0].splitlines()[-1]
@@ -379,7 +379,9 @@ def test_documented_commands_exist():
 def test_file_named_dash_is_not_confused_with_stdin_or_stdout(capsys, tmp_path, monkeypatch):
     """Regression: ``./-`` was shortened to ``-``."""
     monkeypatch.chdir(tmp_path)
-    line = Line(id="01890a5d-ac96-774b-bcce-b302099a8057", content="from the file", created_at_ms=1)
+    line = BackupLine(
+        id="01890a5d-ac96-774b-bcce-b302099a8057", content="from the file", created_at_ms=1
+    )
     write_backup(tmp_path / "-", [line])
     exported, _ = stele(capsys, "export", "-", "--from", "./-")
     assert json.loads(exported)["content"] == "from the file"

@@ -7,7 +7,7 @@ import pytest
 
 from kvnode.codec import encode, header_of
 from kvnode.errors import Unavailable
-from kvnode.store import Fetched, ReadOptions
+from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.work import await_callback
 from tests.support.owners import Fate, virtually
@@ -27,13 +27,13 @@ async def observe(held, fates, *, confirms_first):
     region = Region(A1)
     await region.hold(LIVE, *held)
     region.wire.fates |= dict(zip((A2, A3), fates, strict=True))
-    region.placement.refresh()
+    region.placement.refresh_cached_plans()
     started_s = region.clock.monotonic_s()
     deadline_s = started_s + DEADLINE_S
     try:
         options = await confirm(region, deadline_s) if confirms_first else OPTIONS
         if options is None:
-            result = Fetched(LIVE, 2, 2, 3)
+            result = ReadResult(LIVE, 2, 2, 3)
         else:
             result = await region.coordinator.read(region.id, options, deadline_s)
     except Unavailable as error:
@@ -63,7 +63,7 @@ async def test_fast_quorum_read_ignores_a_peers_reply_if_the_local_record_change
     region.wire.fates[A2] = Fate.ANSWERS
     await region.hold(DELETED, None, None)
     # The peer now confirms the header of LIVE, which must not count as a second tombstone.
-    options.reusable_peer_request._on_peer_outcome([1, None])
+    options.already_sent_peer_request._on_peer_outcome([1, None])
     assert (await region.coordinator.read(region.id, options, deadline_s)).record == DELETED
     assert len(region.having(DELETED)) >= 2
 
@@ -93,5 +93,7 @@ async def test_fast_quorum_read_is_disabled_while_a_partition_is_rebalancing():
     region = Region(A1)
     await region.hold(LIVE, LIVE, LIVE)
     assert await confirm(region, region.clock.monotonic_s() + DEADLINE_S) is None
-    region.placement.ring = Mock(wraps=region.placement.ring, extra_acks=lambda _: 1)
+    region.placement.ring = Mock(
+        wraps=region.placement.ring, extra_write_acks_during_move=lambda _: 1
+    )
     assert await confirm(region, region.clock.monotonic_s() + DEADLINE_S) is not None

@@ -30,8 +30,8 @@ from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import start_layout_change
 from kvnode.topology.settings import LifecycleSettings
-from kvnode.views.nodes import Address
-from kvnode.views.rejections import Rejection, classify_rejection
+from kvnode.views.nodes import NodeAddress
+from kvnode.views.rejections import HandshakeRejection, classify_rejection
 from tests.support.peers import (
     CLUSTER,
     HOST,
@@ -196,12 +196,16 @@ async def test_remaining_deadline_is_sent_with_the_request(connected):
 async def test_failure_response_carries_its_error_code_and_ack_counts(connected):
     """Replica failures are returned as values, and a response proves that the peer was reached."""
     dialler, acceptor = connected
-    acceptor.answer = lambda connection, message: connection.fail(
+    acceptor.answer = lambda connection, message: connection.reply_with_error(
         message[1], "unavailable", "why", 1, 2
     )
     outcome = await dialler.ask("a2").outcome()
-    assert (outcome.code, outcome.detail, outcome.extra) == ("unavailable", "why", [1, 2])
-    assert not outcome.sent
+    assert (outcome.code, outcome.detail, outcome.acked_and_required_counts) == (
+        "unavailable",
+        "why",
+        [1, 2],
+    )
+    assert not outcome.may_have_executed
 
 
 async def test_latency_stats_per_peer_persist_across_reconnects(connected):
@@ -219,7 +223,7 @@ async def test_latency_stats_per_peer_persist_across_reconnects(connected):
     await dialler.ask("a2").outcome()
     (answered,) = dialler.transport.response_stats[A2].values()
     assert answered.count == 2
-    assert 0 < answered.total_s <= 2 * (SystemClock().monotonic_s() - began_s)
+    assert 0 < answered.total_latency_s <= 2 * (SystemClock().monotonic_s() - began_s)
 
 
 # Exactly one outcome
@@ -289,7 +293,7 @@ async def test_each_request_gets_exactly_one_outcome_under_faults(connected, see
         if fate < 0.4:
             echo(connection, message)
         elif fate < 0.7:
-            connection.fail(message[1], "code", "detail")
+            connection.reply_with_error(message[1], "code", "detail")
         elif fate < 0.72:
             connection.close("in the middle")
 
@@ -317,7 +321,7 @@ async def test_cancelled_call_does_not_close_the_connection():
     acceptor = Peer("a1")
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
-    acceptor.layouts = rings.versions
+    acceptor.layouts = rings.layout_versions
     client = document_service(rings, address)
     record = Record(Create(b"x", 1, 0, bytes(32)))
 
@@ -351,11 +355,11 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     acceptor = Peer("a1", release="1.0.0")
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
-    acceptor.layouts = rings.versions
+    acceptor.layouts = rings.layout_versions
     later = start_layout_change(rings.layouts["a"], add=[member("a2")])
     larger = rings_with({"a": [(A1,)] * 2}).layouts["a"]
     foreign = msgspec.structs.replace(larger, epoch=9).encoded
-    good = [rings.versions, [later.encoded], "a", 1, []]
+    good = [rings.layout_versions, [later.encoded], "a", 1, []]
     revoked = [b"tann", (1 << 40).to_bytes(8, "big")]
     answers = {
         Op.LAYOUT: [[], [None], [0, 0, 0, 0, 0], [[], [foreign], "a", 9, []], good],
@@ -380,7 +384,7 @@ async def test_document_service_dials_a_new_node_at_its_updated_address():
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
     client = document_service(rings, address)
-    client.access.set_address("a2", Address(address[0], 1, address[1], 1), 1)
+    client.access.set_address("a2", NodeAddress(address[0], 1, address[1], 1), 1)
     client._adopt_layouts(A1, [start_layout_change(rings.layouts["a"], add=[member("a2")]).encoded])
     assert client._transport._addresses[A2] == address
     await client.close()
@@ -545,20 +549,20 @@ async def test_unknown_node_is_rejected_before_its_requests_run(listening):
 
 #: The reasons that release 0.1.0 sends without a code, and matches by their text.
 RELEASED_REASONS = {
-    "cluster secret differs": Rejection.SECRET,
-    "cluster id differs": Rejection.CLUSTER_ID,
+    "cluster secret differs": HandshakeRejection.SECRET,
+    "cluster id differs": HandshakeRejection.CLUSTER_ID,
     "protocol version differs: a1 speaks 2, a2 speaks 3; upgrade release by release": (
-        Rejection.PROTOCOL_VERSION
+        HandshakeRejection.PROTOCOL_VERSION
     ),
     "layouts of region a differ at epoch 1: the two sides read different cluster files": (
-        Rejection.LAYOUT
+        HandshakeRejection.LAYOUT
     ),
-    "one side speaks TLS, the other plain text": Rejection.TLS_MISMATCH,
-    "a2 shows the certificate of node a3": Rejection.WRONG_CERTIFICATE,
-    "a2 is no node that is known here": Rejection.UNKNOWN_NODE,
-    "a2 is connected already, by another process of that name": Rejection.NAME_IN_USE,
-    "a2 is at there now, and the host that it was on is refused": Rejection.HOST_REPLACED,
-    "not a hello": Rejection.OTHER,
+    "one side speaks TLS, the other plain text": HandshakeRejection.TLS_MISMATCH,
+    "a2 shows the certificate of node a3": HandshakeRejection.WRONG_CERTIFICATE,
+    "a2 is no node that is known here": HandshakeRejection.UNKNOWN_NODE,
+    "a2 is connected already, by another process of that name": HandshakeRejection.NAME_IN_USE,
+    "a2 is at there now, and the host that it was on is refused": HandshakeRejection.HOST_REPLACED,
+    "not a hello": HandshakeRejection.OTHER,
 }
 
 
@@ -566,10 +570,10 @@ RELEASED_REASONS = {
     ("fields", "code"),
     [
         *(([reason], code) for reason, code in RELEASED_REASONS.items()),
-        (["a reworded reason", "name_in_use"], Rejection.NAME_IN_USE),
-        (["cluster id differs", "secret"], Rejection.SECRET),
-        (["cluster id differs", "code_of_a_later_release"], Rejection.CLUSTER_ID),
-        (["cluster id differs", [1]], Rejection.CLUSTER_ID),
+        (["a reworded reason", "name_in_use"], HandshakeRejection.NAME_IN_USE),
+        (["cluster id differs", "secret"], HandshakeRejection.SECRET),
+        (["cluster id differs", "code_of_a_later_release"], HandshakeRejection.CLUSTER_ID),
+        (["cluster id differs", [1]], HandshakeRejection.CLUSTER_ID),
     ],
 )
 async def test_reason_for_a_handshake_rejection_comes_from_its_code_or_else_from_its_text(

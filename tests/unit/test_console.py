@@ -20,8 +20,12 @@ from msgspec.structs import replace
 
 from cluster.planner import plan_cluster
 from kvnode.admin.console import pages, plots, sections
-from kvnode.admin.console.history import HISTORY_STEP_S, HISTORY_STEPS_KEPT, NodeHistory
-from kvnode.admin.console.monitor import ClusterMonitor, Event
+from kvnode.admin.console.history import (
+    HISTORY_INTERVAL_S,
+    HISTORY_INTERVALS_KEPT,
+    NodeTrafficHistory,
+)
+from kvnode.admin.console.monitor import ClusterMonitor, ParsedLogEvent
 from kvnode.admin.console.overview import build_overview
 from kvnode.admin.events import EventRing
 from kvnode.config.clusterfile import find_node
@@ -34,7 +38,7 @@ from kvnode.views import nodes
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
-from kvnode.views.nodes import Address
+from kvnode.views.nodes import NodeAddress
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import SpanView, TracesView, TraceView
@@ -48,16 +52,16 @@ TAGS = {"b", "span", "code", "time", "li", "ol", "ul", "p", "strong"}
 
 
 def snapshot_of(status):
-    lifecycle = nodes.LifecycleView(
-        surviving_copy_count=0,
+    lifecycle = nodes.RecordLifecycleView(
+        removed_but_still_served_count=0,
         blocked_purges=[],
-        blocked_partition_count=0,
+        purge_blocked_partition_count=0,
         fenced_partitions=[],
         repair_progress_by_peer={"a2": nodes.RepairProgress(1.0, 0, 256)},
         scrub={},
         uptime_s=1000.0,
     )
-    return nodes.Snapshot(
+    return nodes.NodeStatusSnapshot(
         status, nodes.HintsView({}, {}), lifecycle, nodes.QuarantineView(0, 0), Traffic(), [], []
     )
 
@@ -67,9 +71,9 @@ def look(views):
     poller = Poller(SETTINGS.node)
     for name, view in views.items():
         if view.status:
-            poller.nodes[name].record(snapshot_of(view.status), 0.0)
+            poller.nodes[name].record_snapshot(snapshot_of(view.status), 0.0)
         else:
-            poller.nodes[name].clear(view.problem)
+            poller.nodes[name].discard_snapshot(view.problem)
     return build_overview(SETTINGS, RINGS, poller, 0.0)
 
 
@@ -77,7 +81,7 @@ SNAPSHOT = snapshot_of(sound()["a1"].status)
 
 
 def step(number):
-    return nodes.HistoryStep(
+    return nodes.TrafficHistoryStep(
         number, 10.0, Traffic(70, reads=70, buckets={"0.1": 70, "+Inf": 70}), {}
     )
 
@@ -102,17 +106,17 @@ class Page(HTMLParser):
 def test_console_shows_the_state_of_each_node_and_why_it_is_unhealthy():
     """The wording matches the command line, and healthy nodes are not blamed."""
     well = look(sound())
-    assert ([one.view.state for one in well.regions["a"]], well.findings) == (
+    assert ([one.state_and_status.state for one in well.nodes_by_region["a"]], well.findings) == (
         [NodeState.READY] * 3,
         [],
     )
-    assert sections.render_screen_reader_status(well) in sections.render_headline(well)
+    assert sections.render_screen_reader_status(well) in sections.render_health_headline(well)
     views = sound()
     silent(views, "a2")
     says(views, "a1", warnings=["is low on disk"])
     says(views, "a3", ready=False, reasons=["draining"])
     shown = look(views)
-    states = [one.view.state for one in shown.regions["a"]]
+    states = [one.state_and_status.state for one in shown.nodes_by_region["a"]]
     assert states == [NodeState.READY, NodeState.UNRESPONSIVE, NodeState.NOT_READY]
     tiles = sections.render_nodes(shown)
     assert re.findall(r'class="node ([\w -]+)" data-node="(\w+)"', tiles) == [
@@ -138,7 +142,7 @@ def test_console_counts_under_replicated_and_unavailable_partitions():
 )
 def test_console_shows_when_the_last_repair_finished(age_s, shown):
     overview = look(sound())
-    for snapshot in overview.snapshots.values():
+    for snapshot in overview.status_snapshots_by_node.values():
         snapshot.lifecycle.repair_progress_by_peer["a2"] = nodes.RepairProgress(age_s, 0, 256)
     assert Page(sections.render_antientropy(overview)).text.count(shown) == 3
 
@@ -156,7 +160,7 @@ def test_escapes_untrusted_text(name, node, fields):
         return " ".join(text.replace("`", "").split())
 
     texts = [name, node, *(f"{key}={value}" for key, value in fields.items())]
-    event = Event("2026-01-01T00:00:00.000000Z", node, name, name, fields)
+    event = ParsedLogEvent("2026-01-01T00:00:00.000000Z", node, name, name, fields)
     for html in (
         sections.render_event(event),
         sections.render_findings([make_finding("provider", node, why=" ".join(texts))]),
@@ -195,9 +199,13 @@ def test_document_details_page_shows_the_replicas_traces_and_events_of_the_docum
         nodes.ReplicaView("b1", "b", has_responded=False, failure_reason="unreachable"),
         nodes.ReplicaView("b2", "b", has_responded=True),
     ]
-    held = nodes.OwnersView(ID, 7, ["a1", "a2", "b1"], replicas)
-    event = Event("2026-01-01T00:00:00.000000Z", "a1", "info", "document.created", {"document": ID})
-    other = Event("2026-01-01T00:00:00.000000Z", "a1", "info", "document.deleted", {"document": ""})
+    held = nodes.DocumentReplicasView(ID, 7, ["a1", "a2", "b1"], replicas)
+    event = ParsedLogEvent(
+        "2026-01-01T00:00:00.000000Z", "a1", "info", "document.created", {"document": ID}
+    )
+    other = ParsedLogEvent(
+        "2026-01-01T00:00:00.000000Z", "a1", "info", "document.deleted", {"document": ""}
+    )
     span = SpanView("01", None, "DELETE /documents/{id}", "server", "a2", 5_000, 900, None, {})
     peer = {"peer": "<a1>"}
     part = SpanView("02", "01", "rpc.merge", "client", "a2", 5_100, 700, "timeout", peer)
@@ -220,17 +228,17 @@ def test_screen_reader_status_does_not_change_when_only_the_duration_of_a_proble
         says(views, "a1", findings=[make_finding("purge", "a3", kind="hints", for_s=for_s)])
         shown.append(look(views))
     assert [sections.render_screen_reader_status(one) for one in shown] == ["warning: a3"] * 2
-    assert sections.render_headline(shown[0]) != sections.render_headline(shown[1])
+    assert sections.render_health_headline(shown[0]) != sections.render_health_headline(shown[1])
     shown[0].findings.append(make_finding("conflicts", "a2", count=1))
-    assert "1 more" not in sections.render_headline(shown[0])
+    assert "1 more" not in sections.render_health_headline(shown[0])
     shown[0].findings.insert(0, make_finding("down", "a2"))
-    assert Page(sections.render_headline(shown[0])).text == "a2 is down; 1 more"
+    assert Page(sections.render_health_headline(shown[0])).text == "a2 is down; 1 more"
     assert sections.render_screen_reader_status(shown[0]) == "critical: a2; warning: a3"
     views = sound()
     changing(views)
     assert (
         "All 3 nodes are healthy; region a is rebalancing, with 85 of 85 replicas"
-        in sections.render_headline(look(views))
+        in sections.render_health_headline(look(views))
     )
 
 
@@ -250,11 +258,11 @@ async def listening():
     traces = SimpleNamespace(list_traces=AsyncMock(return_value=TracesView("a1", [])))
     app = web.Application()
     pages.Console(node, Traffic, EventRing("b00t"), traces).add_routes(app)
-    held = AsyncMock(return_value=nodes.OwnersView(ID, 1, [], []))
+    held = AsyncMock(return_value=nodes.DocumentReplicasView(ID, 1, [], []))
     with (
         patch.object(pages.reports, "report_document_replicas", held),
         patch.object(pages.reports, "report_regions", lambda _: nodes.RegionsView()),
-        patch.object(pages, "build_snapshot", lambda *_, **__: {}),
+        patch.object(pages, "build_status_snapshot", lambda *_, **__: {}),
     ):
         async with TestClient(TestServer(app)) as client:
             yield client
@@ -314,67 +322,79 @@ async def test_update_stream_sends_only_changed_sections():
 
 async def test_history_is_limited_to_an_hour():
     """A node that was delayed reports a longer step, which must not inflate its rates."""
-    history, late = NodeHistory(), NodeHistory()
-    for number in range(2 * HISTORY_STEPS_KEPT + 1):
+    history, late = NodeTrafficHistory(), NodeTrafficHistory()
+    for number in range(2 * HISTORY_INTERVALS_KEPT + 1):
         asked = 50.0 * (number + 1)
         counted = Traffic(asked, reads=asked, buckets={"0.01": asked, "+Inf": asked})
-        history.end_step(
-            number * HISTORY_STEP_S * 1000, number * float(HISTORY_STEP_S), counted, {"b": 0.5}
+        history.record_interval(
+            number * HISTORY_INTERVAL_S * 1000,
+            number * float(HISTORY_INTERVAL_S),
+            counted,
+            {"b": 0.5},
         )
-    steps = history.steps_after(0)
-    assert [one.number for one in steps] == list(
-        range(HISTORY_STEPS_KEPT + 1, 2 * HISTORY_STEPS_KEPT + 1)
+    steps = history.intervals_after(0)
+    assert [one.interval_number for one in steps] == list(
+        range(HISTORY_INTERVALS_KEPT + 1, 2 * HISTORY_INTERVALS_KEPT + 1)
     )
     assert {one.traffic.requests for one in steps} == {50.0}
-    assert HISTORY_STEPS_KEPT * HISTORY_STEP_S == 3600
+    assert HISTORY_INTERVALS_KEPT * HISTORY_INTERVAL_S == 3600
     assert len(msgspec.json.encode(steps)) < 100_000
-    late.end_step(0, 0.0, Traffic(), {})
-    now = round(SystemClock().wall_ms() / 1000 / HISTORY_STEP_S)
+    late.record_interval(0, 0.0, Traffic(), {})
+    now = round(SystemClock().wall_ms() / 1000 / HISTORY_INTERVAL_S)
     counted = Traffic(100, reads=100, buckets={"0.1": 100, "+Inf": 100})
-    late.end_step(now * HISTORY_STEP_S * 1000, 20.0, counted, {"b": 2.0})
+    late.record_interval(now * HISTORY_INTERVAL_S * 1000, 20.0, counted, {"b": 2.0})
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
-    told = [late.steps_after(0)[0], nodes.HistoryStep(now, *msgspec.structs.astuple(steps[0])[1:])]
+    told = [
+        late.intervals_after(0)[0],
+        nodes.TrafficHistoryStep(now, *msgspec.structs.astuple(steps[0])[1:]),
+    ]
     for seen, one in zip(watch._poller.nodes.values(), told, strict=False):
         watch._record_snapshot(seen, replace(SNAPSHOT, steps=[one]))
-    await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
-    (point,) = watch.history.points
-    assert point.rates.reads_per_s == pytest.approx(10.0)
-    assert point.lag_s == 0.5, "what one node of a region knows, the region has"
+    await watch.history.update_plot_points(watch.now_s, len(watch._poller.nodes))
+    (point,) = watch.history.plot_points
+    assert point.traffic_rates.reads_per_s == pytest.approx(10.0)
+    assert point.replication_lag_s == 0.5, "what one node of a region knows, the region has"
 
 
 async def test_plots_show_history_as_soon_as_the_page_opens():
     """Regression: plots started empty, which was useless to an operator woken by an alert."""
-    now = round(SystemClock().wall_ms() / 1000 / HISTORY_STEP_S)
-    steps = [step(now - ago) for ago in range(HISTORY_STEPS_KEPT - 1, 0, -1)]
+    now = round(SystemClock().wall_ms() / 1000 / HISTORY_INTERVAL_S)
+    steps = [step(now - ago) for ago in range(HISTORY_INTERVALS_KEPT - 1, 0, -1)]
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
     assert sections.render_sections(watch) == {}, "rather than a cluster of dead nodes"
     for seen in watch._poller.nodes.values():
         watch._record_snapshot(seen, replace(SNAPSHOT, steps=steps))
     watch._update_overview()
-    await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
-    assert len(watch.history.points) == HISTORY_STEPS_KEPT
-    assert {point.rates.reads_per_s for point in watch.history.points[:-1] if point.rates} == {21.0}
+    await watch.history.update_plot_points(watch.now_s, len(watch._poller.nodes))
+    assert len(watch.history.plot_points) == HISTORY_INTERVALS_KEPT
+    assert {
+        point.traffic_rates.reads_per_s
+        for point in watch.history.plot_points[:-1]
+        if point.traffic_rates
+    } == {21.0}
     shown = sections.render_sections(watch)["throughput"]
     assert "60 min ago" in shown
-    assert shown.split('class="line reads" d="')[1].count("L") > HISTORY_STEPS_KEPT - 5
+    assert shown.split('class="line reads" d="')[1].count("L") > HISTORY_INTERVALS_KEPT - 5
 
 
 def test_poller_follows_membership_and_address_changes():
     """A console that is already open cannot learn of these changes from the cluster file."""
     rings, book = build_initial_rings(SETTINGS).copy(), AccessRegistry()
-    watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.with_current_address)
+    watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.node_with_current_address)
     before = dict(watch._poller.nodes)
-    book.set_address("a2", Address("fd00::9", 1, 2, 3), 1)
+    book.set_address("a2", NodeAddress("fd00::9", 1, 2, 3), 1)
     watch._update_overview()
-    assert watch.overview.regions["a"][1].origin == "http://[fd00::9]:3"
+    assert watch.overview.nodes_by_region["a"][1].console_url == "http://[fd00::9]:3"
     assert watch._poller.nodes["a1"] is before["a1"]
     joins = member("a4", zone="z1", number=9)
     layout, asked = start_layout_change(rings.layouts["a"], add=[joins], remove=[NodeId("a2")]), []
     while layout is not None:
-        rings.adopt(layout)
+        rings.install_layout(layout)
         watch._update_overview()
         asked.append(list(watch._poller.nodes))
-        assert [one.view.node.id for one in watch.overview.regions["a"]] == asked[-1]
+        assert [
+            one.state_and_status.node.id for one in watch.overview.nodes_by_region["a"]
+        ] == asked[-1]
         layout = next_phase_layout(layout, layout.ids)
     assert (asked[0], asked[-1]) == (["a1", "a2", "a3", "a4"], ["a1", "a3", "a4"])
 
@@ -438,20 +458,20 @@ def test_large_cluster_view_shows_tiles_only_for_unhealthy_nodes():
     assert len(re.findall(r"<a ", shown)) == len(MANY.node) + 1
     assert (
         len(re.findall(r"data-failover", shown))
-        == len(watch.failover_origins)
+        == len(watch.failover_console_urls)
         == LARGE_CLUSTER_THRESHOLD
     )
-    assert sections.render_headline(watch.overview).endswith("a7 is down")
+    assert sections.render_health_headline(watch.overview).endswith("a7 is down")
     assert sum(map(len, sections.render_sections(watch).values())) < 60_000
 
 
 async def test_rates_of_sampled_nodes_are_extrapolated_to_the_whole_cluster():
     """Only some of the nodes have reported their rates."""
     watch = crowd()
-    now = round(SystemClock().wall_ms() / 1000 / HISTORY_STEP_S)
+    now = round(SystemClock().wall_ms() / 1000 / HISTORY_INTERVAL_S)
     for one in watch._poller.choose_nodes_to_poll(1.0):
         watch._record_snapshot(one, replace(SNAPSHOT, steps=[step(now - 1)]))
-    await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
-    (point,) = watch.history.points
-    assert point.rates.reads_per_s == pytest.approx(7.0 * len(MANY.node))
-    assert point.rates.p99_s == pytest.approx(0.099)
+    await watch.history.update_plot_points(watch.now_s, len(watch._poller.nodes))
+    (point,) = watch.history.plot_points
+    assert point.traffic_rates.reads_per_s == pytest.approx(7.0 * len(MANY.node))
+    assert point.traffic_rates.p99_s == pytest.approx(0.099)

@@ -26,8 +26,8 @@ from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
+    IdempotencyKeyReused,
     KeyDeleted,
-    KeyReused,
     NotMember,
     Overloaded,
     ReadTimeout,
@@ -35,22 +35,22 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
-from kvnode.record import Create, Record, SeenVersion, Tombstone, merge
+from kvnode.record import Create, Record, Tombstone, VersionSeenByClient, merge
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.store import (
     CoordinatorCounts,
-    Fetched,
     ReadOptions,
-    Stored,
-    UniformWriteResults,
+    ReadResult,
     WriteOptions,
+    WriteResult,
+    WriteResultsWithSameAcks,
     single_result_or_raise,
 )
 from kvnode.system import SystemEntropy
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
-from kvnode.topology.ring import MoveRoles, Ring
+from kvnode.topology.ring import MovingPartitionOwners, Ring
 from kvnode.topology.settings import HintSettings
 from kvnode.work import await_callback, run_concurrently, start
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
@@ -123,7 +123,7 @@ class Region:
         self.wire.fates = {**fates, self.here: Fate.ANSWERS}
         self.wire.sent.clear()
         self.wire.urgent = {}
-        self.placement.refresh()
+        self.placement.refresh_cached_plans()
 
     async def hold(self, *holding):
         for owner, record in zip(OWNERS, holding, strict=True):
@@ -297,17 +297,17 @@ async def test_creates_with_idempotency_keys_behave_the_same_in_a_batch_as_indiv
         if record is not None:
             region.nodes[at[one]].join(one, record)
     await asyncio.sleep(0.1)
-    options = WriteOptions(1, random.random() < 0.5, keyed=True)
+    options = WriteOptions(1, random.random() < 0.5, has_idempotency_key=True)
     results = await region.coordinator.create(
         [(one, LIVE) for one in ids], options, region._deadline_s
     )
     await region.settled()
     for one, result in zip(ids, results, strict=True):
         region.id = one
-        if isinstance(result, KeyReused):
+        if isinstance(result, IdempotencyKeyReused):
             assert held[one] in (FIRST, LATER)
             continue
-        assert isinstance(result, Stored)
+        assert isinstance(result, WriteResult)
         assert result.record == LIVE
         assert (held[one], at[one]) != (LATER, A1), "it knew better"
         assert region.having(LIVE) | region.having(FIRST) | region.owed() == {*OWNERS}
@@ -318,7 +318,10 @@ async def test_batch_that_spans_partitions_stores_each_document_only_on_its_own_
     """No other node gets a copy."""
     region = Region(A3)
     ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(4)]
-    options, records = WriteOptions(1, sloppy=False, keyed=True), [(one, LIVE) for one in ids]
+    options, records = (
+        WriteOptions(1, sloppy=False, has_idempotency_key=True),
+        [(one, LIVE) for one in ids],
+    )
     results = await region.coordinator.create(records, options, region._deadline_s)
     assert [one.record for one in results] == [LIVE] * 4
     await region.settled()
@@ -349,7 +352,7 @@ async def test_concurrent_deletes_are_batched_into_one_write(monkeypatch):
             return type(error)
 
     start(delete(2, ids[0]), lambda _: None).cancel()
-    assert await run_concurrently([delete(2, one) for one in ids[1:]]) == [Stored] * 4
+    assert await run_concurrently([delete(2, one) for one in ids[1:]]) == [WriteResult] * 4
     assert sizes == [3, 1, 1]
     for region.id in ids:
         assert region.having(GONE) == {*OWNERS}
@@ -458,13 +461,13 @@ async def test_session_read_finds_the_version_the_client_has_seen_if_a_live_repl
 ):
     """An older version is returned only after all replicas have responded."""
     assert LIVE.create is not None
-    seen = SeenVersion(
-        LIVE.create.created_at_ms, LIVE.create.checksum[: SeenVersion.CHECKSUM_PREFIX_BYTES]
+    seen = VersionSeenByClient(
+        LIVE.create.created_at_ms, LIVE.create.checksum[: VersionSeenByClient.CHECKSUM_PREFIX_BYTES]
     )
     await region.hold(*random.choices([None, LIVE, DELETED, LATER], k=3))
     able = region.owners(Fate.ANSWERS, Fate.READS)
     has_it = able & region.having(LIVE)
-    found, failed, _ = await region.read(1, sloppy=False, seen_by_client=seen)
+    found, failed, _ = await region.read(1, sloppy=False, version_seen_by_client=seen)
     if failed is None:
         assert seen.is_satisfied_by(found.record) == bool(has_it)
         assert has_it or able == {*OWNERS}
@@ -565,7 +568,10 @@ async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
         single_result_or_raise(
             await region.coordinator.store_from_other_region(region.id, damaged, until_s)
         )
-    create, fields = handlers._OPERATIONS[Op.CREATE], [region.id, damaged, False, 1, True, False]
+    create, fields = (
+        handlers._HANDLER_BY_OPERATION[Op.CREATE],
+        [region.id, damaged, False, 1, True, False],
+    )
     with pytest.raises(CorruptRecord):
         await create(region.coordinator, fields, until_s)
     region.begin(a3=Fate.HANGS)
@@ -757,16 +763,16 @@ async def test_healthy_requests_take_the_fast_path(monkeypatch):
         for held in (LIVE, DELETED):
             await region.hold(held, None, None)
             found, _, _ = await region.read(1, sloppy=True)
-            assert found == Fetched(held, 1, 1, 3)
+            assert found == ReadResult(held, 1, 1, 3)
     kinds = (
-        WriteOptions(1, True, keyed=True),
-        WriteOptions(2, True, keyed=True),
+        WriteOptions(1, True, has_idempotency_key=True),
+        WriteOptions(2, True, has_idempotency_key=True),
         WriteOptions(2, True),
     )
     for kind, options in enumerate(kinds):
         keys = [(bytes([3 * kind + number] * 16), LIVE) for number in range(3)]
         found = await region.coordinator.create(keys, options, region._deadline_s)
-        assert isinstance(found, UniformWriteResults), "they are one write"
+        assert isinstance(found, WriteResultsWithSameAcks), "they are one write"
 
 
 @heres
@@ -853,8 +859,8 @@ async def test_a_stale_replica_is_repaired_once():
 @virtually
 async def test_quorum_read_during_rebalancing_writes_the_record_back_to_the_replicas(quorum, held):
     region = Region(A4)
-    moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: MoveRoles(OWNERS, ())})
-    region.placement.adopt(moving, dict.fromkeys(NODES, "z"))
+    moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: MovingPartitionOwners(OWNERS, ())})
+    region.placement.switch_to_ring(moving, dict.fromkeys(NODES, "z"))
     await region.hold(held, held, held)
     await region.read(quorum, sloppy=True)
     stored = {node for node, op in region.wire.sent if op is Op.MERGE}
@@ -906,7 +912,9 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     async def create(record):
         region.wire.sent.clear()
         try:
-            stored, _, _ = await region.create(quorum, record, sloppy=False, keyed=True)
+            stored, _, _ = await region.create(
+                quorum, record, sloppy=False, has_idempotency_key=True
+            )
         except StoreError as error:
             return type(error)
         await region.settled()
@@ -915,30 +923,32 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     assert await create(LIVE) == LIVE
     votes = [node for node, op in region.wire.sent if op in {Op.VOTE, Op.VOTE_MERGE}]
     assert votes == ([owner for owner in OWNERS if owner != here] if quorum > 1 else [])
-    assert (counts.key_replays, counts.key_conflicts) == (0, 0)
+    assert (counts.idempotency_key_replays, counts.idempotency_key_conflicts) == (0, 0)
     later = Record(msgspec.structs.replace(LIVE.create, created_at_ms=9))
     assert await create(later) == LIVE
-    assert (counts.key_replays, counts.key_conflicts) == (1, 0)
-    assert await create(other) is KeyReused
-    assert (counts.key_replays, counts.key_conflicts) == (1, 1)
+    assert (counts.idempotency_key_replays, counts.idempotency_key_conflicts) == (1, 0)
+    assert await create(other) is IdempotencyKeyReused
+    assert (counts.idempotency_key_replays, counts.idempotency_key_conflicts) == (1, 1)
     await region.hold(DELETED, DELETED, DELETED)
     assert await create(LIVE) is KeyDeleted
-    assert (counts.key_replays, counts.key_conflicts) == (1, 1)
+    assert (counts.idempotency_key_replays, counts.idempotency_key_conflicts) == (1, 1)
 
     # Replicas have voted for this content, and its coordinator has died.
     region.begin()
     for owner in OWNERS:
         replica = region.nodes[owner].replica
-        replica.vote(region.id, LIVE.create.fingerprint, lambda *_: None)
+        replica.vote_on_idempotency_key(region.id, LIVE.create.fingerprint, lambda *_: None)
     await region.settled()
-    assert await create(other) == (KeyReused if quorum > 1 else other)
-    assert counts.key_conflicts == (2 if quorum > 1 else 1)
+    assert await create(other) == (IdempotencyKeyReused if quorum > 1 else other)
+    assert counts.idempotency_key_conflicts == (2 if quorum > 1 else 1)
 
 
 @pytest.mark.parametrize(
     ("here", "quorum"), [(None, 1), (None, 2), (None, 3), (LIVE, 2), (LIVE, 3)]
 )
-@pytest.mark.parametrize(("held", "refusal"), [(FIRST, KeyReused), (DELETED, KeyDeleted)])
+@pytest.mark.parametrize(
+    ("held", "refusal"), [(FIRST, IdempotencyKeyReused), (DELETED, KeyDeleted)]
+)
 @pytest.mark.parametrize("is_sure", [True, False])
 @virtually
 async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_is_already_used(
@@ -952,7 +962,7 @@ async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_
     if not is_sure:
         region.nodes[A1].replica.leased_until_s[0] = -inf
     with pytest.raises(refusal):
-        await region.create(quorum, sloppy=False, keyed=True)
+        await region.create(quorum, sloppy=False, has_idempotency_key=True)
 
 
 @virtually
@@ -1022,7 +1032,7 @@ async def test_delete_batch_is_split_when_its_replicas_change():
         start(region.coordinator.delete(one, GONE, options, region._deadline_s), results.append)
     region.coordinator.writes.plan_for_document = plan_for_document
     await region.settled()
-    assert [type(result) for result in results] == [Stored] * 4
+    assert [type(result) for result in results] == [WriteResult] * 4
     for number, region.id in enumerate(ids):
         assert region.having(GONE) == {*PARTITIONS[number % 2]}
 
@@ -1042,7 +1052,7 @@ async def test_node_reads_locally_only_if_it_owns_the_partition_and_holds_its_le
 @pytest.mark.parametrize("here", [None, LIVE])
 @pytest.mark.parametrize("there", [None, LIVE])
 @pytest.mark.parametrize("regions_that_may_have_created", [[], ["b"]])
-@pytest.mark.parametrize("seen", [None, SeenVersion(5, b"ccc")])
+@pytest.mark.parametrize("seen", [None, VersionSeenByClient(5, b"ccc")])
 @pytest.mark.parametrize("regions", [[], ["b"]])
 @virtually
 async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_yet(
@@ -1052,7 +1062,7 @@ async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_y
     region = Region(A4)
     await region.hold(here, here, here)
     asked = []
-    answer = Fetched(there, 2, 2, 3)
+    answer = ReadResult(there, 2, 2, 3)
 
     async def read(*request):
         asked.append(request)
@@ -1063,19 +1073,21 @@ async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_y
         return answer
 
     async def read_each(*_):
-        return Fetched(here, 4, 4, 6)
+        return ReadResult(here, 4, 4, 6)
 
     region.coordinator.other_regions = SimpleNamespace(
-        regions=regions,
+        other_active_regions=regions,
         regions_that_may_have_created=lambda _: regions_that_may_have_created if regions else [],
         read=read,
         read_for_session=read_for_session,
     )
     region.coordinator.each_region = SimpleNamespace(read=read_each)
-    found, _, _ = await region.read(2, sloppy=False, seen_by_client=seen, each_region=True)
+    found, _, _ = await region.read(
+        2, sloppy=False, version_seen_by_client=seen, quorum_in_each_region=True
+    )
     assert found.record == (there if seen and not here and regions else here)
     asked.clear()
-    found, _, _ = await region.read(2, sloppy=False, seen_by_client=seen)
+    found, _, _ = await region.read(2, sloppy=False, version_seen_by_client=seen)
     if seen is not None and regions:
         assert found is answer
         assert [request[0] for request in asked] == [region.id]
@@ -1090,12 +1102,12 @@ async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_y
     ("here", "options", "partitions", "sizes"),
     [
         (A3, WriteOptions(2, sloppy=True), None, [2]),
-        (A3, WriteOptions(1, sloppy=True, keyed=True), (0, 0), [2]),
-        (A3, WriteOptions(1, sloppy=True, keyed=True), (0, 1), [1, 1]),
-        (A3, WriteOptions(2, sloppy=True, keyed=True), (0, 0), [2]),
+        (A3, WriteOptions(1, sloppy=True, has_idempotency_key=True), (0, 0), [2]),
+        (A3, WriteOptions(1, sloppy=True, has_idempotency_key=True), (0, 1), [1, 1]),
+        (A3, WriteOptions(2, sloppy=True, has_idempotency_key=True), (0, 0), [2]),
         (A4, WriteOptions(2, sloppy=True), (0, 0), [2]),
-        (A4, WriteOptions(2, sloppy=True, keyed=True), (0, 0), [1, 1]),
-        (A3, WriteOptions(2, sloppy=False, each_region=True), None, [1, 1]),
+        (A4, WriteOptions(2, sloppy=True, has_idempotency_key=True), (0, 0), [1, 1]),
+        (A3, WriteOptions(2, sloppy=False, quorum_in_each_region=True), None, [1, 1]),
     ],
 )
 @virtually

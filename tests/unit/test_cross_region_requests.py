@@ -12,13 +12,13 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.codec import encode
-from kvnode.coordinator.regions import EachRegion, OtherRegions
+from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
-from kvnode.record import Create, Record, SeenVersion, Tombstone, merge, region_tag
+from kvnode.record import Create, Record, Tombstone, VersionSeenByClient, merge, region_name_hash
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.store import Fetched, ReadOptions, Stored
+from kvnode.store import ReadOptions, ReadResult, WriteResult
 from kvnode.topology.ids import NodeId, uuid7, uuid8_of_key
 from tests.support.owners import LoopClock, virtually
 from tests.support.rings import rings_with
@@ -30,7 +30,7 @@ NEW = Record(Create(b"x", 5, 0, b"c" * 32))
 #: Different content under the same key. It is older, so it replaces the new record.
 OLD = Record(Create(b"y", 4, 0, b"d" * 32))
 DELETED = Record(tombstone=Tombstone(7, 10**12))
-SEEN = SeenVersion(4, b"ddd", region_tag("b"))
+SEEN = VersionSeenByClient(4, b"ddd", region_name_hash("b"))
 #: A region's possible responses other than a record or None.
 SILENT, GONE, REFUSES, LATE = "silent", "gone", "refuses", "late"
 UNABLE = (SILENT, GONE, REFUSES, LATE)
@@ -55,8 +55,8 @@ class World:
             replica=SimpleNamespace(region_states=SimpleNamespace(other_active_regions=["b", "c"])),
         )
         self.watermarks = Watermarks(RINGS, A1)
-        self.others = OtherRegions(self.context, self.watermarks, slack_ms=10)
-        self.each = EachRegion(self.context)
+        self.others = CrossRegionReader(self.context, self.watermarks, slack_ms=10)
+        self.each = EachQuorumCoordinator(self.context)
 
     def begin(self, here, b, c):
         self.says = {"a": here, "b": b, "c": c}
@@ -75,18 +75,22 @@ class World:
             answer = [None, *COUNTS]
         elif says == SILENT:
             after_s = deadline_s - self.clock.monotonic_s()
-            answer = RpcFailure("timeout", "no answer in time", sent=True)
+            answer = RpcFailure("timeout", "no answer in time", may_have_executed=True)
         elif says == REFUSES:
-            answer = RpcFailure("unavailable", "too few", sent=False, extra=[1, 3])
+            answer = RpcFailure(
+                "unavailable", "too few", may_have_executed=False, acked_and_required_counts=[1, 3]
+            )
         elif says == LATE:
             code = "read-timeout" if op is Op.READ_HERE else "write-timeout"
-            answer = RpcFailure(code, "too few in time", sent=True, extra=[1, 2])
+            answer = RpcFailure(
+                code, "too few in time", may_have_executed=True, acked_and_required_counts=[1, 2]
+            )
         if op is Op.WRITE_HERE and isinstance(answer, list):
             answer = [encode(ID, merge(says, NEW) if says else NEW), *COUNTS, 0]
         self.clock._loop.call_later(after_s, heard, answer)
 
     async def read_in_this_region(self, _, options, __):
-        return self._here(lambda: Fetched(self.says["a"], ACKED, options.quorum, COPIES))
+        return self._here(lambda: ReadResult(self.says["a"], ACKED, options.quorum, COPIES))
 
     def _here(self, answer):
         if self.says["a"] == REFUSES:
@@ -96,7 +100,7 @@ class World:
         return answer()
 
     async def write_here(self):
-        return [self._here(lambda: Stored(NEW, *COUNTS, 0))]
+        return [self._here(lambda: WriteResult(NEW, *COUNTS, 0))]
 
 
 def in_each_case(*says):
@@ -160,7 +164,7 @@ async def test_document_missing_locally_is_read_from_any_region_that_has_it(worl
 async def test_session_read_searches_regions_for_the_state_the_client_has_seen(world, case):
     """Rule 7: an older state is returned only after all regions have responded."""
     before = world.others.read_count, world.others.found_count
-    options = ReadOptions(2, sloppy=False, seen_by_client=SEEN)
+    options = ReadOptions(2, sloppy=False, version_seen_by_client=SEEN)
     found, failed = await result_of(
         world.others.read_for_session(ID, options, world.read_in_this_region, world.deadline_s)
     )
@@ -178,7 +182,7 @@ async def test_session_read_searches_regions_for_the_state_the_client_has_seen(w
         else:
             assert found.record == (reduce(merge, known) if known else None)
     assert asked == [region for region in connected if "abc".index(region) <= last]
-    assert all(fields == [ID, 2, False, SEEN.fields] for _, _, fields in world.asked)
+    assert all(fields == [ID, 2, False, SEEN.rpc_fields] for _, _, fields in world.asked)
     counts = world.others.read_count - before[0], world.others.found_count - before[1]
     assert counts == (last > 0, True in has_it[1:] and not has_it[0])
     left_s = world.deadline_s - world.clock.monotonic_s()
@@ -209,13 +213,15 @@ async def test_write_at_level_each_quorum_combines_the_results_of_all_regions(wo
             assert (failed.acked, failed.required) == (acked, required)
         else:
             records = [says for says in others if says is not None]
-            assert stored == Stored(reduce(merge, records, NEW), acked, required, 3 * COPIES, 0)
+            assert stored == WriteResult(
+                reduce(merge, records, NEW), acked, required, 3 * COPIES, 0
+            )
 
 
 @in_each_case((None, NEW, DELETED, REFUSES, LATE), *[(None, NEW, OLD, DELETED, *UNABLE)] * 2)
 async def test_read_at_level_each_quorum_merges_the_records_of_all_regions(world, case):
     """Rule 10: a tombstone in any region is enough. Otherwise all regions must respond."""
-    options = ReadOptions(2, sloppy=True, each_region=True)
+    options = ReadOptions(2, sloppy=True, quorum_in_each_region=True)
     found, failed = await result_of(
         world.each.read(ID, options, world.read_in_this_region, world.deadline_s)
     )

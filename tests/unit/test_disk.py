@@ -50,13 +50,13 @@ def test_ballast_file_is_allocated_only_while_the_disk_has_enough_free_space(bal
     with tempfile.TemporaryDirectory() as directory:
         disk = SmallDisk(Path(directory), 12 * UNIT, ballast_bytes=ballast, low_bytes=low)
         for disk.others_bytes in usage:
-            held_before, was_low = disk.ballast_held_bytes, disk.low
-            disk.check()
+            held_before, was_low = disk.ballast_held_bytes, disk.is_low_on_space
+            disk.refresh_free_space()
             held_bytes = disk.ballast_held_bytes
             assert held_bytes in (0, ballast)
             assert disk.free_bytes == disk._measure_free_bytes()
             enough = 1.25 * low if was_low else low
-            assert disk.low == (disk.free_bytes < enough), "rule 1"
+            assert disk.is_low_on_space == (disk.free_bytes < enough), "rule 1"
             if held_bytes:
                 assert disk.free_bytes >= ballast // 2, "rule 2"
             if held_bytes > held_before:
@@ -72,17 +72,17 @@ def test_ballast_file_is_not_repeatedly_created_and_deleted_while_disk_usage_is_
     with tempfile.TemporaryDirectory() as directory:
         disk = SmallDisk(Path(directory), 12 * UNIT, ballast_bytes=ballast, low_bytes=low)
         disk.others_bytes = others
-        disk.check()
-        held_bytes, was_low = disk.ballast_held_bytes, disk.low
+        disk.refresh_free_space()
+        held_bytes, was_low = disk.ballast_held_bytes, disk.is_low_on_space
         for _ in range(3):
-            disk.check()
-            assert (disk.ballast_held_bytes, disk.low) == (held_bytes, was_low)
+            disk.refresh_free_space()
+            assert (disk.ballast_held_bytes, disk.is_low_on_space) == (held_bytes, was_low)
 
 
 def test_releasing_the_ballast_file_frees_its_space_at_once_and_can_be_repeated(tmp_path):
     """The next periodic check may be a second away, and the ballast may already be released."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=4 * UNIT)
-    disk.check()
+    disk.refresh_free_space()
     disk.release_ballast()
     disk.release_ballast()
     assert disk.ballast_held_bytes == 0
@@ -91,21 +91,21 @@ def test_releasing_the_ballast_file_frees_its_space_at_once_and_can_be_repeated(
 def test_releasing_the_ballast_frees_space_for_deletes(tmp_path):
     """This is the ballast's purpose: tombstones still fit after other programs fill the disk."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=4 * UNIT)
-    disk.check()
+    disk.refresh_free_space()
     assert disk.ballast_held_bytes == 2 * UNIT
     disk.others_bytes = 10 * UNIT
-    disk.check()
+    disk.refresh_free_space()
     assert disk.free_bytes == 2 * UNIT
-    assert disk.low, "creates are refused, or they would eat the room"
+    assert disk.is_low_on_space, "creates are refused, or they would eat the room"
     disk.others_bytes = 0
-    disk.check()
-    assert (disk.ballast_held_bytes, disk.low) == (2 * UNIT, False)
+    disk.refresh_free_space()
+    assert (disk.ballast_held_bytes, disk.is_low_on_space) == (2 * UNIT, False)
 
 
 def test_ballast_file_is_not_sparse(tmp_path):
     """Deleting a sparse file would free no space."""
     guard = DiskGuard(tmp_path, ballast_bytes=64 * UNIT, low_bytes=0)
-    guard.check()
+    guard.refresh_free_space()
     assert (tmp_path / BALLAST_FILE_NAME).stat().st_blocks * 512 >= 64 * UNIT
     assert guard.free_bytes > 0
 
@@ -120,9 +120,9 @@ def test_ballast_is_skipped_when_allocation_fails(tmp_path, monkeypatch, number)
     guard = DiskGuard(tmp_path, ballast_bytes=UNIT, low_bytes=0)
     with monkeypatch.context() as patched:
         patched.setattr(os, "posix_fallocate", refuse)
-        guard.check()
+        guard.refresh_free_space()
     assert not (tmp_path / BALLAST_FILE_NAME).exists()
-    guard.check()
+    guard.refresh_free_space()
     assert (tmp_path / BALLAST_FILE_NAME).exists(), "it is taken when there is room again"
 
 
@@ -130,20 +130,20 @@ def test_disk_over_its_quota_counts_as_low_on_space_and_gets_no_ballast(tmp_path
     """A quota may be used up while the file system reports free space."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=0)
     disk.is_out_of_space = True
-    disk.check()
-    assert (disk.ballast_held_bytes, disk.low) == (0, True)
+    disk.refresh_free_space()
+    assert (disk.ballast_held_bytes, disk.is_low_on_space) == (0, True)
 
 
 def test_ballast_size_of_zero_creates_no_file(tmp_path):
     """An empty file could be mistaken for a ballast."""
-    DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).check()
+    DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).refresh_free_space()
     assert list(tmp_path.iterdir()) == []
 
 
 def test_missing_directory_raises_a_clear_error(tmp_path):
     """If the disk was unmounted, the node must not continue as if it were healthy."""
     with pytest.raises(CannotStart, match="cannot check the free space"):
-        DiskGuard(tmp_path / "gone", ballast_bytes=UNIT, low_bytes=0).check()
+        DiskGuard(tmp_path / "gone", ballast_bytes=UNIT, low_bytes=0).refresh_free_space()
 
 
 def test_copying_a_database_changes_its_file_identity_but_renaming_it_does_not(tmp_path):
@@ -172,7 +172,7 @@ def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_pat
     lock = tmp_path / "LOCK"
     os.utime(lock, (1, 1))
     place = file_identity_of(tmp_path)
-    assert DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).file_identity() == place
+    assert DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).copy_detection_id() == place
     assert lock.stat().st_mtime > 1, "a backup from before this start has another time"
 
 
@@ -207,10 +207,10 @@ class NotYetDurable:
     def put(self, key, value):
         self.gathered[key] = value
 
-    def barrier_or_note(self, _, done):
+    def call_when_durable_even_if_disk_full(self, _, done):
         self.barriers.append(done)
 
-    def replay_notes(self, *_):
+    def replay_disk_full_notes(self, *_):
         pass
 
 

@@ -12,10 +12,18 @@ from msgspec.structs import replace
 from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
 from kvnode.rpc.rejections import REJECTION_TTL_S, REPEAT_LOG_INTERVAL_S, RecentRejections, Refusal
-from kvnode.services.membership.dismissal import EXIT_DELAY_S, ISOLATION_TIMEOUT_S, Dismissal
+from kvnode.services.membership.dismissal import (
+    EXIT_DELAY_WITHOUT_PEERS_S,
+    REPLACED_NODE_EXIT_DELAY_S,
+    ReplacedNodeShutdown,
+)
 from kvnode.topology.ids import NodeId
-from kvnode.views.nodes import Address
-from kvnode.views.rejections import NAME_IN_USE_SUFFIX, UNKNOWN_NODE_SUFFIX, classify_rejection
+from kvnode.views.nodes import NodeAddress
+from kvnode.views.rejections import (
+    NAME_IN_USE_REASON_SUFFIX,
+    UNKNOWN_NODE_REASON_SUFFIX,
+    classify_rejection,
+)
 from tests.support.context import context_of
 from tests.support.rings import member, rings_with
 
@@ -39,10 +47,10 @@ def test_handshake_rejection_is_logged_at_first_and_then_once_a_minute(tries):
             told.append((now_s, reason))
         elif now_s - before_s > _LINES_S:
             assert not due
-        assert refusals.current_by_peer(now_s) == {"a2": refusal(reason)}
+        assert refusals.unexpired_rejections_by_peer(now_s) == {"a2": refusal(reason)}
     for (before_s, before), (then_s, then) in pairwise(told):
         assert then != before or then_s - before_s >= REPEAT_LOG_INTERVAL_S
-    assert refusals.current_by_peer(now_s + REJECTION_TTL_S + 1) == {}
+    assert refusals.unexpired_rejections_by_peer(now_s + REJECTION_TTL_S + 1) == {}
 
 
 def test_rejecting_many_different_node_names_uses_bounded_memory_and_log_volume():
@@ -53,7 +61,7 @@ def test_rejecting_many_different_node_names_uses_bounded_memory_and_log_volume(
         for number in range(9999)
     )
     assert lines <= 11
-    assert len(refusals.current_by_peer(0.0)) < 1000
+    assert len(refusals.unexpired_rejections_by_peer(0.0)) < 1000
 
 
 class Node:
@@ -64,7 +72,7 @@ class Node:
         self.now_s = 0.0
         self.distrusted = 0
         self.allowed = True
-        self.dismissal = Dismissal(
+        self.dismissal = ReplacedNodeShutdown(
             context_of(
                 NodeId("a1"),
                 node_settings=member("a1", host="10.0.0.1"),
@@ -88,21 +96,21 @@ class Node:
 
     def look_at(self, now_s):
         self.now_s = now_s
-        self.dismissal.exit_if_dismissed()
+        self.dismissal.exit_if_replaced_or_rejected()
 
 
 @pytest.mark.parametrize(
     ("reason", "linked", "after_s"),
     [
-        ("", [], ISOLATION_TIMEOUT_S),
-        ("", ["a2"], EXIT_DELAY_S),
-        (f"a1 {UNKNOWN_NODE_SUFFIX}", [], EXIT_DELAY_S),
+        ("", [], EXIT_DELAY_WITHOUT_PEERS_S),
+        ("", ["a2"], REPLACED_NODE_EXIT_DELAY_S),
+        (f"a1 {UNKNOWN_NODE_REASON_SUFFIX}", [], REPLACED_NODE_EXIT_DELAY_S),
     ],
 )
 def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
     """Later registry changes do not extend the period, unless they restore the node's address."""
     node = Node(reason, linked=linked, issued_at_s=5)
-    there = Address("10.0.0.9", 1, 2, 3)
+    there = NodeAddress("10.0.0.9", 1, 2, 3)
     for at in (there, replace(there, host="10.0.0.1"), there):
         node.book.set_address("a1", at, 10)
         assert bool(node.dismissal.reason) == (at is there)
@@ -114,7 +122,9 @@ def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
     assert (node.allowed, node.distrusted) == (False, 2)
 
 
-@pytest.mark.parametrize("reason", [f"a1 {UNKNOWN_NODE_SUFFIX}", f"a1 {NAME_IN_USE_SUFFIX}"])
+@pytest.mark.parametrize(
+    "reason", [f"a1 {UNKNOWN_NODE_REASON_SUFFIX}", f"a1 {NAME_IN_USE_REASON_SUFFIX}"]
+)
 def test_node_exits_when_all_peers_keep_rejecting_its_node_id(reason):
     """It was removed, or runs twice.
 
@@ -122,34 +132,34 @@ def test_node_exits_when_all_peers_keep_rejecting_its_node_id(reason):
     """
     node = Node(reason)
     node.look_at(0.0)
-    node.look_at(ISOLATION_TIMEOUT_S - 0.1)
+    node.look_at(EXIT_DELAY_WITHOUT_PEERS_S - 0.1)
     assert node.allowed
     with pytest.raises(CannotStart, match=f"its peers reject this node: {reason}; disable it"):
-        node.look_at(ISOLATION_TIMEOUT_S)
+        node.look_at(EXIT_DELAY_WITHOUT_PEERS_S)
     assert (node.allowed, node.distrusted) == (False, 1)
 
 
 def test_rejected_node_keeps_running_if_it_still_has_a_peer_or_nothing_shows_it_was_removed():
     """A node that is still joining does not exit either, because peers may not know it yet."""
     for node in (
-        Node(f"a1 {UNKNOWN_NODE_SUFFIX}", linked=("a3",)),
-        Node(f"a1 {UNKNOWN_NODE_SUFFIX}", is_member=False),
+        Node(f"a1 {UNKNOWN_NODE_REASON_SUFFIX}", linked=("a3",)),
+        Node(f"a1 {UNKNOWN_NODE_REASON_SUFFIX}", is_member=False),
         Node("cluster secret differs"),
         Node("", issued_at_s=5),
     ):
         node.book.revoke("shop", 10, 0)
         node.look_at(0.0)
-        node.look_at(10 * ISOLATION_TIMEOUT_S)
+        node.look_at(10 * EXIT_DELAY_WITHOUT_PEERS_S)
         assert (node.allowed, node.distrusted) == (True, 0)
 
 
 def test_successful_connection_resets_the_exit_timer():
     """After a power cut, peers may keep connections to the node's previous process for a while."""
-    node = Node(f"a1 {NAME_IN_USE_SUFFIX}")
+    node = Node(f"a1 {NAME_IN_USE_REASON_SUFFIX}")
     node.look_at(0.0)
     node.linked = ["a2"]
-    node.look_at(ISOLATION_TIMEOUT_S - 1)
+    node.look_at(EXIT_DELAY_WITHOUT_PEERS_S - 1)
     node.linked = []
-    node.look_at(ISOLATION_TIMEOUT_S + 1)
-    node.look_at(2 * ISOLATION_TIMEOUT_S)
+    node.look_at(EXIT_DELAY_WITHOUT_PEERS_S + 1)
+    node.look_at(2 * EXIT_DELAY_WITHOUT_PEERS_S)
     assert node.allowed

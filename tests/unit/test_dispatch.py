@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 
 from kvnode.codec import encode
 from kvnode.coordinator.handlers import CoordinatorHandlers
-from kvnode.errors import KeyReused, Overloaded, StoreError, Unavailable
-from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, SeenVersion, Tombstone
+from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavailable
+from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, Tombstone, VersionSeenByClient
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
-from kvnode.replica.handlers import Inspection, ReplicaHandlers, inspection_from_wire
+from kvnode.replica.handlers import DocumentInspection, ReplicaHandlers, inspection_from_wire
 from kvnode.replica.lifecycle import PurgeState
-from kvnode.replica.reservations import Reservations
+from kvnode.replica.reservations import TakeReservations
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.dispatch import Dispatch, RequestTasks
+from kvnode.rpc.dispatch import RequestTasks, RpcDispatcher
 from kvnode.rpc.frames import FRAME_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.operations import (
     MERGE_RECORDS_MAX,
@@ -30,12 +30,12 @@ from kvnode.rpc.operations import (
     decode_write_response,
     validate_response,
 )
-from kvnode.services.access import AccessSync
+from kvnode.services.access import AccessRegistrySync
 from kvnode.services.layout.phases import LayoutProtocol
-from kvnode.services.membership.checkin import CheckIn
+from kvnode.services.membership.checkin import DiskFreshnessCheckIn
 from kvnode.services.membership.gossip import Gossip
 from kvnode.services.membership.upgrade import Upgrade
-from kvnode.services.regions.links import RegionLinks
+from kvnode.services.regions.links import RegionStateSync
 from kvnode.services.regions.watermark_tree import WatermarkTree
 from kvnode.services.removal.erasure import Erasure
 from kvnode.services.removal.purge import Purge
@@ -43,7 +43,7 @@ from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.commit import PENDING_BYTES_MAX
-from kvnode.store import Fetched, ReadOptions, Stored, Taken, WriteOptions
+from kvnode.store import ReadOptions, ReadResult, TakeResult, WriteOptions, WriteResult
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HintSettings, TraceSettings
@@ -76,7 +76,7 @@ class Answers:
         assert size_bytes >= 0
         self.sent.append([Op.REPLY, request_id, *fields])
 
-    def fail(self, request_id, code, detail, *extra):
+    def reply_with_error(self, request_id, code, detail, *extra):
         self.sent.append([Op.FAILED, request_id, code, detail, *extra])
 
     def abort(self, reason):
@@ -86,7 +86,9 @@ class Answers:
 class StubCoordinator:
     def __init__(self, error, replica):
         self.clock = SystemClock()
-        self.context = SimpleNamespace(reservations=Reservations(replica, self.clock, lambda: 1))
+        self.context = SimpleNamespace(
+            reservations=TakeReservations(replica, self.clock, lambda: 1)
+        )
         self.rings = RINGS
         self._error = error
 
@@ -95,18 +97,18 @@ class StubCoordinator:
 
     async def delete(self, _, record, options, __):
         self._fail(options)
-        return Stored(record, 2, 2, 3, 1)
+        return WriteResult(record, 2, 2, 3, 1)
 
     async def read(self, _, options, __):
         self._fail(options)
-        return Fetched(RECORD, 1, 1, 3)
+        return ReadResult(RECORD, 1, 1, 3)
 
     async def take(self, _, record, __):
-        return Taken(RECORD.create, record, 2, 2, 3)
+        return TakeResult(RECORD.create, record, 2, 2, 3)
 
     async def store_from_other_region(self, *_, count_quarantined):
         assert not count_quarantined
-        return [Stored(RECORD, 2, 2, 3, 0)]
+        return [WriteResult(RECORD, 2, 2, 3, 0)]
 
     read_in_this_region = read
 
@@ -125,14 +127,14 @@ TRANSPORT = SimpleNamespace(
     **dict.fromkeys(
         (
             "broadcast",
-            "apply_communication_policy",
+            "apply_peer_bans",
             "reject_replaced_hosts",
             "connected",
-            "suspect",
+            "probe_suspect_peers",
         ),
         _ignore,
     ),
-    require_format=_ignore,
+    reject_peers_below_format=_ignore,
     is_secure=True,
 )
 
@@ -155,14 +157,16 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         watermarks = Watermarks(RINGS, A1)
         gossip = Gossip(context, lambda: None, lambda *_: None)
         gossip.membership.set_members([A1, A2], clock.monotonic_s())
-        region_links = RegionLinks(context, fence_all=lambda: None)
-        checkin = CheckIn(context, increase_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0)
+        region_links = RegionStateSync(context, fence_all=lambda: None)
+        checkin = DiskFreshnessCheckIn(
+            context, increase_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0
+        )
         layouts = LayoutProtocol(
             context,
             adopted=lambda *_: None,
             is_done=lambda: True,
             neighbours=list,
-            accepts_from=region_links.accepts_from,
+            accepts_from=region_links.accepts_requests_from,
         )
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         requests = RequestTasks()
@@ -173,7 +177,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **checkin.handlers(),
             **Upgrade(context).handlers(),
             **region_links.handlers(),
-            **AccessSync(context, AccessRegistry(engine)).handlers(),
+            **AccessRegistrySync(context, AccessRegistry(engine)).handlers(),
             **layouts.handlers(),
             **WatermarkTree(
                 context,
@@ -187,7 +191,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **Purge(context, knows_region_states=lambda _: True).handlers(),
             **EraseRequests(context, Erasure(context)).handlers(),
         }
-        dispatch = Dispatch(handlers, tracer)
+        dispatch = RpcDispatcher(handlers, tracer)
         answers = Answers()
         for message in messages:
             try:
@@ -244,7 +248,7 @@ def merge(request_id, hint_for, *fields, sender_purged=None):
 
 
 NOW_MS = 1_700_000_000_000
-VERSIONS = [list(version) for version in RINGS.versions]
+VERSIONS = [list(version) for version in RINGS.layout_versions]
 MEMBERS = [["a1", 1, 0, 0], ["a2", 0, 0, 0]]
 SUMMARY = bytes.fromhex("93048bdbccf91be1")
 #: The request and response fields of each operation. Nodes of other releases send and expect
@@ -381,11 +385,13 @@ def test_out_of_range_numbers_are_rejected_without_crashing(op):
 
 def test_client_parses_responses_of_other_releases():
     created, read = RECORDED[Op.CREATE][1], RECORDED[Op.READ][1]
-    assert decode_write_response(ID, created) == Stored(
+    assert decode_write_response(ID, created) == WriteResult(
         RECORD, acked=2, required=2, copies=3, hints=1
     )
-    assert decode_read_response(ID, read) == Fetched(RECORD, response_count=1, required=1, copies=3)
-    assert decode_read_response(ID, [None, 2, 1, 3]) == Fetched(
+    assert decode_read_response(ID, read) == ReadResult(
+        RECORD, response_count=1, required=1, copies=3
+    )
+    assert decode_read_response(ID, [None, 2, 1, 3]) == ReadResult(
         None, response_count=2, required=1, copies=3
     )
     for fields in (read[:-1], [*created, 0]):
@@ -418,13 +424,13 @@ def test_response_with_wrong_fields_fails_validation(op):
 
 def test_inspect_request_responds_at_once_and_does_not_show_uncommitted_writes():
     ((_, _, *fields), merged) = serve(merge(1, None, ID, ENCODED), [Op.INSPECT, 2, 1000, ID]).sent
-    assert inspection_from_wire(fields) == Inspection(
-        owner=True,
+    assert inspection_from_wire(fields) == DocumentInspection(
+        is_owner=True,
         not_serving_reason=None,
         record=None,
         is_record_unreadable=False,
-        hints_for=(),
-        quarantined=None,
+        hint_target_nodes=(),
+        quarantine_state=None,
     )
     assert merged == [Op.REPLY, 1, None]
 
@@ -472,7 +478,7 @@ def test_error_response_carries_the_coordinators_code_and_ack_counts():
     read = [Op.READ, 1, 1000, ID, 1, True, [5, b"abc", b"de"], False]
     (failed,) = serve(read, error=Unavailable("why", acked=1, required=2)).sent
     assert failed == [Op.FAILED, 1, "unavailable", "why", 1, 2]
-    (failed,) = serve(read, error=KeyReused("other")).sent
+    (failed,) = serve(read, error=IdempotencyKeyReused("other")).sent
     assert failed == [Op.FAILED, 1, "key-reused", "other", 0, 0]
 
 
@@ -482,10 +488,10 @@ def test_request_options_reach_the_coordinator_unchanged(flags, monkeypatch):
     asked = []
     monkeypatch.setattr(StubCoordinator, "_fail", lambda _, options: asked.append(options))
     keyed, sloppy, each_region = flags
-    seen = SeenVersion(5, b"abc", b"de")
+    seen = VersionSeenByClient(5, b"abc", b"de")
     serve(
         [Op.CREATE, 1, 1000, ID, ENCODED, keyed, 2, sloppy, each_region],
-        [Op.READ, 2, 1000, ID, 3, sloppy, seen.fields, each_region],
+        [Op.READ, 2, 1000, ID, 3, sloppy, seen.rpc_fields, each_region],
         [Op.READ_HERE, 3, 1000, ID, 1, sloppy, None],
         [Op.DELETE, 4, 1000, ID, TOMBSTONE, 1, sloppy, each_region],
     )
@@ -501,7 +507,7 @@ def test_request_options_reach_the_coordinator_unchanged(flags, monkeypatch):
 async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
     """Every record is tried and awaited. If one fails, the sender retries the batch."""
     results = {
-        "stored": Stored(RECORD, 2, 2, 3, 0),
+        "stored": WriteResult(RECORD, 2, 2, 3, 0),
         "refused": Overloaded("refused"),
         "lost": Unavailable("lost"),
     }
@@ -519,11 +525,11 @@ async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
     )
     pairs = [(bytes([number]) * 16, ENCODED) for number in range(3)]
     if {*fates} == {"stored"}:
-        assert await handlers._store_batch(pairs, 5.0) == ([], 0)
+        assert await handlers._store_cross_region_batch(pairs, 5.0) == ([], 0)
     else:
         first = next(fate for fate in fates if fate != "stored")
         with pytest.raises(StoreError, match=first):
-            await handlers._store_batch(pairs, 5.0)
+            await handlers._store_cross_region_batch(pairs, 5.0)
     assert len(waited_for) == 3
 
 

@@ -16,10 +16,10 @@ from kvnode.views.doctor import (
     ClusterState,
     cluster_state,
     diagnose,
-    diagnose_subset,
-    settings_findings,
+    diagnose_node_subset,
+    settings_mismatch_findings,
 )
-from kvnode.views.findings import Severity, describe, make_finding
+from kvnode.views.findings import Severity, describe_finding, make_finding
 from kvnode.views.layout import LayoutView, MemberPartitionCounts, RegionLayout
 from kvnode.views.nodes import DrainState, MemberView, PendingHints, RegionLinkView
 from tests.support.statuses import status_of
@@ -54,7 +54,7 @@ def test_node_that_is_unready_because_of_its_clock_gets_advice_to_correct_the_cl
     views = sound()
     clock = make_finding("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
     says(views, "a1", ready=False, reasons=["its clock is wrong"], findings=[clock])
-    assert "its clock is corrected" in describe(views["a1"].problem).advice
+    assert "its clock is corrected" in describe_finding(views["a1"].problem).advice
 
 
 def silent(views, *names, code="unreachable"):
@@ -155,7 +155,7 @@ ALL = ("a1", "a2", "a3")
             *(WARNING, "region-log", "region a", {"region": "b", "fullness": 0.63}),
         ),
         (
-            of_b(replace(SEEN, pending_repairs=12), "a3"),
+            of_b(replace(SEEN, partitions_awaiting_repair=12), "a3"),
             *(NOTE, "region-owed", "region a", {"region": "b", "count": 12}),
         ),
     ],
@@ -220,7 +220,7 @@ def test_advice_for_a_handshake_rejection_depends_on_its_code_and_not_its_text()
         handshake_failure_codes={"a3": "secret"},
     )
     (finding,) = findings(views)
-    assert "same cluster.secret" in describe(finding).advice
+    assert "same cluster.secret" in describe_finding(finding).advice
 
 
 def test_partition_fenced_on_all_replicas_produces_a_single_finding():
@@ -241,7 +241,7 @@ def test_region_declared_gone_is_reported_as_a_note_instead_of_an_error():
     (note,) = findings(views, TWO)
     assert (note.severity, note.code) == (NOTE, "region-gone")
     assert note.values["names"] == ["b1", "b2", "b3"]
-    says(views, "a1", outdated_nodes=["a3"])
+    says(views, "a1", nodes_unaware_of_gone_regions=["a3"])
     assert codes(views, TWO) == [("region-gone-unheard", "region b")]
     # Once the region is removed, there is no finding.
     left = sound()
@@ -255,9 +255,9 @@ def changing(views, **changes):
     for name in [name for name, view in views.items() if view.status]:
         view = LayoutView(
             *(name, "a", "a1", "", {"a": known}, 85, 400.0, 0, 0, {"a2": "to settle"}),
-            pending_handover=[],
-            outdated_nodes=[],
-            stalled_s=0.0,
+            data_left_to_hand_over=[],
+            nodes_with_outdated_layout=[],
+            since_last_progress_s=0.0,
         )
         says(views, name, layout=replace(view, **changes))
 
@@ -269,7 +269,9 @@ def test_layout_change_is_a_note_while_it_progresses_and_a_warning_when_it_stall
     (note,) = findings(views)
     assert (note.severity, note.code, note.nodes) == (NOTE, "layout", ["region a"])
     assert (note.values["left"], note.values["count"]) == (85, 85)
-    changing(views, stalled_s=400.0, total=9, done=2, pending_handover=["3 hints"])
+    changing(
+        views, since_last_progress_s=400.0, total=9, done=2, data_left_to_hand_over=["3 hints"]
+    )
     (stuck,) = findings(views)
     assert (stuck.severity, stuck.code) == (WARNING, "layout-stuck")
     assert stuck.values["left"] == ["7 partitions", "3 hints"]
@@ -282,7 +284,9 @@ def test_doctor_reports_a_disconnected_node_only_as_a_note_if_it_is_not_a_cluste
     changing(views)
     layout = views["a3"].status.layout
     assert layout
-    own = replace(layout.own_layout, phase="stable", members=layout.own_layout.members[:2])
+    own = replace(
+        layout.own_region_layout, phase="stable", members=layout.own_region_layout.members[:2]
+    )
     for name in ALL:
         says(views, name, layout=replace(layout, node=name, regions={"a": own}))
     says(views, "a3", ready=False, reasons=["no member"], disconnected_s_by_peer={"a1": 60.0})
@@ -402,7 +406,7 @@ def tables(settings):
 def test_doctor_reports_a_node_that_lacks_the_identity_provider_settings():
     """Regression: users got 401 on every third request, and the doctor found nothing."""
     told = {"a1": tables(WHOLE), "a2": tables(WHOLE), "a3": tables(SETTINGS)}
-    (one,) = settings_findings(told)
+    (one,) = settings_mismatch_findings(told)
     assert (one.nodes, one.values["others"]) == (["a3"], ["a1", "a2"])
     assert one.values["keys"] == [
         *("[auth] audience", "[auth] issuer", "[auth] jwks", "[tls] certificate", "[tls] key")
@@ -410,7 +414,7 @@ def test_doctor_reports_a_node_that_lacks_the_identity_provider_settings():
     # Machine-specific settings and file paths may differ between nodes.
     elsewhere = replace(AUTH, jwks="/etc/keys.json")
     other = replace(WHOLE, auth=elsewhere, http=HttpSettings(connections_max=9))
-    assert list(settings_findings({"a1": tables(WHOLE), "a2": tables(other)})) == []
+    assert list(settings_mismatch_findings({"a1": tables(WHOLE), "a2": tables(other)})) == []
 
 
 @pytest.mark.parametrize(
@@ -445,7 +449,7 @@ def test_node_that_has_left_is_not_counted_in_its_zone():
     assert codes(views, settings) == []
     views["a2"] = NodeView(views["a2"].node, NodeState.NOT_MEMBER, views["a2"].status, None)
     [finding] = findings(views, settings)
-    assert "only in zones z1, z3, so 2 of the 3 copies" in str(describe(finding))
+    assert "only in zones z1, z3, so 2 of the 3 copies" in str(describe_finding(finding))
 
 
 def state(views, edge=None):
@@ -525,6 +529,6 @@ def test_status_limited_to_some_nodes_is_degraded_if_they_report_a_problem_with_
     changes,
 ):
     views = sound()
-    assert diagnose_subset([views["a1"]]) == []
+    assert diagnose_node_subset([views["a1"]]) == []
     says(views, "a1", **changes)
     assert cluster_state([views["a1"]]) is ClusterState.DEGRADED

@@ -15,12 +15,12 @@ from docservice.client.arguments import TTL_SECONDS_MAX
 from docservice.creation import NewDocument
 from docservice.documents import (
     ContentTooLarge,
-    Created,
+    CreateSuccess,
     DocumentDeleted,
     DocumentService,
 )
 from docservice.session import Session, SessionTokenCodec
-from kvnode.errors import KeyDeleted, KeyReused, StoreError
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
 from kvnode.record import FINGERPRINT_BYTES, Create, Record
 from kvnode.topology.ids import DocumentId, partition_of, uuid8_of_key
 from kvnode.topology.settings import ClusterSettings, LifecycleSettings, ReplicationSettings
@@ -73,7 +73,9 @@ class World:
 
     def read(self, document_id, session=None):
         options = self.service.default_quorums.read
-        return done(self.service.read(document_id, options, 1.0, session or Session())).create
+        return done(
+            self.service.read(document_id, options, 1.0, session or Session())
+        ).stored_document
 
     def delete(self, document_id, session=None):
         quorums = self.service.default_quorums
@@ -98,7 +100,7 @@ def test_document_id_of_a_keyed_create_depends_only_on_the_key():
 def test_create_stores_content_checksum_and_timestamps(content, ttl_s):
     """The content is stored byte for byte, and the TTL becomes an absolute expiry time."""
     created = World().create(content, ttl_s=ttl_s)
-    assert created.create == Create(
+    assert created.stored_document == Create(
         content=content.encode(),
         created_at_ms=NOW_MS,
         expires_at_ms=0 if ttl_s is None else NOW_MS + ttl_s * 1000,
@@ -120,9 +122,9 @@ def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_content(
     if (content, ttl_s) == (other, other_ttl_s):
         again = world.create(other, ttl_s=other_ttl_s, key="k")
         assert again.replayed
-        assert again.create == first.create
+        assert again.stored_document == first.stored_document
     else:
-        with pytest.raises(KeyReused):
+        with pytest.raises(IdempotencyKeyReused):
             world.create(other, ttl_s=other_ttl_s, key="k")
 
 
@@ -130,10 +132,10 @@ def test_retried_create_returns_the_earliest_stored_version():
     """If two nodes accept the same retry at once, both return the earlier create."""
     world = World()
     first = world.create("x", key="k")
-    earlier = msgspec.structs.replace(first.create, created_at_ms=NOW_MS - 7)
+    earlier = msgspec.structs.replace(first.stored_document, created_at_ms=NOW_MS - 7)
     world.store.records[first.document_id] = Record(earlier)
     again = world.create("x", key="k")
-    assert (again.create, again.replayed) == (earlier, True)
+    assert (again.stored_document, again.replayed) == (earlier, True)
 
 
 @pytest.mark.parametrize("content", ["x", "other"])
@@ -181,7 +183,7 @@ def test_batched_creates_share_one_partition(wanted, partition):
     results = world.create_all([NewDocument(*one) for one in wanted], session)
     ids = [created.document_id for created in results]
     for (content, ttl_s), created in zip(wanted, results, strict=True):
-        assert created.create == world.create(content, ttl_s=ttl_s).create
+        assert created.stored_document == world.create(content, ttl_s=ttl_s).stored_document
         assert session.entry_for(created.document_id)
     assert len(set(ids)) == len(ids)
     assert {(UUID(bytes=one).version, int.from_bytes(one[:6], "big")) for one in ids} == {
@@ -196,7 +198,12 @@ def test_each_document_in_a_batch_gets_its_own_result():
     world.create("first", key="3")
     contents = ["a", "x" * 2049, "x" * 2049, "b"]
     results = world.create_all([NewDocument(one, None, str(at)) for at, one in enumerate(contents)])
-    assert [type(one) for one in results] == [Created, ContentTooLarge, ContentTooLarge, KeyReused]
+    assert [type(one) for one in results] == [
+        CreateSuccess,
+        ContentTooLarge,
+        ContentTooLarge,
+        IdempotencyKeyReused,
+    ]
 
 
 @pytest.mark.parametrize(("quorum", "asked"), [(1, 2), (3, 3)])

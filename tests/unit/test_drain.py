@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from cluster.commands.repair import _describe_drain
-from kvnode.errors import Refused
+from cluster.commands.repair import _describe_drain_progress
+from kvnode.errors import AdminRequestRefused
 from kvnode.services.drain import Drain
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.topology.ids import NodeId
@@ -27,12 +27,12 @@ def test_job_eta_is_estimated_from_progress():
     jobs = Jobs(SimpleNamespace(monotonic_s=lambda: now_s[0]))
     job = jobs.begin("repair", 10, never)
     for done, at_s, elapsed_s, eta_s in ((0, 100.0, 0.0, None), (3, 104.12345678, 4.123, 9.6)):
-        job.done, now_s[0] = done, at_s
-        view = jobs.view(job)
+        job.items_done, now_s[0] = done, at_s
+        view = jobs.admin_api_view(job)
         assert (view["state"], view["elapsed_s"], view["eta_s"]) == ("running", elapsed_s, eta_s)
     jobs.end(job)
     now_s[0] += 100.0
-    view = jobs.view(job)
+    view = jobs.admin_api_view(job)
     assert (view["state"], view["elapsed_s"], view["eta_s"]) == ("done", 4.123, None)
 
 
@@ -81,7 +81,7 @@ class Node:
                 replica=replica,
                 rings=self.rings,
                 edge=EdgeSettings(drain_s=QUIET_S),
-                is_up=self.up.__contains__,
+                is_node_up=self.up.__contains__,
                 jobs=Jobs(self.clock),
                 clock=self.clock,
                 log=SimpleNamespace(info=lambda event, **_: self.events.append(event)),
@@ -101,23 +101,23 @@ async def test_drain_is_idempotent_and_completes_once_the_node_is_idle():
     assert await node.after(1.0) is DrainState.SERVING
     job = node.drain.begin()
     assert node.drain.begin() is job
-    assert (job.total, job.done) == (5, 0), "hints of a2, and writes for region b"
+    assert (job.items_total, job.items_done) == (5, 0), "hints of a2, and writes for region b"
     assert await node.after(QUIET_S + 1) is DrainState.DRAINING
     node.hints[A2] = node.waiting = 0
     node.requests = (11, 0)
     assert await node.after(1.0) is DrainState.DRAINING
-    assert (job.total, job.done, job.detail["writes"]) == (5, 5, 0)
+    assert (job.items_total, job.items_done, job.extra_progress_fields["writes"]) == (5, 5, 0)
     node.requests = (11, 1)
     assert await node.after(QUIET_S) is DrainState.DRAINING, "a request is under way"
     node.requests = (11, 0)
     assert await node.after(QUIET_S - 1) is DrainState.DRAINING
     assert await node.after(1.0) is DrainState.DRAINED
-    assert job.detail == {"writes": 0, "requests": 0, "quiet_s": QUIET_S}
+    assert job.extra_progress_fields == {"writes": 0, "requests": 0, "quiet_s": QUIET_S}
     assert await node.after(QUIET_S) is DrainState.DRAINED
     node.requests = (12, 0)
     assert await node.after(2 * QUIET_S) is DrainState.DRAINED
     assert node.events == ["node.draining", "node.drained"]
-    node.drain.end()
+    node.drain.return_to_service()
     assert node.drain.state is DrainState.SERVING
 
 
@@ -128,9 +128,9 @@ async def test_drain_lists_clients_that_still_send_requests():
         ["10.0.0.7"] if within_s == QUIET_S else []
     )
     job = node.drain.begin()
-    assert job.detail["clients"] == ["10.0.0.7"]
-    view = msgspec.convert(Jobs(node.clock).view(job), JobView)
-    assert _describe_drain(msgspec.structs.replace(view, undelivered_writes=0)) == (
+    assert job.extra_progress_fields["clients"] == ["10.0.0.7"]
+    view = msgspec.convert(Jobs(node.clock).admin_api_view(job), JobView)
+    assert _describe_drain_progress(msgspec.structs.replace(view, undelivered_writes=0)) == (
         "(requests still come from 10.0.0.7)"
     )
 
@@ -138,11 +138,11 @@ async def test_drain_lists_clients_that_still_send_requests():
 async def test_drain_can_be_cancelled_at_any_time():
     """The next drain starts from scratch, because clients may have returned."""
     node = Node()
-    node.drain.end()
+    node.drain.return_to_service()
     assert node.events == []
     job = node.drain.begin()
-    assert job.detail == {"writes": 5, "requests": 0, "quiet_s": 0.0}
-    node.drain.end()
+    assert job.extra_progress_fields == {"writes": 5, "requests": 0, "quiet_s": 0.0}
+    node.drain.return_to_service()
     assert (node.drain.state, job.state) == (DrainState.SERVING, JobState.CANCELLED)
     node.hints, node.waiting = {}, 0
     node.clock.now_s += 100
@@ -157,13 +157,13 @@ async def test_total_work_reported_by_a_drain_grows_when_new_writes_arrive():
     """Otherwise progress would exceed the total. Writes for an unreachable region are left out."""
     node = Node()
     node.up.discard(B1)
-    assert node.drain.begin().total == 2
-    node.drain.end()
+    assert node.drain.begin().items_total == 2
+    node.drain.return_to_service()
     node.up.add(B1)
     job = node.drain.begin()
     node.waiting = 10
     await node.after(1.23456789)
-    assert (job.total, job.done, job.detail["quiet_s"]) == (12, 0, 1.235)
+    assert (job.items_total, job.items_done, job.extra_progress_fields["quiet_s"]) == (12, 0, 1.235)
 
 
 async def test_stopping_node_cannot_return_to_service():
@@ -171,7 +171,7 @@ async def test_stopping_node_cannot_return_to_service():
     node = Node()
     node.drain.mark_stopping()
     assert await node.after(1.0) is DrainState.STOPPING
-    node.drain.end()
-    with pytest.raises(Refused, match="already shutting down"):
+    node.drain.return_to_service()
+    with pytest.raises(AdminRequestRefused, match="already shutting down"):
         node.drain.begin()
     assert node.drain.state is DrainState.STOPPING

@@ -18,7 +18,7 @@ from cluster.commands.nodes import describe_endpoints
 from cluster.commands.tables import show
 from cluster.directory import ClusterDirectory
 from cluster.edge import haproxy, policy
-from cluster.edge.envoy import envoy_configuration, envoy_nodes
+from cluster.edge.envoy import envoy_configuration, envoy_endpoint_discovery_config
 from cluster.edge.haproxy import haproxy_configuration
 from cluster.errors import UsageError
 from cluster.local import balancer, launch
@@ -105,7 +105,9 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
         assert source == {"path": files[region]}
         assert (dynamic.pop("type"), cluster.pop("type")) == ("EDS", "STATIC")
         assert dynamic == cluster
-        (of_file,) = envoy_nodes(settings, region)["resources"]  # Envoy allows only one
+        (of_file,) = envoy_endpoint_discovery_config(settings, region)[
+            "resources"
+        ]  # Envoy allows only one
         assert of_file.pop("@type").endswith("ClusterLoadAssignment")
         assert of_file == assignment
     # Otherwise a create without a key could be sent on a closing connection and be lost.
@@ -115,19 +117,19 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
 def test_envoy_node_list_is_replaced_atomically(tmp_path):
     """Envoy reloads when the file is replaced, and would reject a partly written one."""
     var = ClusterDirectory(tmp_path)
-    balancer.update_edge(var, planned({"a": 3, "b": 1}))
+    balancer.update_load_balancer_nodes(var, planned({"a": 3, "b": 1}))
     assert not any(tmp_path.iterdir()), "no edge was ever started"
-    var.edge_config_file.parent.mkdir()
-    var.edge_config_file.write_text("{}")
-    var.edge_nodes_file("a").write_text("{}")
-    before = var.edge_nodes_file("a").stat().st_ino
+    var.load_balancer_config_file.parent.mkdir()
+    var.load_balancer_config_file.write_text("{}")
+    var.load_balancer_endpoints_file("a").write_text("{}")
+    before = var.load_balancer_endpoints_file("a").stat().st_ino
     settings = planned({"a": 4, "b": 1})
-    balancer.update_edge(var, settings)
+    balancer.update_load_balancer_nodes(var, settings)
     for region in "ab":
-        file = var.edge_nodes_file(region)
-        assert json.loads(file.read_text()) == envoy_nodes(settings, region)
-    assert var.edge_nodes_file("a").stat().st_ino != before
-    assert {path.suffix for path in var.edge_config_file.parent.iterdir()} == {".json"}
+        file = var.load_balancer_endpoints_file(region)
+        assert json.loads(file.read_text()) == envoy_endpoint_discovery_config(settings, region)
+    assert var.load_balancer_endpoints_file("a").stat().st_ino != before
+    assert {path.suffix for path in var.load_balancer_config_file.parent.iterdir()} == {".json"}
 
 
 def sections_of(text):
@@ -187,7 +189,7 @@ def test_cluster_starts_without_a_load_balancer_if_envoy_is_missing(
     monkeypatch.setattr(balancer, "find_envoy", lambda: envoy)
     settings = replace(planned({"a": 1}), edge=EdgeSettings(port=port))
     lines = io.StringIO()
-    assert launch.process_names(settings, Console(file=lines)) == [*started, "a1"]
+    assert launch.process_names_to_run(settings, Console(file=lines)) == [*started, "a1"]
     assert lines.getvalue().startswith(said)
     assert lines.getvalue().count("\n") == bool(said)
 

@@ -13,20 +13,20 @@ from kvnode.errors import Overloaded
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.replica.residue import NON_RECORD_SLOTS
+from kvnode.replica.residue import NON_RECORD_KEY_RANGES
 from kvnode.services.removal import receipts
 from kvnode.services.removal.erasure import (
-    REWRITE_GAP_BYTES_MAX,
+    GAP_BETWEEN_RANGES_BYTES_MAX,
     REWRITE_STEP_BYTES_MAX,
     Erasure,
     count_ranges_to_rewrite_together,
 )
 from kvnode.services.removal.receipts import EraseRequests
-from kvnode.services.removal.review import CopyReview
-from kvnode.services.removal.window import RecoveryWindow
-from kvnode.services.service import Work
+from kvnode.services.removal.review import ErasedCopyCleaner
+from kvnode.services.removal.window import RecoveryWindowEraser
+from kvnode.services.service import RunOutcome
 from kvnode.storage.identity import Identity
-from kvnode.storage.keys import HINT_PREFIX, IDENTITY_KEY, record_key, vote_key
+from kvnode.storage.keys import HINT_PREFIX, IDENTITY_KEY, idempotency_vote_key, record_key
 from kvnode.topology.ids import NodeId, uuid8_of_key
 from kvnode.topology.settings import HintSettings, LifecycleSettings
 from tests.support.context import context_of
@@ -52,7 +52,7 @@ class Node:
         self.clock = SimpleNamespace(
             wall_ms=lambda: NOW_MS + round(1000 * (self.passed_s + self.jumped_s)),
             monotonic_s=lambda: self.passed_s,
-            elapsed_s=lambda: self.passed_s,
+            monotonic_with_suspend_s=lambda: self.passed_s,
         )
         self._settings = {"hints": hints, "lifecycle": LifecycleSettings(**lifecycle)}
         self.start()
@@ -67,31 +67,31 @@ class Node:
         log = SimpleNamespace(info=lambda *_, **__: None)
         lifecycle = self._settings["lifecycle"]
         context = context_of(replica=replica, clock=self.clock, lifecycle=lifecycle, log=log)
-        self.window, self.review = RecoveryWindow(context), CopyReview(context)
+        self.window, self.review = RecoveryWindowEraser(context), ErasedCopyCleaner(context)
         self.erasure = Erasure(context)
         self.requests = EraseRequests(context, self.erasure)
 
     async def merge(self, create=None, tombstone=None):
         self.replica.merge_verified(ID, encode(ID, Record(create, tombstone)))
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
 
     async def hint(self, create=None, tombstone=None):
         self.replica.hints.store_hint(A2, ID, encode(ID, Record(create, tombstone)), lambda _: None)
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
 
     async def vote(self):
-        self.replica.vote(ID, SECRET.fingerprint, lambda *_: None)
-        await self.replica.durable()
+        self.replica.vote_on_idempotency_key(ID, SECRET.fingerprint, lambda *_: None)
+        await self.replica.wait_until_durable()
 
     async def work(self, after_s=DAY_S / 2):
         self.passed_s += after_s
         for service in (self.window, self.review, self.erasure):
-            while await service.run_once() is Work.BUSY:
+            while await service.run_once() is RunOutcome.BUSY:
                 pass
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
 
     async def erase_now(self):
-        progress = self.requests.request(ID, ERASED)
+        progress = self.requests.start_or_poll_erasure(ID, ERASED)
         await self.requests.run_once()
         assert progress.ended_ms is not None
         return progress
@@ -122,7 +122,7 @@ async def test_retrying_a_create_after_erasure_leaves_no_hash_of_the_content_on_
     node = Node()
     await node.vote()
     await node.merge(tombstone=ERASED)
-    assert vote_key(ID) not in node.disk.values
+    assert idempotency_vote_key(ID) not in node.disk.values
     await node.vote()
     await node.merge(SECRET)
     await node.work()
@@ -177,7 +177,7 @@ async def test_tombstone_of_an_earlier_document_does_not_erase_a_hint_that_reuse
     await node.merge(tombstone=Tombstone(NOW_MS - 2000, NOW_MS - 1000, erased=True))
     await node.hint(SECRET)
     await node.work()
-    assert node.replica.hints.merged_record(ID, 0) == encode(ID, Record(SECRET))
+    assert node.replica.hints.merge_hints_for_document(ID, 0) == encode(ID, Record(SECRET))
 
 
 async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_still_recoverable():
@@ -188,8 +188,8 @@ async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_stil
     node.jumped_s = 3 * DAY_S
     await node.work(1)
     assert node.replica.get(ID)[0].create == SECRET
-    assert node.replica.hints.merged_record(ID, 0) == encode(ID, Record(SECRET, deleted))
-    node.replica.clock_guard.confirm()
+    assert node.replica.hints.merge_hints_for_document(ID, 0) == encode(ID, Record(SECRET, deleted))
+    node.replica.clock_guard.accept_current_time()
     await node.work()
     assert node.replica.get(ID)[0] == Record(tombstone=ERASED)
     assert node.holds(SECRET.content) == ""
@@ -198,17 +198,17 @@ async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_stil
 async def test_key_range_still_needs_erasure_after_a_crash_or_a_new_delete_during_its_compaction():
     node = Node()
     residue = node.replica.residue
-    residue.mark(HINT_PREFIX)
+    residue.mark_range_for_rewrite(HINT_PREFIX)
     residue.start_rewrite([HINT_PREFIX])
     node.passed_s = 5
-    residue.mark(HINT_PREFIX)
-    await node.replica.durable()
+    residue.mark_range_for_rewrite(HINT_PREFIX)
+    await node.replica.wait_until_durable()
     crashed = dict(node.disk.values)
     residue.finish_rewrite([HINT_PREFIX])
-    await node.replica.durable()
+    await node.replica.wait_until_durable()
     node.start(2)
     assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS + 5000
-    await node.replica.durable()
+    await node.replica.wait_until_durable()
     node.disk.apply(crashed)
     node.start(2)
     assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS
@@ -216,15 +216,15 @@ async def test_key_range_still_needs_erasure_after_a_crash_or_a_new_delete_durin
 
 async def test_whole_database_is_marked_for_erasure_compaction_after_an_older_release_used_it():
     node = Node()
-    await node.replica.durable()
+    await node.replica.wait_until_durable()
     node.start(2)
-    await node.replica.durable()
+    await node.replica.wait_until_durable()
     assert node.replica.residue.ranges_to_rewrite() == []
     node.start(4)
     residue = node.replica.residue
-    slots = [slot for slot in residue.ranges_to_rewrite() if slot not in NON_RECORD_SLOTS]
-    assert len(slots) + len(NON_RECORD_SLOTS) == len(residue.ranges_to_rewrite())
-    assert [*map(residue.slot_end_key, slots)] == [*slots[1:], b"s"]
+    slots = [slot for slot in residue.ranges_to_rewrite() if slot not in NON_RECORD_KEY_RANGES]
+    assert len(slots) + len(NON_RECORD_KEY_RANGES) == len(residue.ranges_to_rewrite())
+    assert [*map(residue.range_end_key, slots)] == [*slots[1:], b"s"]
     assert slots[0] <= record_key(bytes(16))
 
 
@@ -240,41 +240,43 @@ async def test_erase_removes_all_local_copies_even_if_the_partition_is_untrusted
     await node.hint(SECRET)
     node.replica.quarantine.add(ID, encode(ID, Record(SECRET)))
     node.replica.set_fenced(0, True)
-    await node.replica.durable()
+    await node.replica.wait_until_durable()
     node.disk.values[record_key(ID)] += b"!" * is_corrupt
     node.is_owner = is_owner
     assert node.holds(SECRET.fingerprint[:8]) == "chqrv"
     progress = await node.erase_now()
-    assert progress.removed_from == ["record", "vote", "conflict", "hint", "quarantine"]
-    assert (progress.failure, node.holds(SECRET.fingerprint[:8])) == ("", "")
+    assert progress.locations_with_content == ["record", "vote", "conflict", "hint", "quarantine"]
+    assert (progress.error_message, node.holds(SECRET.fingerprint[:8])) == ("", "")
     assert node.replica.quarantine.counts[QuarantineState.AWAITING_CHECK] == 0
-    assert node.replica.hints.merged_record(ID, 0) == encode(ID, Record(tombstone=ERASED))
+    assert node.replica.hints.merge_hints_for_document(ID, 0) == encode(
+        ID, Record(tombstone=ERASED)
+    )
 
 
 async def test_erase_also_removes_a_hint_that_arrives_while_it_runs():
     node = Node()
-    expunge = node.engine.expunge
+    expunge = node.engine.erase_deleted_from_disk
 
     async def expunge_and_receive(start, stop):
-        del node.engine.expunge
+        del node.engine.erase_deleted_from_disk
         size_bytes = await expunge(start, stop)
         await node.hint(SECRET)
         return size_bytes
 
-    node.engine.expunge = expunge_and_receive
-    assert (await node.erase_now()).removed_from == ["hint"]
+    node.engine.erase_deleted_from_disk = expunge_and_receive
+    assert (await node.erase_now()).locations_with_content == ["hint"]
     assert node.holds(SECRET.content) == ""
 
 
 async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(monkeypatch):
     monkeypatch.setattr(receipts, "RETAINED_REQUESTS_MAX", 1)
     node = Node()
-    node.requests.request(ID, ERASED)
+    node.requests.start_or_poll_erasure(ID, ERASED)
     with pytest.raises(Overloaded):
-        node.requests.request(bytes(16), ERASED)
+        node.requests.start_or_poll_erasure(bytes(16), ERASED)
     node.engine.out_of_space = True
-    assert "full" in (await node.erase_now()).failure
-    assert node.requests.request(bytes(16), ERASED).ended_ms is None
+    assert "full" in (await node.erase_now()).error_message
+    assert node.requests.start_or_poll_erasure(bytes(16), ERASED).ended_ms is None
     await asyncio.sleep(0)
 
 
@@ -282,18 +284,24 @@ async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(monkeypatch)
 async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s, rest_s):
     node = Node(erasure_deadline_s=deadline_s)
     node.engine.size_bytes = lambda *_: REWRITE_STEP_BYTES_MAX
-    for slot in NON_RECORD_SLOTS[:2]:
-        node.replica.residue.mark(slot)
+    for slot in NON_RECORD_KEY_RANGES[:2]:
+        node.replica.residue.mark_range_for_rewrite(slot)
     node.passed_s = deadline_s / 2
-    assert await node.erasure.run_once() is Work.IDLE
+    assert await node.erasure.run_once() is RunOutcome.IDLE
     assert node.erasure.interval_s == rest_s
-    assert node.replica.residue.ranges_to_rewrite() == [NON_RECORD_SLOTS[1]]
+    assert node.replica.residue.ranges_to_rewrite() == [NON_RECORD_KEY_RANGES[1]]
 
 
 @given(
     st.lists(
         st.sampled_from(
-            [0, 1, REWRITE_GAP_BYTES_MAX, REWRITE_GAP_BYTES_MAX + 1, REWRITE_STEP_BYTES_MAX]
+            [
+                0,
+                1,
+                GAP_BETWEEN_RANGES_BYTES_MAX,
+                GAP_BETWEEN_RANGES_BYTES_MAX + 1,
+                REWRITE_STEP_BYTES_MAX,
+            ]
         ),
         min_size=1,
     )
@@ -309,7 +317,7 @@ def test_erasure_step_covers_as_many_ranges_as_its_limits_allow(sizes):
         gaps = [size_bytes(one[1], following[0]) for one, following in pairwise(step)]
         return (
             size_bytes(0, step[-1][1]) <= REWRITE_STEP_BYTES_MAX
-            and max(gaps, default=0) <= REWRITE_GAP_BYTES_MAX
+            and max(gaps, default=0) <= GAP_BETWEEN_RANGES_BYTES_MAX
         )
 
     length = count_ranges_to_rewrite_together(ranges, size_bytes)

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from kvnode.errors import KeyReused, StoreError
+from kvnode.errors import IdempotencyKeyReused, StoreError
 from kvnode.rpc.operations import Op
-from kvnode.storage.keys import vote_key
-from kvnode.store import Stored, WriteOptions
+from kvnode.storage.keys import idempotency_vote_key
+from kvnode.store import WriteOptions, WriteResult
 from tests.support.owners import Fate, virtually
 from tests.unit.test_coordinator import (
     A1,
@@ -22,12 +22,14 @@ from tests.unit.test_coordinator import (
     many,
 )
 
-MAJORITY = WriteOptions(2, sloppy=True, keyed=True)
+MAJORITY = WriteOptions(2, sloppy=True, has_idempotency_key=True)
 
 
 async def vote_for_another_body(region, *owners):
     for owner in owners:
-        region.nodes[owner].replica.vote(region.id, FIRST.create.fingerprint, lambda *_: None)
+        region.nodes[owner].replica.vote_on_idempotency_key(
+            region.id, FIRST.create.fingerprint, lambda *_: None
+        )
     await asyncio.sleep(0.1)
 
 
@@ -37,10 +39,12 @@ async def test_create_with_an_idempotency_key_is_stored_only_if_most_replicas_vo
     region, random
 ):
     await vote_for_another_body(region, *(owner for owner in OWNERS if random.random() < 0.3))
-    options = WriteOptions(random.choice([2, 3]), random.random() < 0.5, keyed=True)
+    options = WriteOptions(random.choice([2, 3]), random.random() < 0.5, has_idempotency_key=True)
     (result,) = await region.coordinator.create([(region.id, LIVE)], options, region._deadline_s)
     await region.settled()
-    votes = [region.nodes[owner].disk.values.get(vote_key(region.id)) for owner in OWNERS]
+    votes = [
+        region.nodes[owner].disk.values.get(idempotency_vote_key(region.id)) for owner in OWNERS
+    ]
     copies = region.having(LIVE) | region.hinting(*OWNERS)
     assert not copies or votes.count(LIVE.create.fingerprint) >= 2
     if isinstance(result, StoreError):
@@ -75,12 +79,12 @@ async def test_conflict_on_one_key_does_not_fail_the_rest_of_its_batch(contested
     await region.settled()
     has_lost = len(contested_at) == 2
     assert [type(result) for result in results] == [
-        Stored,
-        KeyReused if has_lost else Stored,
-        Stored,
+        WriteResult,
+        IdempotencyKeyReused if has_lost else WriteResult,
+        WriteResult,
     ]
     for region.id, result in zip(ids, results, strict=True):
-        assert region.having(LIVE) == ({*OWNERS} if isinstance(result, Stored) else set())
+        assert region.having(LIVE) == ({*OWNERS} if isinstance(result, WriteResult) else set())
         assert not getattr(result, "replayed", False)
 
 
@@ -88,7 +92,7 @@ async def test_conflict_on_one_key_does_not_fail_the_rest_of_its_batch(contested
 async def test_keyed_create_needs_separate_vote_and_write_rounds_if_a_peer_is_on_an_older_release():
     region = Region(A1)
     region.wire.outdated = {A3}
-    stored, _, _ = await region.create(2, sloppy=True, keyed=True)
+    stored, _, _ = await region.create(2, sloppy=True, has_idempotency_key=True)
     assert stored.record == LIVE
     assert {op for _, op in region.wire.sent} == {Op.VOTE, Op.MERGE}
 
@@ -98,7 +102,7 @@ async def test_keyed_create_needs_separate_vote_and_write_rounds_if_a_peer_is_on
 async def test_one_hung_peer_does_not_delay_a_keyed_create(peer):
     region = Region(A1)
     region.begin(**{peer: Fate.HANGS})
-    stored, _, took_s = await region.create(2, sloppy=False, keyed=True)
+    stored, _, took_s = await region.create(2, sloppy=False, has_idempotency_key=True)
     assert (stored.acked, took_s < SOON_S) == (2, True)
 
 
@@ -106,5 +110,5 @@ async def test_one_hung_peer_does_not_delay_a_keyed_create(peer):
 async def test_create_with_a_key_reaches_its_quorum_through_peers_while_the_local_disk_stalls():
     region = Region(A1)
     region.nodes[A1].commit_s = 60.0
-    stored, _, took_s = await region.create(2, sloppy=False, keyed=True)
+    stored, _, took_s = await region.create(2, sloppy=False, has_idempotency_key=True)
     assert (stored.acked, took_s < PATIENT_S + SOON_S) == (2, True)

@@ -11,19 +11,26 @@ from hypothesis import strategies as st
 
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles, create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan
+from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from kvnode.admin.health import PURGE_STUCK_AFTER_S, _build_check_result, findings_by_check
 from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.security import listener
 from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.catalog import CATALOG, FINDING_TYPES_BY_HEADING, Code
+from kvnode.views.catalog import FINDING_TYPES_BY_CODE, FINDING_TYPES_BY_HEADING, FindingCode
 from kvnode.views.expiry import CertificateWarning, certificate_findings
-from kvnode.views.findings import Finding, Message, Severity, describe, group_findings, make_finding
+from kvnode.views.findings import (
+    Finding,
+    FindingMessage,
+    Severity,
+    describe_finding,
+    group_findings,
+    make_finding,
+)
 from kvnode.views.formatting import LISTED_NAMES_MAX
-from kvnode.views.pasting import RemoteCommandStyle, rewrite_commands_for_cluster
-from kvnode.views.rejections import remedy
+from kvnode.views.pasting import RemoteCommandRewriter, rewrite_commands_for_cluster
+from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import FindingValues
 
 NOW_MS = 10_000_000_000
@@ -42,7 +49,11 @@ def node():
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
         replica=Fake(
             clock_guard=Fake(
-                skewed_peers={}, skews=[1, 2], is_wrong=False, jump_ms=0, seconds_until_confirmed=0
+                skewed_peers={},
+                skews=[1, 2],
+                is_wrong=False,
+                jump_ms=0,
+                seconds_until_jump_accepted=0,
             ),
             disk_low=False,
             commit_latency_s=0.1,
@@ -164,14 +175,14 @@ NAMES = [f"a{number}" for number in range(1, 300)]
 
 
 class OfProd:
-    def command(self, words):
+    def command_for_cluster(self, words):
         return f"`{words} --var prod`"
 
 
 def test_finding_catalog_has_exactly_the_declared_codes():
     assert sorted(
         code for section in FINDING_TYPES_BY_HEADING.values() for code in section
-    ) == sorted(get_args(Code))
+    ) == sorted(get_args(FindingCode))
 
 
 def sample_values(seed):
@@ -182,14 +193,14 @@ def sample_values(seed):
     }
 
 
-@pytest.mark.parametrize("code", CATALOG)
+@pytest.mark.parametrize("code", FINDING_TYPES_BY_CODE)
 def test_every_finding_renders_a_symptom_and_advice(code):
-    for kind in ["", *CATALOG[code].advice_by_kind]:
+    for kind in ["", *FINDING_TYPES_BY_CODE[code].advice_by_kind]:
         findings = [
             make_finding(code, f"a{seed}", **sample_values(seed) | {"kind": kind})
             for seed in range(1, LISTED_NAMES_MAX + 2)
         ]
-        for message in map(describe, (findings[0], *group_findings(findings))):
+        for message in map(describe_finding, (findings[0], *group_findings(findings))):
             assert not re.search(r"[{}]|\['|\.$|^reports", message.symptom + message.advice), (
                 message
             )
@@ -203,16 +214,16 @@ def test_same_finding_on_many_nodes_is_merged_into_one():
     ]
     assert group_findings(lacking[:LISTED_NAMES_MAX]) == lacking[:LISTED_NAMES_MAX]
     (one,) = group_findings(lacking)
-    assert describe(one).summary == (
+    assert describe_finding(one).summary == (
         "a1, a2, a3 and 296 more: each is missing 0 to 2,980 writes that other nodes hold as hints"
     )
     down = [make_finding("down", name) for name in NAMES]
-    assert str(describe(group_findings(down[:2])[0])) == (
+    assert str(describe_finding(group_findings(down[:2])[0])) == (
         "a1, a2: each is down; start it with `stele start a1 a2`; if it crashed, "
         "`stele logs a1 a2` shows why"
     )
-    assert "`stele start a1 a2 a3 a4 a5 a6`" in describe(group_findings(down[:6])[0]).advice
-    assert describe(group_findings(down)[0]).advice.endswith(
+    assert "`stele start a1 a2 a3 a4 a5 a6`" in describe_finding(group_findings(down[:6])[0]).advice
+    assert describe_finding(group_findings(down)[0]).advice.endswith(
         "`stele logs a1` shows why; repeat for the others"
     )
 
@@ -231,17 +242,17 @@ def test_different_findings_are_not_merged():
 def test_unknown_finding_from_another_release_gets_a_generic_description():
     """Its code may be unknown to this release, or it may have different values."""
     newer = Finding("tides", Severity.WARNING, ["a1"], {"height_m": 3})
-    assert describe(newer).symptom == "reports tides (height_m=3)"
-    assert describe(Finding("clock", Severity.NOTE, ["a1"], {"apart_s": "far"})).symptom.startswith(
-        "reports clock"
-    )
+    assert describe_finding(newer).symptom == "reports tides (height_m=3)"
+    assert describe_finding(
+        Finding("clock", Severity.NOTE, ["a1"], {"apart_s": "far"})
+    ).symptom.startswith("reports clock")
 
 
 def test_suggested_commands_include_the_option_that_selects_the_cluster():
     """Commands that already name a cluster, and commands of other programs, are left unchanged."""
-    said = describe(make_finding("copy", "a1", "a2", at_ms=0), OfProd())
+    said = describe_finding(make_finding("copy", "a1", "a2", at_ms=0), OfProd())
     assert "`stele restore BACKUP --var prod` replays" in said.advice
-    assert said.command == "stele restore BACKUP --var prod"
+    assert said.suggested_command == "stele restore BACKUP --var prod"
     kept = "`stele stop a2 --var y`, `make fast`, `tail x`, ``, `stele`"
     assert rewrite_commands_for_cluster(kept, OfProd()) == kept
     assert rewrite_commands_for_cluster("a `stele status", OfProd()) == "a `stele status"
@@ -267,19 +278,21 @@ def test_adding_the_cluster_option_to_commands_leaves_other_text_unchanged(text)
         ("cluster format is 5, and a3 supports 4", "docs/upgrade.md"),
         (listener.CERTIFICATE_EXPIRED, "`stele renew`"),
         (listener.CERTIFICATE_NOT_YET_VALID, "correct its clock"),
-        (listener.FOREIGN_CERTIFICATE, "its own node file"),
+        (listener.CERTIFICATE_OF_OTHER_CLUSTER, "its own node file"),
         (listener.NO_CERTIFICATE, "its own node file"),
         ("a3 shows the certificate of node a2", "its own node file"),
         (listener.OWN_CERTIFICATE_REJECTED, "check its log"),
-        (listener.TLS_MISMATCH_REASON, "node files of the same cluster"),
-        (listener.UNKNOWN_HOST, "DNS"),
+        (listener.TLS_PLAINTEXT_MISMATCH_REASON, "node files of the same cluster"),
+        (listener.UNRESOLVABLE_HOST_REASON, "DNS"),
     ],
 )
 def test_each_handshake_rejection_has_specific_advice(reason, helps):
     """Regression: a node without any peer got the advice that this "should pass by itself"."""
-    assert helps in remedy(reason)
-    said = describe(make_finding("hellos", "a3", others=["a1", "a2"], why=reason))
-    assert said == Message("a3", f"cannot connect to a1, a2: {reason}", remedy(reason))
+    assert helps in advice_for_rejection(reason)
+    said = describe_finding(make_finding("hellos", "a3", others=["a1", "a2"], why=reason))
+    assert said == FindingMessage(
+        "a3", f"cannot connect to a1, a2: {reason}", advice_for_rejection(reason)
+    )
 
 
 def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
@@ -295,7 +308,9 @@ def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
         "stele doctor": "stele --cluster prod doctor",
         "stele start a1": "ssh root@a1.shop.example systemctl start stele",
     }.items():
-        assert RemoteCommandStyle("stele", "prod", nodes).command(words) == f"`{typed}`"
+        assert (
+            RemoteCommandRewriter("stele", "prod", nodes).command_for_cluster(words) == f"`{typed}`"
+        )
 
 
 def test_expiry_advice_depends_on_the_kind_of_certificate():
@@ -307,17 +322,21 @@ def test_expiry_advice_depends_on_the_kind_of_certificate():
     ):
         its = [CertificateWarning(of, "has a certificate that ends in 9 days", has_ended)]
         (one,), (other,) = (list(certificate_findings(name, its)) for name in ("a1", "a2"))
-        assert (one.severity, one.nodes, do in describe(one).advice) == (severity, ["a1"], True)
+        assert (one.severity, one.nodes, do in describe_finding(one).advice) == (
+            severity,
+            ["a1"],
+            True,
+        )
         assert [together.nodes for together in group_findings([one, other])] == [["a1", "a2"]]
 
 
 def test_warning_is_shown_before_the_certificate_in_the_operator_file_expires(tmp_path):
     """No node can report this, so the command checks the file itself."""
-    settings, hosts = plan("ab" * 16, [parse_host_spec("a1=10.0.0.1")])
+    settings, hosts = plan_secure_cluster("ab" * 16, [parse_host_spec("a1=10.0.0.1")])
     create_cluster_directory(tmp_path / "prod", settings, hosts, "cd" * 32)
     files, day_s = ClusterFiles(ClusterDirectory(tmp_path / "prod")), 86_400
     assert files.expiring_certificates(time.time() + (CERTIFICATE_VALIDITY_DAYS - 31) * day_s) == []
     soon = files.expiring_certificates(time.time() + (CERTIFICATE_VALIDITY_DAYS - 20) * day_s)
     (one,) = certificate_findings("FILE", soon)
-    assert describe(one).summary == "FILE has a certificate that expires in 20 days"
-    assert "renew it with `stele renew`," in describe(one).advice
+    assert describe_finding(one).summary == "FILE has a certificate that expires in 20 days"
+    assert "renew it with `stele renew`," in describe_finding(one).advice

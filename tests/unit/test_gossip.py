@@ -24,7 +24,7 @@ from kvnode.topology.membership import (
     encode_gossip_rows,
 )
 from kvnode.topology.settings import GossipSettings, LifecycleSettings
-from kvnode.topology.watching import NEIGHBOUR_HASH_CIRCLE_COUNT, neighbours
+from kvnode.topology.watching import NEIGHBOUR_HASH_CIRCLE_COUNT, neighbours_to_monitor
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.rings import member, rings_with
@@ -125,7 +125,7 @@ class Node:
         self.clocks = ClockWatch(context, watermarks=None)
         # Probes are disabled here, because the simulation tests them.
         self.clocks._filter_connected = lambda _: ()
-        self.gossip = Gossip(context, self._on_change, self.clocks.observe)
+        self.gossip = Gossip(context, self._on_change, self.clocks.record_peer_clock_reading)
 
     def _note(self, event, **fields):
         self.events.append((event, fields.get("member") or fields.get("peer")))
@@ -137,7 +137,7 @@ class Node:
     def monotonic_s(self):
         return self.world.clock.now_s
 
-    elapsed_s = monotonic_s
+    monotonic_with_suspend_s = monotonic_s
 
     def wall_ms(self):
         return self.world.clock.wall_ms() + self.ahead_ms
@@ -150,7 +150,7 @@ class Node:
     def peers_with_usable_link(self):
         return list(self.linked)
 
-    def watch(self, nodes):
+    def set_monitored_peers(self, nodes):
         for node in set(nodes) - self.watched:
             self.world.clock.call_later(_DOUBTED_S, self._look, node)
         self.watched = set(nodes)
@@ -160,10 +160,10 @@ class Node:
             return
         if not self.world.reaches(self.name, node):
             self.gossip.peer_unresponsive(node)
-            self.suspect([node])
+            self.probe_suspect_peers([node])
         self.world.clock.call_later(1.0, self._look, node)
 
-    def suspect(self, nodes):
+    def probe_suspect_peers(self, nodes):
         for node in set(nodes) - self.doubted:
             self.doubted.add(node)
             self.world.clock.call_later(SUSPECT_TIMEOUT_S, self._end_doubt, node)
@@ -182,7 +182,9 @@ class Node:
         there, on_outcome = self.linked.get(node), rest[-1]
         lost = self.world.random.random() < self.world.loss
         if there is None or lost or not self.world.reaches(self.name, node):
-            self.world.clock.call_soon(on_outcome, RpcFailure("timeout", "it got lost", sent=True))
+            self.world.clock.call_soon(
+                on_outcome, RpcFailure("timeout", "it got lost", may_have_executed=True)
+            )
             return
         sent = msgpack.unpackb(msgpack.packb(fields))
         self.world.clock.call_later(_LATENCY_S, there.serve, op, sent, on_outcome)
@@ -305,7 +307,7 @@ async def test_cluster_reconverges_after_a_long_network_partition():
     await world.run(ROUNDS_S)
     for node in world.nodes.values():
         assert len(node.gossip.membership.up) == 6
-        assert node.gossip.neighbours.local == neighbours(node.name, node.linked)
+        assert node.gossip.neighbours.local == neighbours_to_monitor(node.name, node.linked)
 
 
 async def test_clock_skew_is_logged_once_when_it_appears_and_once_when_it_ends():
@@ -316,7 +318,7 @@ async def test_clock_skew_is_logged_once_when_it_appears_and_once_when_it_ends()
     assert world.nodes[A1].events == [("clock.diverged", A3)]
     assert sorted(world.nodes[A3].events) == [("clock.diverged", A1), ("clock.diverged", A2)]
     skew = world.nodes[A1].guard.skews.get(A3)
-    assert skew.ahead_s == pytest.approx(0.6, abs=0.01)
+    assert skew.peer_ahead_s == pytest.approx(0.6, abs=0.01)
     world.nodes[A3].ahead_ms = 0
     await world.run(2 * ROUNDS_S)
     assert world.nodes[A1].events == [("clock.diverged", A3), ("clock.converged", A3)]
@@ -328,12 +330,14 @@ async def test_logged_times_are_rounded_to_milliseconds():
     assert (node.fields["silent_s"], node.changes) == (1.235, 1)
     node.gossip.neighbours.needs_refresh = False
     layout = node.world.rings.layouts["a"]
-    node.world.rings.adopt(replace(layout, members=(*layout.members, member("a4"))))
+    node.world.rings.install_layout(replace(layout, members=(*layout.members, member("a4"))))
     node.gossip.layout_changed()
     assert node.gossip.neighbours.needs_refresh
     assert len(node.gossip.membership.up) == 4
     assert [(peer, op) for peer, op, _ in node.sent] == [(A2, Op.NEWS), (A3, Op.NEWS)]
-    node.clocks.observe(A3, node.wall_ms() + 1, 0)  # The local clock was set back.
+    node.clocks.record_peer_clock_reading(
+        A3, node.wall_ms() + 1, 0
+    )  # The local clock was set back.
     node.gossip._on_gossip_response(A2, node.wall_ms() - 1, [], [], node.wall_ms() + 934)
     assert (node.fields["ahead_s"], node.fields["error_s"]) == (0.934, 0.002)
 

@@ -16,15 +16,20 @@ from kvnode.replica import hashtree
 from kvnode.replica.hashtree import (
     FANOUT,
     HashForest,
-    LeafLog,
-    Span,
+    LeafRange,
+    MerkleLeafStore,
     digest_of,
     digests_from_bytes,
     digests_to_bytes,
-    tail_of,
+    leaf_number_of,
 )
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import LEAF_CHANGES_PREFIX, LEAF_SNAPSHOT_PREFIX, MERKLE_LEAF_COUNT, Bucket
+from kvnode.storage.keys import (
+    MERKLE_LEAF_CHANGES_PREFIX,
+    MERKLE_LEAF_COUNT,
+    MERKLE_LEAF_SNAPSHOT_PREFIX,
+    TimeBucket,
+)
 from tests.support.records import creates, tombstones
 
 PARTITIONS = 4
@@ -48,9 +53,9 @@ records = (
 
 def place_of(document_id, lifetime):
     if lifetime.family is Family.LASTING:
-        return tail_of(document_id)
-    partition = tail_of(document_id) // WIDTH
-    return Bucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // BUCKET_MS)
+        return leaf_number_of(document_id)
+    partition = leaf_number_of(document_id) // WIDTH
+    return TimeBucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // BUCKET_MS)
 
 
 def forest_of(told):
@@ -65,7 +70,7 @@ def forest_of(told):
 QUESTIONS = [
     lambda forest: forest.total_digest,
     lambda forest: forest.root(0, 0, 0),
-    lambda forest: forest.digest_of_span(Span(0, 2)),
+    lambda forest: forest.digest_of_leaf_range(LeafRange(0, 2)),
     lambda forest: forest.pack_leaves(0, 2),
     lambda forest: forest.differing_leaves(0, array("Q", [0])),
     lambda forest: (forest.restore_leaf(0, 5), forest.pack_leaves(0, 1)),
@@ -93,24 +98,24 @@ def test_merkle_tree_digests_match_the_stored_records(told):
         asked_before = forest_of(told)
         assert asked_before.total_digest == forest.total_digest
         assert ask(forest_of(told)) == ask(asked_before), "it has not summed what it was told"
-    assert {*forest.all_buckets()} == {one for one in held if isinstance(one, Bucket)}
+    assert {*forest.all_buckets()} == {one for one in held if isinstance(one, TimeBucket)}
     for partition in range(PARTITIONS):
-        root = forest.span_of(partition)
-        assert root == Span(partition * WIDTH, WIDTH)
-        in_leaves = reduce(xor, leaves[root.first : root.first + WIDTH], 0)
-        assert forest.digest_of_span(root) == in_leaves
+        root = forest.leaf_range_of_partition(partition)
+        assert root == LeafRange(partition * WIDTH, WIDTH)
+        in_leaves = reduce(xor, leaves[root.first_leaf : root.first_leaf + WIDTH], 0)
+        assert forest.digest_of_leaf_range(root) == in_leaves
         numbers = {}
         for family in (Family.EXPIRING, Family.DELETED):
             of_family = {
                 number: digest
                 for number in range(4)
-                if (digest := held.get(Bucket(family, partition, number), 0))
+                if (digest := held.get(TimeBucket(family, partition, number), 0))
             }
             numbers[family] = of_family
             assert forest.oldest_bucket_number(family, partition) == min(of_family, default=None)
             for first in range(4):
                 counted = [(one, digest) for one, digest in of_family.items() if one >= first]
-                assert [*forest.buckets(family, partition, first)] == counted
+                assert [*forest.bucket_numbers_and_digests(family, partition, first)] == counted
                 assert forest.bucket_numbers_before(family, partition, first) == [
                     one for one in of_family if one < first
                 ]
@@ -138,7 +143,7 @@ def test_merkle_tree_digests_match_the_stored_records(told):
 
 #: Used when the native core is not built.
 test_forest_digests_match_without_the_native_core = patch.object(
-    hashtree, "add_leaves", hashtree._add_leaves
+    hashtree, "add_leaves", hashtree._xor_records_into_leaves
 )(test_merkle_tree_digests_match_the_stored_records)
 
 
@@ -148,23 +153,25 @@ def test_large_batch_is_hashed_in_chunks(monkeypatch):
     forest = HashForest(PARTITIONS, BUCKET_MS)
     waiting = []
     for number in range(5):
-        forest.toggle_records_without_expiry([bytes([number]) * 100])
+        forest.add_or_remove_non_expiring_records([bytes([number]) * 100])
         waiting.append(len(forest._unhashed_record_headers))
     assert waiting == [1, 2, 0, 1, 2]
 
 
 def test_children_of_a_merkle_node_divide_its_leaf_range_evenly():
     for width in (1, 2, FANOUT // 2, FANOUT, 2 * FANOUT, MERKLE_LEAF_COUNT):
-        span = Span(3, width)
+        span = LeafRange(3, width)
         children = span.children()
         if width == 1:
             assert children == []
             continue
         assert len(children) == min(width, FANOUT)
-        assert [leaf for one in children for leaf in range(one.first, one.first + one.width)] == [
-            *range(3, 3 + width)
-        ]
-        assert len({one.width for one in children}) == 1
+        assert [
+            leaf
+            for one in children
+            for leaf in range(one.first_leaf, one.first_leaf + one.leaf_count)
+        ] == [*range(3, 3 + width)]
+        assert len({one.leaf_count for one in children}) == 1
 
 
 _SLOTS = 4
@@ -177,12 +184,12 @@ class Rows(dict[bytes, bytes]):
         self[key] = value
 
     def restored(self):
-        forest, log = HashForest(1, 1000), LeafLog(cast("Engine", self))
+        forest, log = HashForest(1, 1000), MerkleLeafStore(cast("Engine", self))
         ordered = sorted(self.items())
         log.restore(
             forest,
-            [value for key, value in ordered if key.startswith(LEAF_SNAPSHOT_PREFIX)],
-            [value for key, value in ordered if key.startswith(LEAF_CHANGES_PREFIX)],
+            [value for key, value in ordered if key.startswith(MERKLE_LEAF_SNAPSHOT_PREFIX)],
+            [value for key, value in ordered if key.startswith(MERKLE_LEAF_CHANGES_PREFIX)],
         )
         assert forest.pop_changed_digests() == ([], []), "what was read is not stored again"
         return forest, log
@@ -193,7 +200,7 @@ class Rows(dict[bytes, bytes]):
 def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
     """Change log slots are reused, even across restarts, and an old change must never win."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(hashtree, "CHANGE_LOG_SLOTS", _SLOTS)
+        patch.setattr(hashtree, "LEAF_CHANGE_LOG_SLOTS", _SLOTS)
         rows, model = Rows(), dict[int, int]()
         for batches in lives:
             forest, log = rows.restored()
@@ -204,7 +211,7 @@ def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
                 log.put(forest, list(batch.items()))
             assert len(rows) <= _SLOTS + 16
             found, _ = rows.restored()
-            assert {tail: found.digest_of_span(Span(tail, 1)) for tail in model} == model
+            assert {tail: found.digest_of_leaf_range(LeafRange(tail, 1)) for tail in model} == model
             assert found.root(0, 0, 0) == found.total_digest == forest.total_digest
 
 
@@ -214,7 +221,7 @@ def test_merkle_leaves_are_saved_as_a_snapshot_when_their_change_log_grows_too_l
     slots, counts, restarts, monkeypatch
 ):
     """Startup replays the whole log, which must not take longer than loading the leaves."""
-    monkeypatch.setattr(hashtree, "CHANGE_LOG_SLOTS", slots)
+    monkeypatch.setattr(hashtree, "LEAF_CHANGE_LOG_SLOTS", slots)
     monkeypatch.setattr(hashtree, "MERKLE_LEAF_COUNT", 4096)
     rows, written = Rows(), []
     forest, log = rows.restored()
@@ -224,4 +231,7 @@ def test_merkle_leaves_are_saved_as_a_snapshot_when_their_change_log_grows_too_l
         written += {key[:1] for key in rows if rows[key] != before.get(key)}
         if restarts:
             forest, log = rows.restored()
-    assert written == [LEAF_CHANGES_PREFIX, LEAF_CHANGES_PREFIX, LEAF_SNAPSHOT_PREFIX] * 2
+    assert (
+        written
+        == [MERKLE_LEAF_CHANGES_PREFIX, MERKLE_LEAF_CHANGES_PREFIX, MERKLE_LEAF_SNAPSHOT_PREFIX] * 2
+    )

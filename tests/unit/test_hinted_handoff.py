@@ -12,11 +12,11 @@ from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.operations import FetchResult
-from kvnode.services.budget import Budget
+from kvnode.services.budget import BackgroundThrottle
 from kvnode.services.delivery import record_from_response
 from kvnode.services.repair import handoff
 from kvnode.services.repair.handoff import Handoff
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.settings import HintSettings
@@ -54,9 +54,9 @@ class Region:
                 A1,
                 replica=self.replica,
                 rings=self.rings,
-                merges=self.wire.merges(),
-                budget=Budget({"handoff": rate_bytes_per_s}),
-                is_up=self.wire.connected,
+                merge_batcher=self.wire.merges(),
+                background_throttle=BackgroundThrottle({"handoff": rate_bytes_per_s}),
+                is_node_up=self.wire.connected,
                 clock=self.clock,
                 log=log,
             )
@@ -71,7 +71,7 @@ class Region:
         self.owners[partition] = owners
         layout, held = self.rings.layouts["a"], tuple(self.owners)
         changes = {"old": held, "new": held, "target": held, "epoch": layout.epoch + 1}
-        self.rings.adopt(replace(layout, **changes))
+        self.rings.install_layout(replace(layout, **changes))
         self.handoff.layout_changed()
 
     async def miss(self, target, count, tail=FIRST):
@@ -80,7 +80,7 @@ class Region:
             self._count += 1
             ids.append(DocumentId(self._count.to_bytes(14, "big") + tail))
             self.replica.hints.store_hint(target, ids[-1], encode(ids[-1], MISSED), lambda _: None)
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
         return ids
 
     def having(self, node, ids):
@@ -90,7 +90,7 @@ class Region:
         until_s = self.clock.monotonic_s() + seconds
         while self.clock.monotonic_s() < until_s:
             work = await self.handoff.run_once()
-            await asyncio.sleep(0.001 if work is Work.BUSY else 0.1)
+            await asyncio.sleep(0.001 if work is RunOutcome.BUSY else 0.1)
 
 
 @virtually
@@ -170,7 +170,7 @@ async def test_hint_is_redirected_when_its_target_is_no_longer_a_replica(monkeyp
     here, lost = await region.miss(A2, 5, SECOND), await region.miss(A2, 3, SECOND)
     for one in here:
         region.nodes[A1].join(one, MISSED)
-    await region.replica.durable()
+    await region.replica.wait_until_durable()
     region.wire.fates = {A4: Fate.DOWN}
     await region.handoff.flush(3.0)
     assert region.having(A2, moved) + region.having(A3, moved) == 3
@@ -222,7 +222,7 @@ async def test_hint_counts_as_delivered_even_if_the_receiving_node_puts_it_in_qu
     """A quarantined copy is durable on the target."""
     region = Region()
     target = region.nodes[A2].replica
-    target.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7))
+    target.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
     await region.miss(A2, 3)
     await region.run(1.0)
     assert target.quarantine.counts[QuarantineState.AWAITING_CHECK] == 3
@@ -345,7 +345,7 @@ async def test_every_hint_is_delivered_to_its_target(count):
     told = [fields["hints"] for event, fields in region.events if event == "hint.delivered"]
     assert (sum(told), max(told)) == (count + 5, min(count, 128))
     assert {event for event, _ in region.events} == {"hint.delivered"}
-    assert await region.handoff.run_once() is Work.IDLE
+    assert await region.handoff.run_once() is RunOutcome.IDLE
 
 
 @virtually
@@ -357,7 +357,9 @@ async def test_delivery_at_shutdown_respects_the_rate_limit():
     assert 10 < region.having(A2, ids) < 60
     for node in (A3, A4):
         await region.miss(node, 1, SHARES[node])
-    region.handoff._budget = SimpleNamespace(allowed_bytes=lambda *_: 1, spend=lambda *_: None)
+    region.handoff._budget = SimpleNamespace(
+        allowed_bytes=lambda *_: 1, spend_bytes=lambda *_: None
+    )
     await region.handoff.flush(9.0)
     assert region.book.stored_count == 0, "each target gets one at a time at least"
 
@@ -383,7 +385,7 @@ async def test_hinted_record_counts_as_stored_locally_only_if_the_copy_is_intact
     hint = encode(document_id, hinted)
     if held is not None:
         region.nodes[A1].join(document_id, held)
-    await region.replica.durable()
+    await region.replica.wait_until_durable()
     assert region.handoff._is_stored_locally(document_id, hint) is is_here
     region.replica.set_fenced(1, True)
     assert not region.handoff._is_stored_locally(document_id, hint)

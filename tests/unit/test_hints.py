@@ -7,12 +7,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.codec import encode
-from kvnode.ports import SalvageResult
+from kvnode.ports import CorruptionTolerantScanResult
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.storage.keys import (
-    ERASURE_MARK_PREFIX,
     HINT_PREFIX,
+    PENDING_ERASURE_PREFIX,
     PENDING_REPAIR_PREFIX,
     hint_key,
     hint_prefix,
@@ -122,7 +122,11 @@ def test_dropping_a_hint_and_scheduling_a_repair_in_its_place_are_one_atomic_wri
     disk.engine._start_writing_batch = watched
     assert disk.store.remove_hint(A2, document_id, value, loss)
     disk.loop.run_all()
-    keys = [hint_key(A2, document_id), ERASURE_MARK_PREFIX + HINT_PREFIX, pending_repair_key(A2, 0)]
+    keys = [
+        hint_key(A2, document_id),
+        PENDING_ERASURE_PREFIX + HINT_PREFIX,
+        pending_repair_key(A2, 0),
+    ]
     assert [list(batch) for batch in batches] == [keys]
     disk.restart()
     assert disk.owed() == [(A2, 0)]
@@ -184,7 +188,7 @@ def test_unreadable_hint_is_skipped_and_schedules_one_repair():
     book = disk.store
     assert (disk.owed(), book.dropped_counts["corrupt"], book.stored_count) == ([(A2, 0)], 1, 2)
     gap = hint_key(A2, document(0)), hint_key(A2, document(65_535))
-    disk.engine.salvage = lambda *_: SalvageResult([], [gap])
+    disk.engine.scan_skipping_corruption = lambda *_: CorruptionTolerantScanResult([], [gap])
     assert disk.store.page_for_target(A2, b"", 10) == []
     assert disk.owed() == [(A2, 0), (A2, 1)], "a block may have hints of several partitions"
 
@@ -201,8 +205,8 @@ def test_hint_lookup_ignores_hints_older_than_the_cutoff(kept, after_ms):
     disk.restart()
     young = [record for at_ms, record in kept.values() if at_ms >= after_ms]
     merged = encode(document(0), reduce(merge, young)) if young else None
-    assert disk.store.merged_record(document(0), after_ms) == merged
-    assert disk.store.merged_record(document(1), after_ms) is None
+    assert disk.store.merge_hints_for_document(document(0), after_ms) == merged
+    assert disk.store.merge_hints_for_document(document(1), after_ms) is None
     assert {*disk.store.targets_with_hint(document(0))} == {*kept}
     assert disk.store.targets_with_hint(document(1)) == []
 
@@ -277,16 +281,16 @@ def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
     # The age check may be late by a sixteenth of the hint window.
     ((_, told),) = store.targets()
     due_ms = told.oldest_hint_time_ms + 10_626
-    assert [store.is_age_check_due(A2, at_ms) for at_ms in (due_ms - 1, due_ms)] == [False, True]
-    store.start_age_check(A2, 50_000)
-    store.schedule_age_check(A2, 50_000)
-    assert [store.is_age_check_due(A2, at_ms) for at_ms in (50_625, 50_626)] == [False, True]
+    assert [store.is_expiry_scan_due(A2, at_ms) for at_ms in (due_ms - 1, due_ms)] == [False, True]
+    store.start_expiry_scan(A2, 50_000)
+    store.schedule_expiry_scan(A2, 50_000)
+    assert [store.is_expiry_scan_due(A2, at_ms) for at_ms in (50_625, 50_626)] == [False, True]
     ((document_id, value),) = store.page_for_target(A2, b"", 10)
     store.remove_hint(A2, document_id, value, "delivered")
-    assert not store.is_age_check_due(A2, 70_000), "there is none left"
+    assert not store.is_expiry_scan_due(A2, 70_000), "there is none left"
     disk.loop.now_s = 69.0
     disk.hold(A2, document(1))
-    assert not store.is_age_check_due(A2, 70_000), "the old one is gone"
+    assert not store.is_expiry_scan_due(A2, 70_000), "the old one is gone"
 
 
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))

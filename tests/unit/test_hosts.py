@@ -13,15 +13,15 @@ from cluster.commands.service import systemd_unit_text
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
-from cluster.hosts.files import ClusterFiles, create_cluster_directory, read_identity
+from cluster.hosts.files import ClusterFiles, create_cluster_directory, read_cluster_id_and_secret
 from cluster.hosts.plan import (
     NODES_PER_HOST_MAX,
     HostSpec,
     parse_certificate_names,
     parse_host_spec,
-    plan,
-    plan_conversion,
+    plan_conversion_to_secure,
     plan_new_host,
+    plan_secure_cluster,
 )
 from cluster.local import supervisor
 from cluster.planner import plan_cluster
@@ -35,7 +35,7 @@ from kvnode.errors import ConfigError
 from kvnode.security.authority import certificate_hosts, certificate_subject
 from kvnode.security.identity import ANY_IPV4
 from kvnode.views.layout import MemberPartitionCounts, RegionLayout
-from kvnode.views.nodes import AccessView, Address
+from kvnode.views.nodes import NodeAddress, TokensAndQuotasView
 from tests.support.mounts import small_disk
 from tests.unit.test_commands import ROOT, stele
 
@@ -91,7 +91,7 @@ def test_every_host_has_the_same_ports(hosts, per_host, regions):
         for number in range(hosts)
         for far, region in enumerate(regions)
     ]
-    settings, planned = plan(ID, places, per_host=per_host)
+    settings, planned = plan_secure_cluster(ID, places, per_host=per_host)
     assert settings.secure
     assert {tuple(node.ports for node in host.nodes) for host in planned} == {
         tuple((8000 + n, 9000 + n, 10000 + n) for n in range(per_host))
@@ -103,15 +103,15 @@ def test_every_host_has_the_same_ports(hosts, per_host, regions):
 def test_plan_rejects_invalid_names_and_out_of_range_numbers():
     """No files are created for a mistyped number or an invalid node name."""
     with pytest.raises(ConfigError, match="id must be 1 to 32 lower-case letters"):
-        plan(ID, [parse_host_spec("A1=10.0.0.1")])
+        plan_secure_cluster(ID, [parse_host_spec("A1=10.0.0.1")])
     for wrong in ({"per_host": 0}, {"per_host": NODES_PER_HOST_MAX + 1}, {"port_base": 65_000}):
         with pytest.raises((ConfigError, UsageError), match=r"must be|runs 1 to"):
-            plan(ID, THREE, **wrong)
+            plan_secure_cluster(ID, THREE, **wrong)
 
 
 @pytest.fixture
 def prod(tmp_path):
-    settings, hosts = plan(ID, THREE)
+    settings, hosts = plan_secure_cluster(ID, THREE)
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     return ClusterDirectory(tmp_path / "prod")
 
@@ -134,7 +134,7 @@ def test_operator_file_grants_access_without_the_cluster_secret(prod):
     """
     trust = read_trust_bundle(prod.cluster_file)
     assert (trust.secret, trust.credentials[0].kind) == ("", "operator")
-    assert all(map(api.is_secure, prod.settings().node))
+    assert all(map(api.uses_tls, prod.settings().node))
     assert ClusterDirectory(prod.cluster_file).settings() == prod.settings()
     with pytest.raises(
         UsageError, match=r"grants no operator access\. Use the cluster's operator\.stele"
@@ -152,12 +152,12 @@ def test_existing_cluster_is_not_overwritten_and_issuing_a_certificate_fails_wit
     assert (prod.root / "ca.key").read_text() == before
     (prod.root / "ca.key").unlink()
     with pytest.raises(UsageError, match=r"ca\.key is missing"):
-        ClusterFiles(prod).new_operator("ann")
+        ClusterFiles(prod).create_operator_credentials("ann")
 
 
 def test_node_certificates_include_the_cluster_hostnames(tmp_path):
     """An example is a load balancer's name. Later certificates keep the names until they change."""
-    settings, hosts = plan(ID, THREE)
+    settings, hosts = plan_secure_cluster(ID, THREE)
     names = parse_certificate_names(["stele.example.", "*.stele.svc", "[fd00::9]"])
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET, names)
     files = ClusterFiles(ClusterDirectory(tmp_path / "prod"))
@@ -171,7 +171,7 @@ def test_node_certificates_include_the_cluster_hostnames(tmp_path):
         (["other.example"], {"other.example"}),
         (None, {"other.example"}),
     ):
-        for renewed in files.renew([*settings.node, *a4.nodes], names).values():
+        for renewed in files.renew_node_certificates([*settings.node, *a4.nodes], names).values():
             assert certificate_hosts(renewed.certificate) - expected == {
                 f"10.0.0.{renewed.name[1:]}"
             }
@@ -182,21 +182,21 @@ def test_shared_settings_are_copied_into_every_node_file(prod, monkeypatch, caps
     """A new host must accept the same tokens. Host-specific settings are preserved."""
     a3 = prod.root / "a3.stele"
     a3.write_text(a3.read_text().replace("ballast_bytes = 167772160", "ballast_bytes = 7"))
-    tables = json.loads(json.dumps(prod.settings().tables))
+    tables = json.loads(json.dumps(prod.settings().values_by_section))
     auth = tables["auth"] | {"jwks": "keys.json", "issuer": "https://id.example/", "audience": "s"}
     auth["scope_claim"] = ["scp", "roles"]
     told = {"a1": tables | {"auth": auth}, "a2": tables | {"auth": auth, "new": {"key": 1}}}
     told["a3"] = tables | {"storage": tables["storage"] | {"ballast_bytes": 7}}
     monkeypatch.setattr(routes, "fetch_node_settings", lambda node, _: told[node.id])
-    monkeypatch.setattr(members, "_current_nodes", lambda settings, _: settings.node)
-    members.update_files_from_nodes(prod, prod.settings().node, create_console())
+    monkeypatch.setattr(members, "_nodes_with_current_addresses", lambda settings, _: settings.node)
+    members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
     assert "auth.jwks, auth.issuer, auth.audience" in " ".join(capsys.readouterr().out.split())
     files = {path.stem: read_cluster_file(path) for path in prod.root.glob("*.stele")}
     assert {one.auth.jwks for one in files.values()} == {"keys.json"}
     ballast = {name: one.storage.ballast_bytes for name, one in files.items()}
     assert ballast.pop("a3") == 7
     assert set(ballast.values()) == {167772160}
-    members.update_files_from_nodes(prod, prod.settings().node, create_console())
+    members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
     assert capsys.readouterr().out == ""
 
 
@@ -207,7 +207,7 @@ def test_new_host_is_added_to_every_node_file(prod):
     assert (node.joins, node.region, node.ports) == (True, "a", (8000, 9000, 10000))
     wanted = msgspec.structs.replace(prod.settings(), node=(*prod.settings().node, node))
     files.write_node_file(wanted, host)
-    files.rewrite(wanted)
+    files.write_settings_to_all_files(wanted)
     assert len(list(files.node_files())) == 4
     assert all(read_cluster_file(path) == wanted for path, _ in files.node_files())
     with pytest.raises(UsageError, match=r"`stele replace a4=10\.0\.0\.5`"):
@@ -217,16 +217,16 @@ def test_new_host_is_added_to_every_node_file(prod):
 def test_local_cluster_converts_to_a_secure_cluster(tmp_path):
     """It keeps its id, secret, settings and node names, or its databases would be rejected."""
     old = plan_cluster(cluster_id=ID, nodes=3, regions=2, port_base=8000, config=None)
-    there, _ = plan_conversion(old, [])
+    there, _ = plan_conversion_to_secure(old, [])
     assert (there.cluster_id, there.replication, there.node) == (ID, old.replication, old.node)
     places = [HostSpec(node.id, f"10.0.0.{n}") for n, node in enumerate(old.node)]
-    apart, hosts = plan_conversion(old, places)
+    apart, hosts = plan_conversion_to_secure(old, places)
     assert [(one.id, one.region, one.zone) for one in apart.node] == [
         (one.id, one.region, one.zone) for one in old.node
     ]
     assert {node.ports for host in hosts for node in host.nodes} == {(8000, 9000, 10000)}
     with pytest.raises(UsageError, match=r"using the same names.*b3"):
-        plan_conversion(old, places[:-1])
+        plan_conversion_to_secure(old, places[:-1])
 
 
 def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, capsys, monkeypatch):
@@ -252,8 +252,8 @@ def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, c
     for name, old_one in (("next", "var"), ("last", "next")):
         out, _ = stele(capsys, "cluster", "new", name, "--node", "x1=10.0.0.9", "--like", old_one)
         assert out.endswith(f"let clients in:\n\n  stele --cluster {name} restore BACKUP\n")
-        identity = read_identity(ClusterDirectory(tmp_path / name))
-        assert identity == read_identity(ClusterDirectory(var))
+        identity = read_cluster_id_and_secret(ClusterDirectory(tmp_path / name))
+        assert identity == read_cluster_id_and_secret(ClusterDirectory(var))
         assert identity.cluster_id == ID
 
 
@@ -304,7 +304,7 @@ def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatc
 
 def test_host_name_selects_all_of_its_nodes(tmp_path):
     """An operator who services a host drains all of its nodes."""
-    settings, hosts = plan(ID, THREE, per_host=2)
+    settings, hosts = plan_secure_cluster(ID, THREE, per_host=2)
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     var = ClusterDirectory(tmp_path / "prod")
     assert [node.id for node in nodes_by_name(var, ["a1", "a2-1", "a1-2"])] == [
@@ -312,8 +312,10 @@ def test_host_name_selects_all_of_its_nodes(tmp_path):
         "a1-2",
         "a2-1",
     ]
-    assert var.command("stele stop a1") == "`ssh root@10.0.0.1 systemctl stop stele`"
-    assert var.command("stele logs a1") == "`ssh root@10.0.0.1 journalctl -u stele -n 20`"
+    assert var.command_for_cluster("stele stop a1") == "`ssh root@10.0.0.1 systemctl stop stele`"
+    assert (
+        var.command_for_cluster("stele logs a1") == "`ssh root@10.0.0.1 journalctl -u stele -n 20`"
+    )
     with pytest.raises(UsageError, match="has no node a9"):
         nodes_by_name(var, ["a9"])
 
@@ -332,7 +334,7 @@ def test_host_name_selects_all_of_its_nodes(tmp_path):
 def test_commands_that_only_work_locally_explain_what_to_do_for_a_remote_cluster(
     tmp_path, capsys, command, advice
 ):
-    settings, hosts = plan(ID, THREE)
+    settings, hosts = plan_secure_cluster(ID, THREE)
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     error = stele(capsys, *command.split(), str(tmp_path / "prod"), exit_code=2)[1]
     assert "run on other hosts" in error
@@ -342,12 +344,14 @@ def test_commands_that_only_work_locally_explain_what_to_do_for_a_remote_cluster
 @pytest.mark.parametrize("verb", ["stop", "restart", "replace"])
 def test_advice_warns_if_a_command_also_stops_the_other_nodes_of_a_host(tmp_path, verb):
     """One service runs all nodes of a host."""
-    settings, hosts = plan(ID, THREE, per_host=2)
+    settings, hosts = plan_secure_cluster(ID, THREE, per_host=2)
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     var = ClusterDirectory(tmp_path / "prod")
-    assert var.command(f"stele {verb} a1-2").endswith(" stele` (this also affects a1-1)")
+    assert var.command_for_cluster(f"stele {verb} a1-2").endswith(
+        " stele` (this also affects a1-1)"
+    )
     for whole_host in ("a1", "a1-1 a1-2"):
-        assert var.command(f"stele {verb} {whole_host}").endswith(" stele`")
+        assert var.command_for_cluster(f"stele {verb} {whole_host}").endswith(" stele`")
 
 
 @pytest.mark.parametrize(
@@ -363,7 +367,7 @@ def test_commands_that_only_work_locally_explain_what_to_do_on_kubernetes(
     tmp_path, capsys, command, advice
 ):
     pods = [parse_host_spec(f"my-shop-{n}=my-shop-{n}.my-shop-nodes.corp.svc") for n in range(3)]
-    settings, hosts = plan(ID, pods)
+    settings, hosts = plan_secure_cluster(ID, pods)
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     error = stele(capsys, *command.split(), "--var", str(tmp_path / "prod"), exit_code=2)[1]
     assert advice in " ".join(error.split())
@@ -372,9 +376,13 @@ def test_commands_that_only_work_locally_explain_what_to_do_on_kubernetes(
 
 def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):
     """Behind NAT they differ from the advertised addresses, and a host may have several."""
-    settings, hosts = plan(ID, [parse_host_spec(f"a1={ANY_IPV4},advertise=10.0.0.1")], per_host=2)
+    settings, hosts = plan_secure_cluster(
+        ID, [parse_host_spec(f"a1={ANY_IPV4},advertise=10.0.0.1")], per_host=2
+    )
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
-    renewed = ClusterFiles(ClusterDirectory(tmp_path / "prod")).renew(settings.node)
+    renewed = ClusterFiles(ClusterDirectory(tmp_path / "prod")).renew_node_certificates(
+        settings.node
+    )
     assert {name: one.listen for name, one in renewed.items()} == {
         "a1-1": ANY_IPV4,
         "a1-2": ANY_IPV4,
@@ -383,14 +391,14 @@ def test_certificate_renewal_keeps_the_listen_addresses(tmp_path):
 
 def test_rewriting_node_files_skips_those_of_other_clusters(prod, tmp_path):
     """An operator of two clusters may keep the files of both in one directory."""
-    settings, hosts = plan("cd" * 16, THREE)
+    settings, hosts = plan_secure_cluster("cd" * 16, THREE)
     create_cluster_directory(tmp_path / "test", settings, hosts, SECRET)
     other = prod.root / "test.stele"
     (tmp_path / "test" / "operator.stele").rename(other)
     before = other.read_text()
     (tmp_path / "test" / "a2.stele").rename(prod.root / "a2-of-test.stele")
     files = ClusterFiles(prod)
-    files.rewrite(prod.settings())
+    files.write_settings_to_all_files(prod.settings())
     assert other.read_text() == before
     assert len(list(files.node_files())) == 3
 
@@ -398,7 +406,7 @@ def test_rewriting_node_files_skips_those_of_other_clusters(prod, tmp_path):
 def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys):
     """``stele status`` learns the changes from a node, and a second run changes nothing."""
     ports = {"http_port": 8000, "rpc_port": 9000, "ops_port": 10000}
-    told = {"a2": Address("10.0.0.9", **ports), "a4": Address("10.0.0.4", **ports)}
+    told = {"a2": NodeAddress("10.0.0.9", **ports), "a4": NodeAddress("10.0.0.4", **ports)}
     told["gone"] = told["a4"]
     shares = [MemberPartitionCounts(name, "z1", 1.0, 64, 64) for name in ("a1", "a2", "a3", "a4")]
     region = RegionLayout("a", 2, "stable", "", 0, shares)
@@ -406,14 +414,14 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
     lost = RegionLayout("b", 2, "stable", "", 0, [MemberPartitionCounts("b4", "z1", 1.0, 64, 64)])
     layout = SimpleNamespace(regions={"a": region, "b": lost})
     # Region b was declared gone and removed from the file.
-    answer = layout, AccessView(addresses=told), ["b"]
+    answer = layout, TokensAndQuotasView(addresses=told), ["b"]
     monkeypatch.setattr(members, "first_response", lambda *_: answer)
     monkeypatch.setattr(members, "_changed_settings", lambda *_: [])
-    assert members.update_files_from_nodes(prod, prod.settings().node, create_console())
+    assert members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
     assert "a2 is at 10.0.0.9, a4 is at 10.0.0.4" in " ".join(capsys.readouterr().out.split())
     hosts = {node.id: node.host for node in ClusterDirectory(prod.root).settings().node}
     assert hosts == {"a1": "10.0.0.1", "a2": "10.0.0.9", "a3": "10.0.0.3", "a4": "10.0.0.4"}
-    assert not members.update_files_from_nodes(prod, prod.settings().node, create_console())
+    assert not members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
     assert capsys.readouterr().out == ""
 
 
@@ -429,7 +437,9 @@ def test_operator_commands_create_and_revoke_credentials_and_reject_invalid_name
     assert "operator-ann.stele" in stele(capsys, *there, "operator", "new", "ann")[0]
     revoked = []
     monkeypatch.setattr(
-        routes, "revoke_token_request", lambda name: lambda *_: revoked.append(name) or AccessView()
+        routes,
+        "revoke_token_request",
+        lambda name: lambda *_: revoked.append(name) or TokensAndQuotasView(),
     )
     stele(capsys, *there, "operator", "revoke", "ann")
     assert revoked == ["operator:ann"]
@@ -441,11 +451,11 @@ def test_run_command_writes_settings_to_the_node_file_before_starting(prod, tmp_
     trust, config = read_trust_bundle(file), tmp_path / "config.toml"
     monkeypatch.setattr(supervisor.subprocess, "call", lambda _: 7)
     config.write_text('[http]\ntrusted_proxies = ["10.0.0.9"]\n')
-    assert supervisor.run_host(file, tmp_path / "data", config) == 7
+    assert supervisor.supervise_host_nodes(file, tmp_path / "data", config) == 7
     now = read_cluster_file(file)
     assert now.http.trusted_proxies == ("10.0.0.9",)
     assert (now.node, read_trust_bundle(file)) == (settings.node, trust)
     config.write_text("[http]\ntrusted_proxies = 9\n")
     with pytest.raises(ConfigError, match="trusted_proxies"):
-        supervisor.run_host(file, tmp_path / "data", config)
+        supervisor.supervise_host_nodes(file, tmp_path / "data", config)
     assert read_cluster_file(file) == now

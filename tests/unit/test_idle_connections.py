@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.rpc import links
-from kvnode.rpc.connection import RpcFailure, callback_that_resolves
+from kvnode.rpc.connection import RpcFailure, callback_that_resolves_future
 from kvnode.rpc.links import RECONNECT_TIMEOUT_S, IdlePeers
 from kvnode.rpc.operations import Op
 from kvnode.rpc.transport import Transport
@@ -53,12 +53,12 @@ class Peer:
 
     def ask(self, node, number=0, within_s=5.0):
         outcome = self.loop.create_future()
-        until_s, then = self.loop.time() + within_s, callback_that_resolves(outcome)
+        until_s, then = self.loop.time() + within_s, callback_that_resolves_future(outcome)
         self.do(self.transport.request, node, Op.MERGE, until_s, [number], 0, then)
         return outcome
 
     def see(self, *nodes):
-        self.do(self.transport.set_reported_up, nodes)
+        self.do(self.transport.set_peers_reported_up, nodes)
 
     def keep(self, *nodes):
         self.do(self.transport.idle_peers.set_persistent_peers, nodes)
@@ -138,7 +138,9 @@ def test_no_request_is_lost_when_idle_connections_close(seed, monkeypatch):
 
 
 def test_requests_are_lost_if_connections_may_close_with_requests_in_flight(monkeypatch):
-    monkeypatch.setattr(IdlePeers, "_may_close", lambda self, node, _: not self.is_persistent(node))
+    monkeypatch.setattr(
+        IdlePeers, "_may_close", lambda self, node, _: not self.must_keep_link_open(node)
+    )
     with pytest.raises(AssertionError, match="RpcFailure"):
         ask_all_the_time(1, monkeypatch)
 
@@ -187,7 +189,7 @@ def test_idle_peer_counts_as_down_when_reconnecting_fails():
         began_s = one.loop.time()
         hurried, patient = one.ask(B1, within_s=0.3), one.ask(B1, within_s=60.0)
         lost = await hurried
-        assert (lost.code, lost.sent) == ("unreachable", False)
+        assert (lost.code, lost.may_have_executed) == ("unreachable", False)
         assert one.loop.time() - began_s < 0.5
         assert one.transport.connected(B1)
         assert isinstance(await patient, RpcFailure)

@@ -22,7 +22,7 @@ from kvnode.replica.cluster_state import (
 )
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.checkin import CheckIn
+from kvnode.services.membership.checkin import DiskFreshnessCheckIn
 from kvnode.storage.identity import Identity, begin_incarnation, increase_incarnation
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.ids import NodeId
@@ -91,7 +91,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         clock.run_all()
         self.replica = new_replica(engine, clock)
         self.replica.restore()
-        self.checkin = CheckIn(
+        self.checkin = DiskFreshnessCheckIn(
             context_of(
                 NODE,
                 replica=self.replica,
@@ -137,9 +137,11 @@ class DisksThatAreLost(RuleBasedStateMachine):
         assert op is Op.CHECKIN
         there = self.peers[peer]
         if not self._arrives():
-            heard(RpcFailure("timeout", "the request is lost", sent=True))
+            heard(RpcFailure("timeout", "the request is lost", may_have_executed=True))
             return
-        remembered = Incarnations(there.engine).check_in(NODE, fields[0], fields[1])
+        remembered = Incarnations(there.engine).record_peer_start_unless_stale(
+            NODE, fields[0], fields[1]
+        )
         there.loop.run_all()  # durable before it responds
         if not remembered:
             if not self.replica.fenced[0]:
@@ -150,7 +152,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         if self._arrives():
             heard([list(map(list, remembered)), [], []])
         else:
-            heard(RpcFailure("timeout", "the answer is lost", sent=True))
+            heard(RpcFailure("timeout", "the answer is lost", may_have_executed=True))
 
     def connected(self, peer):
         """Implement ``Transport``: only the peer of the current check-in is connected."""
@@ -171,7 +173,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         self.disk.engine.put(key, b"")
         self.disk.loop.run_all()
 
-    @precondition(lambda self: not self.checkin.joining_partitions and self.replica.fenced[0])
+    @precondition(lambda self: not self.checkin.partitions_without_lease and self.replica.fenced[0])
     @rule()
     def is_rebuilt(self):
         for key in sorted(self.written):
@@ -203,12 +205,16 @@ TestLostDiskDetection.settings = settings(max_examples=60, stateful_step_count=3
 def test_node_whose_disk_has_no_record_of_its_previous_start_fails_the_checkin():
     incarnations = Incarnations(Disk({}).engine)
     first, later = Incarnation(1, b"the 1st."), Incarnation(9, b"another.")
-    assert incarnations.check_in(NODE, first, []) == []
-    assert incarnations.check_in(NODE, later, []) == [first]
-    assert incarnations.check_in(NODE, later, [Incarnation(1, b"unknown.")]) == [first]
-    assert incarnations.check_in(NODE, first, []) == [], "the same incarnation may come again"
-    assert incarnations.check_in(NODE, later, [first]) == []
-    assert incarnations.check_in(NODE, first, []) == [later]
+    assert incarnations.record_peer_start_unless_stale(NODE, first, []) == []
+    assert incarnations.record_peer_start_unless_stale(NODE, later, []) == [first]
+    assert incarnations.record_peer_start_unless_stale(
+        NODE, later, [Incarnation(1, b"unknown.")]
+    ) == [first]
+    assert incarnations.record_peer_start_unless_stale(NODE, first, []) == [], (
+        "the same incarnation may come again"
+    )
+    assert incarnations.record_peer_start_unless_stale(NODE, later, [first]) == []
+    assert incarnations.record_peer_start_unless_stale(NODE, first, []) == [later]
 
 
 def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
@@ -230,19 +236,25 @@ def test_node_start_learned_by_gossip_does_not_replace_a_start_that_was_observed
         Incarnation(8, b"another."),
         Incarnation(5, b"the 5th."),
     )
-    incarnations.check_in(NODE, met, [])
+    incarnations.record_peer_start_unless_stale(NODE, met, [])
     incarnations.store_gossiped_incarnation(NODE, older)
-    assert incarnations.check_in(NODE, heard, []) == [met]
+    assert incarnations.record_peer_start_unless_stale(NODE, heard, []) == [met]
     disk.loop.run_all()
     assert incarnations.newest_peer_incarnations() == [(NODE, met)]
     incarnations.store_gossiped_incarnation(NODE, heard)
     incarnations.store_gossiped_incarnation(NODE, Incarnation(8, b"a third."))
     disk.loop.run_all()
     assert incarnations.newest_peer_incarnations() == [(NODE, heard)], "the newest"
-    assert incarnations.check_in(NODE, heard, []) == [met]
-    assert incarnations.check_in(NODE, Incarnation(9, b"the 9th."), []) == [met, heard]
+    assert incarnations.record_peer_start_unless_stale(NODE, heard, []) == [met]
+    assert incarnations.record_peer_start_unless_stale(NODE, Incarnation(9, b"the 9th."), []) == [
+        met,
+        heard,
+    ]
     incarnations.store_gossiped_incarnation(NODE, later := Incarnation(10, b"the 10th"))
-    assert incarnations.check_in(NODE, Incarnation(11, b"the 11th"), []) == [met, later]
+    assert incarnations.record_peer_start_unless_stale(NODE, Incarnation(11, b"the 11th"), []) == [
+        met,
+        later,
+    ]
 
 
 def test_copied_disk_stays_unverified_until_a_peer_confirms_that_it_is_up_to_date():
@@ -254,7 +266,7 @@ def test_copied_disk_stays_unverified_until_a_peer_confirms_that_it_is_up_to_dat
         disk.loop.run_all()
         disk.die()
         incarnations = Incarnations(disk.engine)
-        incarnations.detect_copy(place, now_ms, number)
+        incarnations.detect_copied_disk(place, now_ms, number)
         incarnations.record_own_incarnation(known[number])
         disk.loop.run_all()
         return incarnations
@@ -273,13 +285,13 @@ def test_copied_disk_stays_unverified_until_a_peer_confirms_that_it_is_up_to_dat
         "it may have forgotten a later one"
     )
     for number in (3, 4, 5):
-        incarnations.verify_disk_from_peer([known[number]])
+        incarnations.verify_own_disk_from_peer_report([known[number]])
         assert incarnations.copy_detected_ms == 30, "that is an incarnation of the copy"
-    incarnations.verify_disk_from_peer([])
+    incarnations.verify_own_disk_from_peer_report([])
     incarnations = started(6, b"elsewhere", 40)
     assert incarnations.copy_detected_ms == 30
 
-    incarnations.verify_disk_from_peer([known[5], known[2]])
+    incarnations.verify_own_disk_from_peer_report([known[5], known[2]])
     assert incarnations.copy_detected_ms == 0
     assert [node for node, _ in incarnations.newest_peer_incarnations(PEERS[0])] == [*PEERS]
     assert (
@@ -289,5 +301,5 @@ def test_copied_disk_stays_unverified_until_a_peer_confirms_that_it_is_up_to_dat
     incarnations = started(6, b"elsewhere", 50)
     assert incarnations.copy_detected_ms == 0
     incarnations = started(6, b"again", 60)
-    incarnations.verify_disk_from_peer([Incarnation(9, b"unknown.")])
+    incarnations.verify_own_disk_from_peer_report([Incarnation(9, b"unknown.")])
     assert incarnations.copy_detected_ms == 0, "it is untrusted for that"

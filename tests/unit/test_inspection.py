@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from kvnode.admin.reports import report_quarantine
 from kvnode.codec import encode
-from kvnode.record import NEVER_MS, Create, Record, Tombstone
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.replica.handlers import (
-    Inspection,
+    DocumentInspection,
     RecordMetadata,
     inspect_document,
     inspection_from_wire,
@@ -25,7 +25,7 @@ from tests.support.replicas import memory_engine, new_replica
 ID, OTHER = bytes(16), bytes(15) + b"\x01"
 CHECKSUM = b"c" * 32
 LIVE = Record(Create(b"secret", NOW_MS, NOW_MS + 9, CHECKSUM))
-LASTING = Record(Create(b"secret", NOW_MS, NEVER_MS, CHECKSUM))
+LASTING = Record(Create(b"secret", NOW_MS, NEVER_EXPIRES_MS, CHECKSUM))
 DELETED = Record(LIVE.create, Tombstone(NOW_MS + 1, NOW_MS + 2))
 
 
@@ -35,7 +35,7 @@ async def replica_with(record, *, owner=True):
     replica = new_replica(engine, StoppedWallClock(), owned=lambda _: owner)
     if record is not None:
         replica.merge_verified(ID, encode(ID, record))
-    await replica.durable()
+    await replica.wait_until_durable()
     return replica, disk
 
 
@@ -61,15 +61,15 @@ async def test_inspection_shows_hints_and_quarantined_copies():
     replica.hints.store_hint(NodeId("a3"), ID, encode(ID, LIVE), lambda _: None)
     replica.hints.store_hint(NodeId("a2"), OTHER, encode(ID, LIVE), lambda _: None)
     replica.quarantine.add(ID, encode(ID, LIVE))
-    await replica.durable()
+    await replica.wait_until_durable()
     seen = inspect_document(replica, ID, 0)
-    assert (seen.owner, seen.record, seen.hints_for) == (False, None, ("a3",))
-    assert seen.quarantined == "asked"
+    assert (seen.is_owner, seen.record, seen.hint_target_nodes) == (False, None, ("a3",))
+    assert seen.quarantine_state == "asked"
     (copy,) = replica.quarantine.copies(b"", 1)
     replica.quarantine.mark_orphan(copy)
-    await replica.durable()
-    assert inspect_document(replica, ID, 0).quarantined == "orphan"
-    assert inspect_document(replica, OTHER, 0).quarantined is None
+    await replica.wait_until_durable()
+    assert inspect_document(replica, ID, 0).quarantine_state == "orphan"
+    assert inspect_document(replica, OTHER, 0).quarantine_state is None
 
 
 async def test_quarantine_report_names_the_state_of_each_copy():
@@ -77,9 +77,9 @@ async def test_quarantine_report_names_the_state_of_each_copy():
     replica, _ = await replica_with(None)
     for document_id in (ID, OTHER):
         replica.quarantine.add(document_id, encode(document_id, LIVE))
-    await replica.durable()
+    await replica.wait_until_durable()
     replica.quarantine.mark_orphan(replica.quarantine.copies(ID, 1)[0])
-    await replica.durable()
+    await replica.wait_until_durable()
     report = report_quarantine(SimpleNamespace(replica=replica))
     assert [copy["state"] for copy in report.copies] == ["asked", "orphan"]
 
@@ -100,13 +100,13 @@ async def test_inspection_shows_whether_the_replica_is_joining_fenced_or_corrupt
 _times = st.none() | st.integers(0, 1 << 47)
 _held = st.builds(RecordMetadata, _times, _times, st.none() | st.binary(), _times, _times, _times)
 _inspections = st.builds(
-    Inspection,
-    owner=st.booleans(),
+    DocumentInspection,
+    is_owner=st.booleans(),
     not_serving_reason=st.sampled_from(["fenced", "joining", None]),
     record=st.none() | _held,
     is_record_unreadable=st.booleans(),
-    hints_for=st.lists(st.text().map(NodeId)).map(tuple),
-    quarantined=st.sampled_from(["asked", "orphan", None]),
+    hint_target_nodes=st.lists(st.text().map(NodeId)).map(tuple),
+    quarantine_state=st.sampled_from(["asked", "orphan", None]),
 )
 
 

@@ -6,7 +6,11 @@ import pytest
 
 from kvnode.codec import encode
 from kvnode.record import Create, Record
-from kvnode.storage.keys import VOTE_PREFIX, vote_key, vote_time_key
+from kvnode.storage.keys import (
+    IDEMPOTENCY_VOTE_PREFIX,
+    idempotency_vote_key,
+    idempotency_vote_time_key,
+)
 from kvnode.topology.ids import uuid8_of_key
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
@@ -28,7 +32,9 @@ class Voter:
 
     async def vote(self, fingerprint):
         voted = asyncio.get_running_loop().create_future()
-        self.replica.vote(ID, fingerprint, lambda vote, _: voted.set_result(vote))
+        self.replica.vote_on_idempotency_key(
+            ID, fingerprint, lambda vote, _: voted.set_result(vote)
+        )
         return await voted
 
     def receive(self, record):
@@ -36,9 +42,9 @@ class Voter:
 
     async def sweep(self):
         self.replica.remove_obsolete(
-            ID, self.replica.records.find_bucket_in_index(ID), expiring=1, deleted=0
+            ID, self.replica.records.find_bucket_in_expiry_index(ID), expiring=1, deleted=0
         )
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
 
 
 @pytest.mark.parametrize("older_release", [False, True])
@@ -48,12 +54,12 @@ async def test_replica_forgets_its_vote_for_an_idempotency_key_when_it_removes_t
     voter = Voter()
     await voter.vote(FIRST)
     if older_release:
-        voter.engine.delete(vote_time_key(ID))
+        voter.engine.delete(idempotency_vote_time_key(ID))
     voter.receive(EXPIRED)
     voter.clock.now_s = 2.0 * HOUR_S
     assert await voter.vote(SECOND) == FIRST
     await voter.sweep()
-    assert not [key for key in voter.disk.values if key.startswith(VOTE_PREFIX)]
+    assert not [key for key in voter.disk.values if key.startswith(IDEMPOTENCY_VOTE_PREFIX)]
     assert await voter.vote(SECOND) == SECOND
 
 
@@ -77,7 +83,7 @@ async def test_replica_keeps_its_vote_for_a_reused_key_when_the_expired_document
     assert await voter.vote(SECOND) == SECOND
     voter.receive(EXPIRED)
     assert await voter.vote(THIRD) == SECOND
-    assert voter.disk.values[vote_key(ID)] == SECOND
+    assert voter.disk.values[idempotency_vote_key(ID)] == SECOND
 
 
 @pytest.mark.parametrize("order", [(EXPIRED, REUSED), (REUSED, EXPIRED)])
@@ -86,5 +92,5 @@ async def test_expired_copy_does_not_replace_a_new_document_with_the_same_key(or
     voter.receive(order[0])
     voter.clock.now_s = 2.0 * HOUR_S
     voter.receive(order[1])
-    await voter.replica.durable()
+    await voter.replica.wait_until_durable()
     assert voter.replica.get(ID)[0] == REUSED

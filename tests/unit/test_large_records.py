@@ -7,7 +7,7 @@ import pytest
 
 from kvnode.codec import RECORD_BYTES_MAX, decode, encode
 from kvnode.errors import StoreError
-from kvnode.ports import PAGE_BYTES
+from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.replica.replica import MERGE_BYTES_PER_COMMIT_MAX
 from kvnode.rpc import connection, dispatch
@@ -16,7 +16,7 @@ from kvnode.rpc.dispatch import RequestTasks
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import exchange
-from kvnode.storage.keys import HINT_PREFIX, salvage_prefix
+from kvnode.storage.keys import HINT_PREFIX, scan_prefix_skipping_corruption
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner, virtually
 from tests.support.peers import pair
@@ -25,7 +25,7 @@ from tests.unit import test_hinted_handoff, test_repair_exchange, test_scrub, te
 LATER_MS = 10**9
 CONTENT = Random(0).randbytes(CONTENT_BYTES_MAX)
 #: The size limit of one page of a scan.
-PAGE_BYTES_MAX = PAGE_BYTES + RECORD_BYTES_MAX
+PAGE_BYTES_MAX = SCAN_PAGE_BYTES + RECORD_BYTES_MAX
 
 
 def large(expires_at_ms=0):
@@ -39,14 +39,14 @@ def ids(count, tail=b"\x00\x00"):
 def watch_scans(replica):
     """Return a list that gets the size of each page that the replica's engine reads."""
     engine, sizes = replica._engine, []
-    salvage = engine.salvage
+    salvage = engine.scan_skipping_corruption
 
     def watched(*arguments):
         found = salvage(*arguments)
-        sizes.append(sum(len(value) for _, value in found.pairs))
+        sizes.append(sum(len(value) for _, value in found.key_value_pairs))
         return found
 
-    engine.salvage = watched
+    engine.scan_skipping_corruption = watched
     return sizes
 
 
@@ -97,7 +97,7 @@ async def test_total_size_of_requests_in_flight_is_limited():
         def reply(self, request_id, *_):
             self.append(request_id)
 
-        def fail(self, _, code, __):
+        def reply_with_error(self, _, code, __):
             self.append(code)
 
     async def operation():
@@ -119,7 +119,7 @@ async def test_batch_delete_of_large_documents_is_split_into_several_commits():
     owner, commits = Owner(LoopClock(), 1), []
     for document_id in ids(12):
         owner.join(document_id, large())
-    await owner.replica.durable()
+    await owner.replica.wait_until_durable()
     apply = owner.disk.apply
 
     def measured(changes):
@@ -166,7 +166,9 @@ async def test_large_hints_are_read_in_pages_and_all_delivered(monkeypatch):
     region, target = test_hinted_handoff.Region(), test_hinted_handoff.A2
     missed, scans = await region.miss(target, 8), watch_scans(region.replica)
     assert region.book.ids_in_partition(target, 0, b"", 100) == missed
-    assert len([*salvage_prefix(region.replica._engine, HINT_PREFIX)]) == len(missed)
+    assert len([*scan_prefix_skipping_corruption(region.replica._engine, HINT_PREFIX)]) == len(
+        missed
+    )
     await region.run(0.05)
     assert region.having(target, missed) == len(missed)
     assert max(scans) <= PAGE_BYTES_MAX
@@ -178,7 +180,7 @@ async def test_each_shipped_batch_fits_in_a_frame():
     medium = Record(Create(CONTENT[:400_000], 1, 0, b"c" * 32))
     for document_id, record in zip(ids(8), [medium, large()] * 4, strict=True):
         regions.outbox.append(document_id, encode(document_id, record))
-    await regions.replica.durable()
+    await regions.replica.wait_until_durable()
     scans = watch_scans(regions.replica)
     for batch in regions.shipping._build_batches():
         codec, packed = regions.shipping._batch_packer.pack(batch.records)
@@ -198,7 +200,7 @@ async def test_scrub_checks_a_bucket_of_large_records_in_several_steps(monkeypat
     (bucket,) = records.forest.all_buckets()
     right = records.forest.digest_of_bucket(bucket)
     records.forest.xor_into_bucket_digest(bucket, 1)
-    await disks.here.replica.durable()
+    await disks.here.replica.wait_until_durable()
     units, durable, run_once = [], records.get_durable, disks.scrub.run_once
     records.get_durable = lambda one: units[-1].append(one) or durable(one)
     disks.scrub.run_once = lambda: units.append([]) or run_once()

@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.coordinator.idempotency import election_verdict
-from kvnode.coordinator.quorum import Verdict
+from kvnode.coordinator.quorum import QuorumState
 from kvnode.rpc.frames import FRAME_BYTES_MAX
 from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.layout import (
     Layout,
-    Phase,
+    RebalancePhase,
     build_initial_layout,
     decode_layout,
     next_phase_layout,
@@ -33,22 +33,27 @@ def changes():
 
 def _written(ring, partition, write):
     """The smallest sets of nodes that acknowledge a write."""
-    required = write + ring.extra_acks(partition)
-    return [frozenset(nodes) for nodes in combinations(ring.voters(partition), required)]
+    required = write + ring.extra_write_acks_during_move(partition)
+    return [
+        frozenset(nodes)
+        for nodes in combinations(ring.replicas_counted_in_quorum(partition), required)
+    ]
 
 
 def _read(ring, partition, read):
-    return [frozenset(nodes) for nodes in combinations(ring.readers(partition), read)]
+    return [
+        frozenset(nodes) for nodes in combinations(ring.replicas_serving_reads(partition), read)
+    ]
 
 
 def test_layout_change_ends_at_the_planned_partition_assignment(changes):
     """Only the remaining members own data, replicas are spread out, and no moves are left."""
     for before, *between, after in changes:
         assert after.is_stable
-        assert after.moves_left() == 0
+        assert after.replica_moves_left() == 0
         begun = (between or [after])[0]
-        rest = Phase.RETIRE if begun.leaving else Phase.STABLE
-        assert begun.phase is (Phase.FILL if begun.moves_left() else rest)
+        rest = RebalancePhase.RETIRE if begun.leaving else RebalancePhase.STABLE
+        assert begun.phase is (RebalancePhase.FILL if begun.replica_moves_left() else rest)
         assert set(after.ids) == (set(before.ids) | set(begun.joining)) - set(begun.leaving)
         assert after.new == assign_owners(after.members, PARTITIONS, before.copies, before.new)
         epochs = [layout.epoch for layout in (before, *between, after)]
@@ -75,7 +80,10 @@ def test_voting_majorities_of_adjacent_phases_overlap(changes):
     for one, other in (pair for through in changes for pair in pairwise(through)):
         ring, following = one.ring(), other.ring()
         for partition in map(PartitionId, range(PARTITIONS)):
-            here, there = ring.voters(partition), following.voters(partition)
+            here, there = (
+                ring.replicas_counted_in_quorum(partition),
+                following.replicas_counted_in_quorum(partition),
+            )
             for mine in combinations(here, len(here) // 2 + 1):
                 for theirs in combinations(there, len(there) // 2 + 1):
                     assert set(mine) & set(theirs), (one.phase, other.phase)
@@ -86,12 +94,15 @@ def test_each_step_moves_at_most_one_replica_per_partition(changes):
     for layout in chain(*changes):
         ring = layout.ring()
         for partition in map(PartitionId, range(PARTITIONS)):
-            readers, voters = ring.readers(partition), ring.voters(partition)
+            readers, voters = (
+                ring.replicas_serving_reads(partition),
+                ring.replicas_counted_in_quorum(partition),
+            )
             assert len(readers) == layout.copies
             assert set(readers) <= set(voters) <= set(ring.primaries(partition))
-            is_moved = partition in ring.moves
+            is_moved = partition in ring.moving_partitions
             assert len(ring.primaries(partition)) == layout.copies + is_moved
-            assert len(voters) == layout.copies + ring.extra_acks(partition)
+            assert len(voters) == layout.copies + ring.extra_write_acks_during_move(partition)
 
 
 def test_available_and_under_replicated_partitions_are_counted_correctly(changes):
@@ -103,7 +114,7 @@ def test_available_and_under_replicated_partitions_are_counted_correctly(changes
         required = random.randint(1, ring.copies + 1)
         served = missing = 0
         for partition in map(PartitionId, range(PARTITIONS)):
-            readers = set(ring.readers(partition))
+            readers = set(ring.replicas_serving_reads(partition))
             served += readers <= up or len(readers & up) >= required
             missing += not up.issuperset(ring.primaries(partition))
         assert (
@@ -184,7 +195,7 @@ def test_rejects_an_inconsistent_layout():
     for wrong, why in wrongs:
         with pytest.raises(ValueError, match=why):
             replace(THREE, **wrong)
-    assert replace(THREE, phase=Phase.FILL, old=(THREE.old[0][:2], *THREE.old[1:]))
+    assert replace(THREE, phase=RebalancePhase.FILL, old=(THREE.old[0][:2], *THREE.old[1:]))
 
 
 @pytest.mark.parametrize("field", ["old", "new", "target"])
@@ -209,7 +220,7 @@ def test_rejects_a_received_layout_that_replaces_two_replicas_in_one_step():
     """W + 1 acknowledgements would then no longer include W old and W new owners."""
     members = tuple(member(f"a{number}", number=number) for number in range(1, 6))
     old, new = (("a1", "a2", "a3"),), (("a1", "a4", "a5"),)
-    layout = Layout("a", 2, Phase.LEVEL, 3, members, old, new, new)
+    layout = Layout("a", 2, RebalancePhase.LEVEL, 3, members, old, new, new)
     with pytest.raises(ValueError, match="partition 0 gains more than one owner"):
         decode_layout(layout.encoded)
 
@@ -222,10 +233,14 @@ def test_node_without_partitions_joins_and_leaves_without_a_data_transfer(
     (joined,) = steps(
         start_layout_change(THREE, add=[member("a4", zone="z1", number=4, weight=0.01)])
     )
-    assert (joined.phase, joined.epoch, joined.ids) == (Phase.STABLE, 2, (*THREE.ids, "a4"))
+    assert (joined.phase, joined.epoch, joined.ids) == (
+        RebalancePhase.STABLE,
+        2,
+        (*THREE.ids, "a4"),
+    )
     leaves, left = steps(start_layout_change(joined, remove=[NodeId("a4")]))
-    assert (leaves.phase, leaves.epoch, leaves.leaving) == (Phase.RETIRE, 3, ("a4",))
-    assert (left.phase, left.epoch, left.ids) == (Phase.STABLE, 4, THREE.ids)
+    assert (leaves.phase, leaves.epoch, leaves.leaving) == (RebalancePhase.RETIRE, 3, ("a4",))
+    assert (left.phase, left.epoch, left.ids) == (RebalancePhase.STABLE, 4, THREE.ids)
 
 
 def test_changing_some_node_weights_leaves_the_others_unchanged():
@@ -249,7 +264,9 @@ def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
         tuple(ids[(partition + 111 * copy) % NODES_MAX] for copy in range(9))
         for partition in range(PARTITIONS_MAX)
     )
-    largest = Layout(name, 1 << 61, Phase.FILL, 9, members, owners, owners, owners, ids[1:], ())
+    largest = Layout(
+        name, 1 << 61, RebalancePhase.FILL, 9, members, owners, owners, owners, ids[1:], ()
+    )
     assert decode_layout(largest.encoded) == largest
     assert len(largest.encoded) < FRAME_BYTES_MAX - 64 * 1024
 
@@ -257,5 +274,5 @@ def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
 def test_tied_vote_between_creates_stays_undecided_while_the_partition_is_rebalancing():
     """A replica that became a voter during the move was not asked when the others voted."""
     bodies = [b"x" * 16, b"y" * 16]
-    assert election_verdict(bodies[0], [*bodies, *bodies], 4) is not Verdict.PENDING
-    assert election_verdict(bodies[0], [*bodies, *bodies], 4, moving=True) is Verdict.PENDING
+    assert election_verdict(bodies[0], [*bodies, *bodies], 4) is not QuorumState.PENDING
+    assert election_verdict(bodies[0], [*bodies, *bodies], 4, moving=True) is QuorumState.PENDING

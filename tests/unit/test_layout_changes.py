@@ -6,17 +6,17 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from kvnode.errors import Malformed, Refused
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.replica.cluster_state import restore_layouts
-from kvnode.services.context import BACKGROUND_TIMEOUT_S
+from kvnode.services.context import BACKGROUND_REQUEST_TIMEOUT_S
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.layout.changes import LayoutChanges
 from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Phase, next_phase_layout, start_layout_change
-from kvnode.topology.settings import WEIGHT_MAX, HttpSettings
-from kvnode.views.layout import CommitRequest, StagedChanges
+from kvnode.topology.layout import RebalancePhase, next_phase_layout, start_layout_change
+from kvnode.topology.settings import NODE_WEIGHT_MAX, HttpSettings
+from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from tests.support.context import context_of
 from tests.support.layouts import steps
 from tests.support.replicas import memory_engine
@@ -54,36 +54,38 @@ class Changes:
                 rings=self.rings,
                 replica=SimpleNamespace(outbox=SimpleNamespace(schedule_full_repair=self._owe)),
                 transport=SimpleNamespace(connected=self.connected.__contains__),
-                is_up=self.up.__contains__,
+                is_node_up=self.up.__contains__,
                 jobs=self.jobs,
                 clock=clock,
                 log=SimpleNamespace(warning=lambda *_, **__: None),
             ),
             self,
-            SimpleNamespace(progress=lambda: (0, 1), pending_handover=list),
+            SimpleNamespace(
+                moved_and_total_partition_counts=lambda: (0, 1), describe_pending_handover=list
+            ),
             SimpleNamespace(fence_all=self._fence, fenced_partitions=self._fenced),
             lambda node: self.met.append(node.id),
         )
 
-        self.first_of = self.changes._initial_layout_of_change
-        self.changes._initial_layout_of_change = self.planned
+        self.first_of = self.changes._layout_for_first_phase
+        self.changes._layout_for_first_phase = self.planned
 
     # The parts of ``LayoutProtocol`` that layout changes use.
 
     @property
-    def own_layout(self):
+    def own_region_layout(self):
         return self.layout
 
     def planned(self, staged):
         if self.impossible:
-            raise Refused(self.impossible)
+            raise AdminRequestRefused(self.impossible)
         self.planned_of = staged
         return self.layout
 
-    def begin(self, layout):
+    def begin_layout_change(self, layout):
         self.begun.append(layout)
 
-    def blocking_members(self):
+    def members_blocking_phase(self):
         return dict.fromkeys(self.waiting, "to settle")
 
     def _fence(self):
@@ -99,15 +101,15 @@ class Changes:
         self.changes.stage(StagedChanges(nodes, **more))
 
     def commit(self, epoch=1):
-        self.changes.commit(CommitRequest(epoch))
+        self.changes.commit(LayoutCommitRequest(epoch))
 
 
 @pytest.mark.parametrize(
     ("node", "refusal", "why"),
     [
-        (newcomer(host="10.0.0.1"), Malformed, "nodes listen on loopback only"),
-        (newcomer("b1"), Refused, "node id b1 is used in another region"),
-        (newcomer(port=1), Refused, "port 1 of a9 is used by"),
+        (newcomer(host="10.0.0.1"), MalformedAdminRequest, "nodes listen on loopback only"),
+        (newcomer("b1"), AdminRequestRefused, "node id b1 is used in another region"),
+        (newcomer(port=1), AdminRequestRefused, "port 1 of a9 is used by"),
     ],
 )
 def test_staging_rejects_a_node_that_cannot_join(node, refusal, why):
@@ -127,7 +129,13 @@ def test_node_can_join_a_cluster_that_was_converted_from_one_host_to_several():
 
 @pytest.mark.parametrize(
     ("weight", "fits"),
-    [(0.0, False), (0.1, True), (-1.0, False), (WEIGHT_MAX, True), (1.01 * WEIGHT_MAX, False)],
+    [
+        (0.0, False),
+        (0.1, True),
+        (-1.0, False),
+        (NODE_WEIGHT_MAX, True),
+        (1.01 * NODE_WEIGHT_MAX, False),
+    ],
 )
 def test_weight_must_be_positive_and_within_the_limit(weight, fits):
     changes = Changes()
@@ -135,32 +143,34 @@ def test_weight_must_be_positive_and_within_the_limit(weight, fits):
         changes.stage(weights={"a2": weight})
         assert changes.changes.staged_changes
     else:
-        with pytest.raises(Malformed, match="must be above 0"):
+        with pytest.raises(MalformedAdminRequest, match="must be above 0"):
             changes.stage(weights={"a2": weight})
 
 
 def test_staged_layout_change_can_be_committed_only_if_all_nodes_are_up():
     changes = Changes()
-    with pytest.raises(Refused, match="nothing is staged"):
+    with pytest.raises(AdminRequestRefused, match="nothing is staged"):
         changes.commit()
-    with pytest.raises(Refused, match="nothing is staged"):
-        changes.changes.plan()
+    with pytest.raises(AdminRequestRefused, match="nothing is staged"):
+        changes.changes.preview_staged_change()
     changes.stage(newcomer())
     assert changes.met == ["a9"]
-    with pytest.raises(Refused, match="epoch 2, but the layout of region a is now at epoch 1"):
+    with pytest.raises(
+        AdminRequestRefused, match="epoch 2, but the layout of region a is now at epoch 1"
+    ):
         changes.commit(2)
-    with pytest.raises(Refused, match="a9 is unreachable at"):
+    with pytest.raises(AdminRequestRefused, match="a9 is unreachable at"):
         changes.commit()
-    with pytest.raises(Refused, match="another layout change is staged on this node"):
-        changes.changes.leave("a2")
+    with pytest.raises(AdminRequestRefused, match="another layout change is staged on this node"):
+        changes.changes.start_node_removal("a2")
     assert changes.begun == []
     changes.connected.add("a9")
     changes.commit()
     assert changes.begun == [changes.layout]
     assert not changes.changes.staged_changes
     changes.stage(newcomer())
-    assert not changes.changes.revert()
-    assert changes.changes.leave("a2").kind == "layout"
+    assert not changes.changes.discard_staged_change()
+    assert changes.changes.start_node_removal("a2").kind == "layout"
 
 
 @pytest.mark.parametrize(
@@ -182,23 +192,23 @@ def test_rebuild_requires_enough_live_replicas(copies, down, can):
         assert (changes.fenced, changes.owed) == (1, 1), "other regions may lack what it wrote"
         assert changes.changes.rebuild_node("a1") is job, "it is under way"
     else:
-        with pytest.raises(Refused, match="too few other replicas are up for 1 of its"):
+        with pytest.raises(AdminRequestRefused, match="too few other replicas are up for 1 of its"):
             changes.changes.rebuild_node("a1")
         assert not changes.fenced
 
 
 async def test_rebuild_job_finishes_when_the_node_is_rebuilt():
     changes = Changes()
-    with pytest.raises(Refused, match="a1 can't rebuild a2; send the request to a2"):
+    with pytest.raises(AdminRequestRefused, match="a1 can't rebuild a2; send the request to a2"):
         changes.changes.rebuild_node("a2")
     job = changes.changes.rebuild_node("a1")
     await changes.changes.run_once()
-    assert (job.state, job.done, job.total) == (JobState.RUNNING, 0, 1)
-    with pytest.raises(Refused, match="a rebuild can't be cancelled"):
+    assert (job.state, job.items_done, job.items_total) == (JobState.RUNNING, 0, 1)
+    with pytest.raises(AdminRequestRefused, match="a rebuild can't be cancelled"):
         changes.jobs.cancel(job)
     changes.fenced = 0
     await changes.changes.run_once()
-    assert (job.state, job.done) == (JobState.DONE, 1)
+    assert (job.state, job.items_done) == (JobState.DONE, 1)
     changes.now_s, ended_s = 99.0, job.ended_s
     await changes.changes.run_once()
     assert job.ended_s == ended_s
@@ -208,12 +218,12 @@ async def test_rebuild_job_finishes_when_the_node_is_rebuilt():
 def test_rebuild_is_rejected_during_a_layout_change_or_if_the_node_owns_no_partitions():
     """Its peers would not know which partitions to send to which node."""
     changes = Changes()
-    stable, changes.layout = changes.layout, replace(changes.layout, phase=Phase.FILL)
-    with pytest.raises(Refused, match="a layout change is in progress"):
+    stable, changes.layout = changes.layout, replace(changes.layout, phase=RebalancePhase.FILL)
+    with pytest.raises(AdminRequestRefused, match="a layout change is in progress"):
         changes.changes.rebuild_node("a1")
     changes.layout, changes.changes._rings = stable, rings_with({"a": [(A2,)], "b": [(B1,)]})
     changes.changes._rings.region_of[A1] = "a"
-    with pytest.raises(Refused, match="a1 owns no partitions"):
+    with pytest.raises(AdminRequestRefused, match="a1 owns no partitions"):
         changes.changes.rebuild_node("a1")
 
 
@@ -233,15 +243,15 @@ def test_leaving_node_coordinates_writes_until_the_change_completes():
         neighbours=list,
         accepts_from=lambda _: True,
     )
-    assert layouts.may_coordinate
-    assert layouts._request_duration_max_s > BACKGROUND_TIMEOUT_S, (
+    assert layouts.may_coordinate_writes
+    assert layouts._request_duration_max_s > BACKGROUND_REQUEST_TIMEOUT_S, (
         "what a node sends on its own ends as well"
     )
-    layout = start_layout_change(layouts.own_layout, remove=(A1, A2))
+    layout = start_layout_change(layouts.own_region_layout, remove=(A1, A2))
     takes_part = []
     while layout is not None and not layout.is_stable:
-        rings.adopt(layout)
-        takes_part.append(layouts.may_coordinate)
+        rings.install_layout(layout)
+        takes_part.append(layouts.may_coordinate_writes)
         layout = next_phase_layout(layout, layout.ids)
     assert takes_part == [True] * 7 + [False], "two steps have four phases each"
 
@@ -251,11 +261,11 @@ async def test_job_tracks_a_layout_change_to_completion():
     first = start_layout_change(changes.layout, remove=(A2,))
     changes.layout = first
     follower = Changes(2)
-    job = changes.changes.leave("a2")
-    assert (changes.begun, job.total) == ([first], first.moves_left())
+    job = changes.changes.start_node_removal("a2")
+    assert (changes.begun, job.items_total) == ([first], first.replica_moves_left())
     assert changes.planned_of == StagedChanges(remove=(A2,))
-    assert job.detail["epoch"] == first.epoch
-    assert job.total == changes.changes.moves_total > 0
+    assert job.extra_progress_fields["epoch"] == first.epoch
+    assert job.items_total == changes.changes.moves_total > 0
     changes.waiting = [A3]
     for layout in steps(first):
         changes.layout = follower.layout = layout
@@ -263,17 +273,17 @@ async def test_job_tracks_a_layout_change_to_completion():
         await follower.changes.run_once()
         if layout.is_stable:
             break
-        assert job.done == job.total - layout.moves_left()
-        assert job.detail["epoch"] == layout.epoch
-        assert job.detail["phase"] == layout.phase.name.lower()
-        assert job.detail["waits_for"] == {A3: "to settle"}
-        assert follower.changes.moves_total == job.total
-        with pytest.raises(Refused, match="a layout change can't be cancelled"):
+        assert job.items_done == job.items_total - layout.replica_moves_left()
+        assert job.extra_progress_fields["epoch"] == layout.epoch
+        assert job.extra_progress_fields["phase"] == layout.phase.name.lower()
+        assert job.extra_progress_fields["waits_for"] == {A3: "to settle"}
+        assert follower.changes.moves_total == job.items_total
+        with pytest.raises(AdminRequestRefused, match="a layout change can't be cancelled"):
             changes.jobs.cancel(job)
         assert job.state is JobState.RUNNING
-    assert (job.state, job.done) == (JobState.DONE, job.total)
+    assert (job.state, job.items_done) == (JobState.DONE, job.items_total)
     assert changes.changes.moves_total == follower.changes.moves_total == 0
-    assert job.detail["epoch"] == changes.layout.epoch
+    assert job.extra_progress_fields["epoch"] == changes.layout.epoch
     changes.now_s, ended_s = 99.0, job.ended_s
     await changes.changes.run_once()
     assert job.ended_s == ended_s
@@ -285,21 +295,24 @@ async def test_layout_change_reports_how_long_it_has_made_no_progress():
     changes.layout, changes.waiting = first, [A1]
     for now_s, progress, still_s in ((10, 0, 0), (20, 0, 10), (30, 1, 0), (45, 1, 15)):
         changes.now_s = float(now_s)
-        changes.changes._transfer.progress = lambda progress=progress: (progress, 2)
+        changes.changes._transfer.moved_and_total_partition_counts = lambda progress=progress: (
+            progress,
+            2,
+        )
         await changes.changes.run_once()
-        assert changes.changes.stalled_s == still_s
-    changes.changes._transfer.pending_handover = lambda: ["1 hints"]
+        assert changes.changes.time_without_progress_s == still_s
+    changes.changes._transfer.describe_pending_handover = lambda: ["1 hints"]
     await changes.changes.run_once()
-    assert changes.changes.stalled_s == 0
+    assert changes.changes.time_without_progress_s == 0
     changes.layout, changes.now_s = replace(first, epoch=9), 60.0
     await changes.changes.run_once()
-    assert changes.changes.stalled_s == 0
+    assert changes.changes.time_without_progress_s == 0
     # Other nodes report their own stalls, unless they are down.
     changes.now_s += 9.0
     changes.up.discard(A3)
     for waiting, still_s in (([], 0), ([A2], 0), ([A1, A2], 9), ([A2, A3], 9)):
         changes.waiting = waiting
-        assert changes.changes.stalled_s == still_s
+        assert changes.changes.time_without_progress_s == still_s
 
 
 async def test_startup_loads_the_stored_layout_unless_a_newer_one_is_in_memory():
@@ -310,12 +323,12 @@ async def test_startup_loads_the_stored_layout_unless_a_newer_one_is_in_memory()
     begun = start_layout_change(changes.layout, remove=(A1,))
     engine.put(layout_key(begun.region), begun.encoded)
     durable = loop.create_future()
-    engine.barrier(lambda: durable.set_result(None))
+    engine.call_when_durable(lambda: durable.set_result(None))
     await durable
     restore_layouts(engine, changes.rings)
     assert changes.rings.layouts["a"] == begun
     later = next_phase_layout(begun, begun.ids)
-    changes.rings.adopt(later)
+    changes.rings.install_layout(later)
     restore_layouts(engine, changes.rings)
     assert changes.rings.layouts["a"] == later
 
@@ -328,14 +341,14 @@ def test_staged_changes_are_combined_into_one_plan():
     assert staged == StagedChanges(add=(newcomer(),), remove=(A2,), weights={A3: 2.0})
     assert changes.planned_of == staged
     changes.planned_of = None
-    changes.changes.plan()
+    changes.changes.preview_staged_change()
     assert changes.planned_of == staged
     weights = {one.id: one.weight for one in changes.first_of(staged).members}
     assert weights == {"a1": 1, "a2": 1, "a3": 2, "a4": 1, "a9": 1}
-    with pytest.raises(Refused, match="a9 is not a member"):
+    with pytest.raises(AdminRequestRefused, match="a9 is not a member"):
         changes.first_of(StagedChanges(remove=(NodeId("a9"),)))
     changes.impossible = "too few nodes would be left"
-    with pytest.raises(Refused, match="too few"):
+    with pytest.raises(AdminRequestRefused, match="too few"):
         changes.stage(remove=["a3"])
     assert changes.changes.staged_changes == staged
 

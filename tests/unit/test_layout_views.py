@@ -17,19 +17,19 @@ from kvnode.config.template import render_cluster_file, replace_node_tables
 from kvnode.errors import ConfigError
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import (
-    Phase,
+    RebalancePhase,
     build_initial_layout,
     next_phase_layout,
     start_layout_change,
 )
 from kvnode.topology.rings import build_initial_rings
-from kvnode.views.cluster import region_pairs
+from kvnode.views.cluster import region_replication_states
 from kvnode.views.layout import (
     LayoutView,
     StagedChanges,
     count_moved_replicas,
     describe_phase,
-    plan_change,
+    plan_layout_change,
     to_region_layout,
     uneven_load_note,
 )
@@ -54,7 +54,7 @@ def test_new_node_gets_free_ports_when_its_regions_port_range_is_full():
 def test_plan_predicts_the_result_of_the_change(layouts):
     """Partitions gained equal partitions lost, and the predicted number of steps is exact."""
     before, first, *_, last = [*layouts, layouts[-1]]
-    plan = plan_change(before, first)
+    plan = plan_layout_change(before, first)
 
     assert sum(node.partitions_gained for node in plan.nodes) == plan.replica_move_count
     assert sum(node.partitions_lost for node in plan.nodes) == plan.replica_move_count
@@ -66,7 +66,7 @@ def test_plan_predicts_the_result_of_the_change(layouts):
             node.partitions_now + node.partitions_gained - node.partitions_lost
             == node.partitions_after
         )
-    fills = [layout for layout in layouts if layout.phase is Phase.FILL]
+    fills = [layout for layout in layouts if layout.phase is RebalancePhase.FILL]
     assert plan.step_count == len(
         [one for one in fills if any(map(one.partitions_gained_by, one.ids))]
     )
@@ -78,7 +78,7 @@ def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
 
     def plan(**zones):
         add = [member(name, zone=zone, number=9) for name, zone in zones.items()]
-        return plan_change(before, start_layout_change(before, add=add, remove=[]))
+        return plan_layout_change(before, start_layout_change(before, add=add, remove=[]))
 
     told = uneven_load_note(plan(a4="z1"))
     assert told.startswith("a4 relieves only a1, in the same zone: there are as many zones as")
@@ -91,7 +91,7 @@ def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
 @pytest.mark.parametrize("layouts", some_changes(10), ids=len)
 def test_progress_is_monotonic_and_reaches_the_total(layouts):
     """Operators do not trust a progress bar that moves backwards."""
-    total = plan_change(layouts[0], layouts[1]).replica_move_count
+    total = plan_layout_change(layouts[0], layouts[1]).replica_move_count
     told = [count_moved_replicas([_view(layout, total, NodeId("a1"))]) for layout in layouts[1:]]
 
     assert told == sorted(told)
@@ -109,9 +109,9 @@ def test_progress_counts_replicas_already_copied_in_the_current_step():
     first = start_layout_change(
         build_initial_layout("a", members, 8, 3), add=[member("a4", zone="z1", number=4)]
     )
-    while not (first.phase is Phase.FILL and first.joining):
+    while not (first.phase is RebalancePhase.FILL and first.joining):
         first = next_phase_layout(first, first.ids)
-    total = first.moves_left()
+    total = first.replica_moves_left()
     half, all_of_it = _view(first, total, NodeId("a1")), _view(first, total, NodeId("a4"))
     all_of_it.done = all_of_it.total = len(first.partitions_gained_by(NodeId("a4")))
     half.wait_reason_by_node = {"a2": "to settle", "a3": "to settle"}
@@ -229,7 +229,7 @@ def pairs(nodes, said):
     for region, node in [(region, node) for region, its in nodes.items() for node in its]:
         status = Fake(regions=said[node], gone_regions=[]) if node in said else None
         views.append(Fake(node=Fake(id=node, region=region), status=status))
-    return region_pairs(views)
+    return region_replication_states(views)
 
 
 seen = st.builds(
@@ -238,7 +238,7 @@ seen = st.builds(
     lag_s=st.none() | st.integers(0, 9),
     slowest_node=st.sampled_from(["b1", "b2"]),
     queued_writes=st.integers(0, 9),
-    pending_repairs=st.integers(0, 9),
+    partitions_awaiting_repair=st.integers(0, 9),
     watermark_ms=st.none() | st.integers(1, 9),
     cut_off_since_ms=st.none() | st.integers(1, 9),
     outbox_fullness=st.floats(0, 2),

@@ -7,7 +7,12 @@ from msgspec.structs import replace
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import Family, Lifetime, encode, lifetime_of
 from kvnode.record import Create, Record, Tombstone, merge
-from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState, decode_purge_state
+from kvnode.replica.lifecycle import (
+    ExpiryAndPurgePolicy,
+    IncomingRecordDecision,
+    PurgeState,
+    decode_purge_state,
+)
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.handcranked import HandCrankedLoop
 
@@ -24,8 +29,8 @@ CLOCK.now_s = NOW_S
 
 
 def _lifecycle():
-    lifecycle = Lifecycle(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=1)
-    lifecycle.set_purge_state(0, PurgeState(promised_up_to=PROMISED))
+    lifecycle = ExpiryAndPurgePolicy(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=1)
+    lifecycle.set_purge_state(0, PurgeState(purge_agreed_up_to_bucket=PROMISED))
     return lifecycle
 
 
@@ -71,22 +76,27 @@ def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
 ):
     """Rules 5 to 7, checked by the resulting value of each field."""
     assert decode_purge_state(state.encode()) == state
-    promised = state.promise(bucket)
+    promised = state.with_purge_agreed_up_to(bucket)
     assert promised == PurgeState(
-        state.purged_up_to, max(state.promised_up_to, bucket), state.newest_deleted_ms, state.fenced
-    )
-    agreed = PurgeState(
-        max(state.purged_up_to, bucket),
-        max(state.promised_up_to, bucket),
-        max(state.newest_deleted_ms, newest_deleted_ms),
+        state.purged_up_to_bucket,
+        max(state.purge_agreed_up_to_bucket, bucket),
+        state.newest_purged_deletion_ms,
         state.fenced,
     )
-    assert state.advance(bucket, newest_deleted_ms) == agreed
+    agreed = PurgeState(
+        max(state.purged_up_to_bucket, bucket),
+        max(state.purge_agreed_up_to_bucket, bucket),
+        max(state.newest_purged_deletion_ms, newest_deleted_ms),
+        state.fenced,
+    )
+    assert state.with_purged_up_to(bucket, newest_deleted_ms) == agreed
     met = state.merge_peer_purge(bucket, newest_deleted_ms)
-    if bucket <= state.purged_up_to:
+    if bucket <= state.purged_up_to_bucket:
         assert met is state
     else:
-        assert met == replace(agreed, fenced=state.fenced or bucket > state.promised_up_to)
+        assert met == replace(
+            agreed, fenced=state.fenced or bucket > state.purge_agreed_up_to_bucket
+        )
 
 
 @given(
@@ -103,20 +113,26 @@ def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
 
     It may have been purged if it predates the last purged delete plus the skew.
     """
-    lifecycle = Lifecycle(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=3)
+    lifecycle = ExpiryAndPurgePolicy(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=3)
     for partition, state in enumerate(purges):
         lifecycle.set_purge_state(partition, state)
     state = purges[0]
-    created_at_ms = max(0, state.newest_deleted_ms + SKEW_MS + after_ms)
+    created_at_ms = max(0, state.newest_purged_deletion_ms + SKEW_MS + after_ms)
     lifetime = Lifetime(family, expires_or_purge_at_ms, created_at_ms, 0)
     if family is Family.DELETED:
-        over = expires_or_purge_at_ms // BUCKET_MS < state.purged_up_to
+        over = expires_or_purge_at_ms // BUCKET_MS < state.purged_up_to_bucket
     else:
         # Every node's clock shows at least this time.
         over = family is Family.EXPIRING and expires_or_purge_at_ms < NOW_S * 1000 - SKEW_MS
     late = family is not Family.DELETED and after_ms <= 0 and not vouched
-    expected = Admission.OBSOLETE if over else Admission.MAYBE_PURGED if late else Admission.STORE
-    assert lifecycle.admit(0, lifetime, vouched=vouched) is expected
+    expected = (
+        IncomingRecordDecision.OBSOLETE
+        if over
+        else IncomingRecordDecision.MAYBE_PURGED
+        if late
+        else IncomingRecordDecision.STORE
+    )
+    assert lifecycle.classify_incoming_record(0, lifetime, vouched=vouched) is expected
     assert lifecycle.cannot_have_been_purged(0, created_at_ms) == (after_ms > 0)
     assert lifecycle.cannot_have_been_purged(2, 0), "nothing was purged there"
     assert lifecycle.purged_partitions() == [*enumerate(purges)]
@@ -129,4 +145,4 @@ def test_no_record_is_suspected_to_be_a_stale_copy_before_the_first_tombstone_pu
 
 def test_time_bucket_for_tombstone_purges_is_at_least_one_millisecond_long():
     settings = LifecycleSettings(purge_bucket_s=1e-6)
-    assert Lifecycle(ClockGuard(CLOCK, settings), settings, partitions=1).bucket_ms == 1
+    assert ExpiryAndPurgePolicy(ClockGuard(CLOCK, settings), settings, partitions=1).bucket_ms == 1

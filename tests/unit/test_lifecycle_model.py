@@ -21,16 +21,22 @@ from hypothesis.stateful import (
 
 import kvnode.replica.replica
 from kvnode.codec import Family, decode, encode, lifetime_of
-from kvnode.errors import Fenced, StaleCopy
-from kvnode.record import NEVER_MS, Create, Record, Status, Tombstone, merge
-from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of, tail_of
-from kvnode.replica.lifecycle import Lifecycle, PurgeState
+from kvnode.errors import ReplicaFenced, StaleCopy
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, merge
+from kvnode.replica.hashtree import (
+    HashForest,
+    LeafRange,
+    MerkleLeafStore,
+    digest_of,
+    leaf_number_of,
+)
+from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.removal.purge import PurgeVoter
 from kvnode.services.repair.exchange import RecordDifferences
 from kvnode.services.repair.tree_reader import TreeReader
-from kvnode.storage.keys import RECORD_PREFIX, Bucket, document_id_of
+from kvnode.storage.keys import RECORD_PREFIX, TimeBucket, document_id_of
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.handcranked import HandCrankedLoop
@@ -65,7 +71,7 @@ class Clock:
     def monotonic_s(self):
         return self._loop.now_s
 
-    elapsed_s = monotonic_s
+    monotonic_with_suspend_s = monotonic_s
 
 
 class Owner:
@@ -83,7 +89,7 @@ class Owner:
 
     @property
     def records(self):
-        latest = ((one, self.replica.records.get_latest(one)) for one in IDS)
+        latest = ((one, self.replica.records.get_including_uncommitted(one)) for one in IDS)
         return {one: encoded for one, encoded in latest if encoded is not None}
 
     @property
@@ -92,7 +98,9 @@ class Owner:
 
     def learn_purge_of(self, other):
         state = other.replica.lifecycle.purge_state(0)
-        self.replica.merge_peer_purge_mark(0, state.purged_up_to, state.newest_deleted_ms)
+        self.replica.merge_peer_purge_progress(
+            0, state.purged_up_to_bucket, state.newest_purged_deletion_ms
+        )
 
     def quarantined(self):
         return [one.document_id for one in self.replica.quarantine.copies(b"", len(IDS))]
@@ -136,7 +144,7 @@ class Lives(RuleBasedStateMachine):
             return
         self.created[document_id] = None
         now_ms = self.owners[via].clock.wall_ms()
-        expires_at_ms = now_ms + lives_s * 1000 if lives_s else NEVER_MS
+        expires_at_ms = now_ms + lives_s * 1000 if lives_s else NEVER_EXPIRES_MS
         create = Create(b"text", now_ms, expires_at_ms, document_id * 2)
         self._send(document_id, Record(create=create), to)
 
@@ -171,7 +179,7 @@ class Lives(RuleBasedStateMachine):
 
     def _arrive(self, document_id, record, to):
         for one in to:
-            with contextlib.suppress(StaleCopy, Fenced):
+            with contextlib.suppress(StaleCopy, ReplicaFenced):
                 self.owners[one].replica.merge_verified(document_id, encode(document_id, record))
 
     @rule(one=owners, other=owners)
@@ -231,7 +239,7 @@ class Lives(RuleBasedStateMachine):
             return
         for one in asked:
             self.heard_s[one] = self.loop.now_s
-            if one != proposer and self.owners[one].voter.promise(proposal) is not None:
+            if one != proposer and self.owners[one].voter.vote_on_proposal(proposal) is not None:
                 return
         self.loop.run_all()
         going = [
@@ -299,12 +307,14 @@ class Lives(RuleBasedStateMachine):
         replica = self.owners[owner].replica
         expiring, deleted = (
             replica.lifecycle.first_retained_ttl_bucket(),
-            replica.lifecycle.purge_state(0).purged_up_to,
+            replica.lifecycle.purge_state(0).purged_up_to_bucket,
         )
         for family, first in ((Family.EXPIRING, expiring), (Family.DELETED, deleted)):
             for number in replica.records.forest.bucket_numbers_before(family, 0, first):
-                bucket = Bucket(family, 0, number)
-                for document_id, _ in replica.records.entries_in_bucket(bucket, b"", len(IDS)):
+                bucket = TimeBucket(family, 0, number)
+                for document_id, _ in replica.records.expiry_entries_in_bucket(
+                    bucket, b"", len(IDS)
+                ):
                     replica.remove_obsolete(document_id, bucket, expiring=expiring, deleted=deleted)
 
     # Invariants ---------------------------------------------------------------------------
@@ -390,20 +400,22 @@ def _exchange(here, there):
         return
     ours, theirs = TreeReader(here), TreeReader(there)
     first_expiring = here.lifecycle.first_unexpired_ttl_bucket()
-    leaves = [Span(tail_of(document_id), 1) for document_id in IDS]
+    leaves = [LeafRange(leaf_number_of(document_id), 1) for document_id in IDS]
     buckets = ours.bucket_digests(0, first_expiring) | theirs.bucket_digests(0, first_expiring)
     found = RecordDifferences()
     for place in [*leaves, *buckets]:
-        here_page, there_page = (side.list_page(place, b"", None)[0] for side in (ours, theirs))
+        here_page, there_page = (
+            side.read_record_page(place, b"", None)[0] for side in (ours, theirs)
+        )
         digests = {one: digest_of(one, encoded) for one, encoded in there_page.items()}
         found.add(here_page, digests, push=push, pull=pull)
-    for document_id, encoded in found.push.items():
+    for document_id, encoded in found.records_to_push.items():
         held = there.merge_verified(document_id, encoded, vouched=True)
         if held is not None and pull:
             here.merge_verified(document_id, held, vouched=True)
     for document_id in found.to_quarantine:
         here.quarantine_if_maybe_purged(document_id)
-    for document_id in found.pull:
+    for document_id in found.ids_to_pull:
         result, known = there.fetch(document_id, None)
         if result is FetchResult.FOUND and known is not None:
             here.merge_verified(document_id, known, vouched=True)
@@ -418,7 +430,7 @@ def _unexpired(records, now_ms):
 
 
 def _expires(record):
-    return record.create is not None and record.create.expires_at_ms != NEVER_MS
+    return record.create is not None and record.create.expires_at_ms != NEVER_EXPIRES_MS
 
 
 Lives.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
@@ -430,18 +442,26 @@ def _last_of(a, b):
 
 
 def _forgetful(self, bucket, newest_deleted_ms):
-    return self.advance(bucket, newest_deleted_ms) if bucket > self.purged_up_to else self
+    return (
+        self.with_purged_up_to(bucket, newest_deleted_ms)
+        if bucket > self.purged_up_to_bucket
+        else self
+    )
 
 
 def _undone(self, bucket, newest_deleted_ms):
-    fenced = self.fenced or bucket > self.promised_up_to
-    return PurgeState(bucket, self.promised_up_to, newest_deleted_ms, fenced)
+    fenced = self.fenced or bucket > self.purge_agreed_up_to_bucket
+    return PurgeState(bucket, self.purge_agreed_up_to_bucket, newest_deleted_ms, fenced)
 
 
-_ADD, _ADMIT, _ADVANCE = RecordDifferences.add, Lifecycle.admit, PurgeState.advance
+_ADD, _ADMIT, _ADVANCE = (
+    RecordDifferences.add,
+    ExpiryAndPurgePolicy.classify_incoming_record,
+    PurgeState.with_purged_up_to,
+)
 #: Safeguards to disable in the production code. The model must fail without each of them.
 ABLATIONS = {
-    "leaves not logged": {(LeafLog, "put"): lambda *_: None},
+    "leaves not logged": {(MerkleLeafStore, "put"): lambda *_: None},
     "who was away for too long is believed": {(PurgeState, "merge_peer_purge"): _forgetful},
     "untrusted owners push": {
         (RecordDifferences, "add"): lambda *pages, push, pull: _ADD(*pages, push=True, pull=pull)
@@ -449,16 +469,20 @@ ABLATIONS = {
     "what only an untrusted owner has stays": {
         (Replica, "quarantine_if_maybe_purged"): lambda *_: False
     },
-    "stale copies merged": {(Lifecycle, "admit"): lambda *one, vouched: _ADMIT(*one, vouched=True)},
+    "stale copies merged": {
+        (ExpiryAndPurgePolicy, "classify_incoming_record"): lambda *one, vouched: _ADMIT(
+            *one, vouched=True
+        )
+    },
     "promised whatever is held": {(PurgeVoter, "_tombstones_digest"): lambda *_: 0},
     "purged without promises": {
         (PurgeVoter, "replica_veto_reason"): lambda *_: None,
-        (PurgeVoter, "promise"): lambda *_: None,
+        (PurgeVoter, "vote_on_proposal"): lambda *_: None,
     },
-    "promises forgotten": {(PurgeState, "promise"): lambda self, _: self},
+    "promises forgotten": {(PurgeState, "with_purge_agreed_up_to"): lambda self, _: self},
     "purges undone": {(PurgeState, "merge_peer_purge"): _undone},
     "newest deletion not told": {
-        (PurgeState, "advance"): lambda self, bucket, _: _ADVANCE(self, bucket, 0)
+        (PurgeState, "with_purged_up_to"): lambda self, bucket, _: _ADVANCE(self, bucket, 0)
     },
     "a create beats a tombstone": {(kvnode.replica.replica, "merge"): _last_of},
 }

@@ -17,7 +17,7 @@ from kvnode.rpc.liveness import (
     SUSPECT_TIMEOUT_S,
 )
 from kvnode.rpc.operations import Op
-from kvnode.rpc.timers import COALESCING_INTERVAL_S, DeadlineSweep, TimerCoalescer
+from kvnode.rpc.timers import COALESCING_INTERVAL_S, DeadlineTracker, TimerCoalescer
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.peers import handshake_of
 
@@ -38,7 +38,7 @@ class Entry:
 
 def new_sweep(*more):
     loop = HandCrankedLoop()
-    return loop, DeadlineSweep(loop.as_loop, loop, TICK_S, *more)
+    return loop, DeadlineTracker(loop.as_loop, loop, TICK_S, *more)
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 5), st.booleans()), max_size=12))
@@ -82,8 +82,8 @@ def test_all_deadlines_share_one_timer_that_stops_when_idle():
 
 def test_pending_requests_are_scanned_once_per_timeout_period_if_no_response_is_late(monkeypatch):
     """Nearly all responses are on time, and each scan visits every pending request."""
-    looks, sweeps = [], DeadlineSweep._sweep
-    monkeypatch.setattr(DeadlineSweep, "_sweep", lambda one: (looks.append(1), sweeps(one)))
+    looks, sweeps = [], DeadlineTracker._sweep
+    monkeypatch.setattr(DeadlineTracker, "_sweep", lambda one: (looks.append(1), sweeps(one)))
     loop, sweep = new_sweep()
     for number in range(1, 1001):
         sweep.pop(sweep.add(Entry(loop, loop.now_s + 10.0)))
@@ -121,7 +121,7 @@ def test_draining_returns_pending_deadlines_in_order_without_firing_them():
     entries = [Entry(loop, deadline_s) for deadline_s in (3.0, 1.0, 2.0)]
     for entry in entries:
         sweep.add(entry)
-    assert sweep.drain() == entries
+    assert sweep.pop_all() == entries
     loop.run_until(10.0)
     assert [entry.expired_s for entry in entries] == [[], [], []]
     assert len(sweep) == 0
@@ -131,12 +131,12 @@ def test_draining_returns_pending_deadlines_in_order_without_firing_them():
 def test_timer_coalescing_shifts_timers_only_slightly(phase_s, one_s, now_s, pause_s):
     """A heartbeat is never late. A service may run early or late, but never without a pause."""
     coalescing = TimerCoalescer(phase_s)
-    assert now_s - COALESCING_INTERVAL_S <= coalescing.round_down(now_s) <= now_s
+    assert now_s - COALESCING_INTERVAL_S <= coalescing.round_down_to_tick(now_s) <= now_s
     moved_s = coalescing.align_delay_s(now_s, pause_s)
     assert abs(moved_s - pause_s) <= COALESCING_INTERVAL_S / 2 + 1e-6
     assert moved_s >= pause_s * 0.6
     if pause_s >= 2 * COALESCING_INTERVAL_S:
-        steps = (coalescing.round_down(one_s) - now_s - moved_s) / COALESCING_INTERVAL_S
+        steps = (coalescing.round_down_to_tick(one_s) - now_s - moved_s) / COALESCING_INTERVAL_S
         assert steps == pytest.approx(round(steps), abs=1e-3)
 
 
@@ -268,12 +268,12 @@ def test_monitored_connection_sends_one_frame_per_second_each_way(watching):
     """This holds if both sides monitor too, because one side's probe is the other's heartbeat."""
     loop, *ends = link()
     for end, watches in zip(ends, watching, strict=True):
-        end.connection.watch(watches)
+        end.connection.set_liveness_monitoring(watches)
     loop.run_until(101.0)
     assert all(75 <= end.sent <= 115 for end in ends)
     assert not any(end.silent_at_s or end.closed_for for end in ends)
     for end in ends:
-        end.connection.watch(False)
+        end.connection.set_liveness_monitoring(False)
         end.sent = 0
     loop.run_until(200.0)
     assert sum(end.sent for end in ends) <= 2
@@ -283,7 +283,7 @@ def test_monitored_connection_sends_one_frame_per_second_each_way(watching):
 def test_hung_peer_is_suspected_and_then_disconnected(hangs_s):
     """It must be fast enough for all nodes to detect a cut-off region within five seconds."""
     loop, one, other = link()
-    one.connection.watch(True)
+    one.connection.set_liveness_monitoring(True)
     loop.run_until(hangs_s)
     other.hangs = True
     loop.run_until(10.0)
@@ -300,7 +300,7 @@ def test_hung_peer_is_suspected_and_then_disconnected(hangs_s):
 def test_pending_request_does_not_delay_reporting_a_hung_peer():
     """Regression: the link was already suspect, so the hang was never reported to other nodes."""
     loop, one, other = link()
-    one.connection.watch(True)
+    one.connection.set_liveness_monitoring(True)
     loop.run_until(10.0)
     other.hangs = True
     for tenths in range(30):
@@ -316,12 +316,12 @@ def test_probe_closes_a_dead_connection_but_not_a_live_one():
     """A single response to the probe is enough to keep the connection open."""
     loop, one, other = link()
     for _ in range(3):
-        one.connection.suspect()
+        one.connection.probe_and_close_if_silent()
         loop.run_until(loop.now_s + 10.0)
     assert (one.sent, other.sent, one.closed_for) == (3, 3, "")
     one.is_cut = True
-    one.connection.suspect()
-    one.connection.suspect()
+    one.connection.probe_and_close_if_silent()
+    one.connection.probe_and_close_if_silent()
     loop.run_until(40.0 + SUSPECT_TIMEOUT_S)
     assert (one.sent, one.closed_for) == (4, f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
 
@@ -329,10 +329,10 @@ def test_probe_closes_a_dead_connection_but_not_a_live_one():
 def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
     """A successful probe must not suspend monitoring."""
     loop, one, other = link()
-    one.connection.watch(True)
+    one.connection.set_liveness_monitoring(True)
     for number in range(20):
         loop.run_until(10.0 * number + 0.1 * number)
-        one.connection.suspect()
+        one.connection.probe_and_close_if_silent()
         loop.run_until(loop.now_s + 0.01)
     other.hangs = True
     hangs_s = loop.now_s
@@ -343,10 +343,10 @@ def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
 def test_peer_can_be_probed_again_right_after_a_successful_probe():
     """Another node may suspect the peer just after it has responded, and will report that once."""
     loop, one, other = link()
-    one.connection.suspect()
+    one.connection.probe_and_close_if_silent()
     loop.run_until(1.5)
     other.hangs = True
-    one.connection.suspect()
+    one.connection.probe_and_close_if_silent()
     loop.run_until(10.0)
     assert one.closed_at_s == pytest.approx(1.5 + SUSPECT_TIMEOUT_S, abs=0.2)
 
@@ -379,11 +379,11 @@ def test_slow_response_does_not_close_a_live_connection():
 def test_local_process_pause_does_not_cause_peers_to_be_suspected(paused_s, *, is_doubt):
     """After a pause its timers fire late, before it has read the response to its last probe."""
     loop, one, _ = link()
-    one.connection.watch(True)
+    one.connection.set_liveness_monitoring(True)
     loop.run_until(5.5)
     sent = one.sent
     if is_doubt:
-        one.connection.suspect()
+        one.connection.probe_and_close_if_silent()
     while one.sent == sent:
         loop.run_one()
     one.hangs = True
@@ -428,8 +428,8 @@ def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, oth
         arrive(sent)
 
     other.arrive = read
-    one.connection.watch(True)
-    one.connection.suspect()
+    one.connection.set_liveness_monitoring(True)
+    one.connection.probe_and_close_if_silent()
     loop.run_until(21.0)
     assert 19 <= len(seen) <= 21
     assert not any(seen)
@@ -444,4 +444,8 @@ def test_heartbeats_are_skipped_only_if_both_sides_support_probes():
     for speaks in product(kinds, repeat=2):
         _, one, other = link(*speaks)
         expected = all("quiet" in features for features in speaks)
-        assert one.connection.uses_probes == other.connection.uses_probes == expected
+        assert (
+            one.connection.uses_on_demand_liveness_probes
+            == other.connection.uses_on_demand_liveness_probes
+            == expected
+        )

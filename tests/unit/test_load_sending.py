@@ -17,25 +17,25 @@ from hypothesis import strategies as st
 
 import docservice.client as stele
 from cluster.backup import restoring
-from cluster.backup.manifest import MANIFEST_VERSION_MAX, Layer, Manifest
+from cluster.backup.manifest import MANIFEST_VERSION_MAX, BackupLayer, Manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import (
     RestoreError,
     RestoreItem,
     Restorer,
     batch_by_replicas,
-    restore_phases,
+    documents_then_tombstones,
 )
 from cluster.backup.storage import BackupError
 from cluster.commands.restore import check_backup_intact, open_backup_source
 from cluster.errors import UsageError
 from cluster.loading import sending
-from cluster.loading.documents import Document, Position, Rejections
+from cluster.loading.documents import Document, FilePosition, RejectedInputs
 from cluster.loading.sending import Loader
 from cluster.zstd import zstd
 from docservice.client.errors import Deleted, NotFound, refusal
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
-from kvnode.views.backup import LINES_PER_BATCH_MAX, Line, RestoreResult
+from kvnode.views.backup import RECORDS_PER_RESTORE_BATCH_MAX, BackupLine, RestoreResult
 from tests.support.backups import write_backup
 
 MADE = datetime(2026, 1, 1, tzinfo=UTC)
@@ -85,13 +85,13 @@ class Cluster:
 
 def documents(ttl_seconds=None):
     return [
-        Document(Position("file", n + 1), f"text {n}", str(n), (ttl_seconds or {}).get(n))
+        Document(FilePosition("file", n + 1), f"text {n}", str(n), (ttl_seconds or {}).get(n))
         for n in range(COUNT)
     ]
 
 
 def load(cluster, found=None, patience_s=0.0):
-    loaded, advanced = Loader(stele.How("quorum"), retry_for_s=patience_s), []
+    loaded, advanced = Loader(stele.How("quorum"), retry_timeout_s=patience_s), []
     asyncio.run(loaded.store([cluster], found or documents(), advanced.append))
     assert sum(advanced) == COUNT
     return loaded
@@ -106,7 +106,7 @@ def test_verification_failure_reports_the_input_line(monkeypatch):
         300: f"{id_of(299)} read back: not found",
         COUNT: f"{id_of(COUNT - 1)} read back: deleted in the meantime",
     }
-    monkeypatch.setattr(Rejections, "LISTED_MAX", 2)
+    monkeypatch.setattr(RejectedInputs, "LISTED_MAX", 2)
     loaded = load(cluster)
     assert (loaded.read_back_failures.count, len(loaded.read_back_failures.examples)) == (3, 2)
 
@@ -150,12 +150,14 @@ OWNERS = [("a1", "a2"), ("a2", "a3"), ("a3", "a1"), ("a1", "a3")]
 @pytest.fixture(autouse=True)
 def _without_pauses(monkeypatch):
     monkeypatch.setattr(restoring, "_RETRY_DELAY_S", 0.0)
-    monkeypatch.setattr(restoring, "_AVOID_FAILED_NODE_S", 0.0)
+    monkeypatch.setattr(restoring, "_FAILED_NODE_COOLDOWN_S", 0.0)
 
 
 def lines_of(count, seed=0, **fields):
     chance = Random(seed)
-    return [Line(format_document_id(chance.randbytes(16)), "x", 1, **fields) for _ in range(count)]
+    return [
+        BackupLine(format_document_id(chance.randbytes(16)), "x", 1, **fields) for _ in range(count)
+    ]
 
 
 def owners_of(line):
@@ -169,7 +171,7 @@ class Nodes:
 
     async def send(self, node, batch):
         assert all(node in owners_of(line) for line in batch.lines)
-        assert 0 < len(batch.lines) <= LINES_PER_BATCH_MAX
+        assert 0 < len(batch.lines) <= RECORDS_PER_RESTORE_BATCH_MAX
         if self.refusals and (refusal := self.refusals.pop()):
             return refusal
         self.taken.update((line.id, batch.complete_to_ms) for line in batch.lines)
@@ -187,8 +189,10 @@ def test_restore_delivers_each_document_once_despite_rejections(count, refusals)
     sending = Restorer(OWNERS, nodes.send, advanced.append, retry_for_s=60.0)
     found = [RestoreItem(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
     asyncio.run(sending.run(found))
-    assert nodes.taken == Counter((one.line.id, one.complete_to_ms) for one in found)
-    assert sending.total == RestoreResult(restored=count)
+    assert nodes.taken == Counter(
+        (one.backup_record.id, one.deletes_backed_up_until_ms) for one in found
+    )
+    assert sending.combined_result == RestoreResult(restored=count)
     assert sum(advanced) == count
 
 
@@ -208,27 +212,29 @@ def test_restore_sends_live_documents_before_tombstones():
     """A layer that missed a node proves no completeness, and none does for a doubtful partition."""
     alive, deleted = lines_of(40), lines_of(5, seed=1, deleted_at_ms=2)
     layers = [
-        Layer(complete_to_ms=10, finished_ms=11, doubtful=[3]),
-        Layer(complete_to_ms=20, finished_ms=21, unread={"a2": "down"}),
-        Layer(complete_to_ms=30, finished_ms=31, kind="deletions"),
+        BackupLayer(complete_to_ms=10, finished_ms=11, doubtful=[3]),
+        BackupLayer(complete_to_ms=20, finished_ms=21, unread={"a2": "down"}),
+        BackupLayer(complete_to_ms=30, finished_ms=31, kind="deletions"),
     ]
     manifest = Manifest(MANIFEST_VERSION_MAX, "5e" * 16, 4, 1, "", layers=layers)
-    backup = SimpleNamespace(manifest=manifest, newest_lines=lambda: iter([*deleted, *alive]))
-    first, then = restore_phases(backup)
+    backup = SimpleNamespace(manifest=manifest, newest_records=lambda: iter([*deleted, *alive]))
+    first, then = documents_then_tombstones(backup)
     first, then = list(first), list(then)
-    assert [one.line for one in first] == alive
-    assert [one.line for one in then] == deleted
+    assert [one.backup_record for one in first] == alive
+    assert [one.backup_record for one in then] == deleted
     assert {
-        one.complete_to_ms for one in first if partition_of(parse_document_id(one.line.id), 4) == 3
+        one.deletes_backed_up_until_ms
+        for one in first
+        if partition_of(parse_document_id(one.backup_record.id), 4) == 3
     } == {0}
-    assert {one.complete_to_ms for one in first} == {0, 10}
+    assert {one.deletes_backed_up_until_ms for one in first} == {0, 10}
 
 
 def test_restore_batch_never_exceeds_the_request_size_limit():
     """Even with every character escaped, a batch is smaller than 1 MiB."""
     import msgspec
 
-    line = Line(format_document_id(bytes(16)), "\x01" * 2048, 1)
+    line = BackupLine(format_document_id(bytes(16)), "\x01" * 2048, 1)
     made = [batch for _, batch in batch_by_replicas([RestoreItem(line, 0)] * 500, [["a1"]])]
     assert sum(len(batch.lines) for batch in made) == 500
     assert max(len(msgspec.json.encode(batch)) for batch in made) < 1024 * 1024
@@ -247,7 +253,7 @@ def test_nothing_is_restored_from_a_corrupt_backup(tmp_path):
 def test_backup_can_be_opened_from_a_directory(tmp_path):
     lines = lines_of(3)
     with open_backup_source(write_backup(tmp_path / "backup", lines)) as backup:
-        assert {line.id for line in backup.newest_lines()} == {line.id for line in lines}
+        assert {line.id for line in backup.newest_records()} == {line.id for line in lines}
     with pytest.raises(BackupError, match=r"no manifest\.json"), open_backup_source(tmp_path):
         pass
 
@@ -266,7 +272,7 @@ def test_backup_can_be_opened_from_a_tar_file(tmp_path, monkeypatch, name, compr
         members.add(directory, name)
     (tmp_path / "packed").write_bytes(compress(plain.getvalue()))
     with open_backup_source(tmp_path / "packed") as backup:
-        assert {line.id for line in backup.newest_lines()} == {line.id for line in lines}
+        assert {line.id for line in backup.newest_records()} == {line.id for line in lines}
 
 
 def archive(path, *names):

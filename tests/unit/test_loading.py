@@ -19,13 +19,18 @@ from cluster.loading import documents as limits
 from cluster.loading import files
 from cluster.loading.documents import (
     Document,
-    Duplicate,
-    Rejection,
-    Skipped,
+    DuplicateDocument,
+    RejectedInput,
+    SkippedInput,
     UnreadableFile,
-    derive_key,
+    derive_idempotency_key,
 )
-from cluster.loading.files import SourceError, find_sources, read_documents, spool_pipe
+from cluster.loading.files import (
+    InputPathError,
+    copy_pipe_to_temporary_file,
+    find_input_files,
+    read_deduplicated_documents,
+)
 from cluster.loading.formats import InputFormat, InputOptions
 from cluster.terminal import create_console, print_text
 from cluster.zstd import zstd
@@ -52,27 +57,27 @@ SAMPLES = {
 
 def _read(content, name="file", **asked):
     raw = content.encode() if isinstance(content, str) else content
-    with closing(spool_pipe(name, io.BytesIO(raw))) as pipe:
+    with closing(copy_pipe_to_temporary_file(name, io.BytesIO(raw))) as pipe:
         seen = {}
-        found = list(read_documents([pipe], InputOptions(**asked), seen))
+        found = list(read_deduplicated_documents([pipe], InputOptions(**asked), seen))
         assert (
-            list(read_documents([pipe], InputOptions(**asked), seen)) == found
+            list(read_deduplicated_documents([pipe], InputOptions(**asked), seen)) == found
         )  # now from the disk
     return found
 
 
 def _read_all(sources, **asked):
-    return list(read_documents(sources, InputOptions(**asked), {}))
+    return list(read_deduplicated_documents(sources, InputOptions(**asked), {}))
 
 
 def _texts(items):
-    assert all(isinstance(item, Document | Skipped) for item in items), items
+    assert all(isinstance(item, Document | SkippedInput) for item in items), items
     return [item.content for item in items if isinstance(item, Document)]
 
 
 def _reason(items):
     (item,) = items
-    assert isinstance(item, Rejection), item
+    assert isinstance(item, RejectedInput), item
     return f"{item.position}: {item.reason}"
 
 
@@ -115,7 +120,7 @@ def test_legacy_encoding_must_be_specified_and_is_never_guessed(name):
     """Any bytes are valid Latin-1, so a wrong guess would go unnoticed."""
     raw = SAMPLES[name].encode("cp1252")
 
-    refused = [item for item in _read(raw, name) if isinstance(item, Rejection)]
+    refused = [item for item in _read(raw, name) if isinstance(item, RejectedInput)]
     assert [("--encoding cp1252" in one.reason) for one in refused] == [True]
     assert _texts(_read(raw, name, encoding="cp1252")) == _texts(_read(SAMPLES[name], name))
 
@@ -131,7 +136,7 @@ def test_legacy_encoding_must_be_specified_and_is_never_guessed(name):
     ],
 )
 def test_loader_reads_csv_files_exported_by_spreadsheets(content):
-    found = [one for one in _read(content, "a.csv") if not isinstance(one, Skipped)]
+    found = [one for one in _read(content, "a.csv") if not isinstance(one, SkippedInput)]
     assert [(one.content, one.ttl_seconds) for one in found] == [
         ("Größe, in m", 60),
         ("zwei", None),
@@ -247,7 +252,7 @@ def test_empty_file_yields_no_document():
     """This holds even with one document per file, because an empty file is usually a mistake."""
     for content in ("", "\n \n", "\ufeff"):
         (item,) = _read(content, "a.jsonl")
-        assert isinstance(item, Skipped)
+        assert isinstance(item, SkippedInput)
         assert "the file is empty" in _reason(_read(content, file_format=InputFormat.TEXT))
 
 
@@ -313,7 +318,7 @@ def test_repeated_key_is_skipped_if_the_content_is_equal_and_rejected_otherwise(
             assert (item.content, item.ttl_seconds) == body
             assert item.idempotency_key == line.get("idempotency_key", item.idempotency_key)
         else:
-            assert isinstance(item, Duplicate if first[key] == body else Rejection)
+            assert isinstance(item, DuplicateDocument if first[key] == body else RejectedInput)
 
 
 @given(st.integers(CONTENT_BYTES_MAX - 3, CONTENT_BYTES_MAX + 3), st.sampled_from("aé€😀"))
@@ -329,7 +334,7 @@ def test_content_limit_is_measured_in_utf8_bytes(length, character):
         if length <= CONTENT_BYTES_MAX:
             assert isinstance(item, Document)
         else:
-            assert isinstance(item, Rejection)
+            assert isinstance(item, RejectedInput)
             assert item.reason == f"{length:,} bytes, more than the limit of 2,048"
 
 
@@ -375,7 +380,7 @@ def test_invalid_line_is_rejected_with_a_reason(line, reason):
     """The error has the invalid line's number, and the valid line after it is still read."""
     bad, good = _read(b'\n%b\n{"content": "good"}' % line, "docs.jsonl")
 
-    assert isinstance(bad, Rejection)
+    assert isinstance(bad, RejectedInput)
     assert reason in bad.reason
     assert (bad.position.file, bad.position.line) == ("docs.jsonl", 2)
     assert isinstance(good, Document)
@@ -390,7 +395,7 @@ MESSAGES = [{"id": 7, "text": "hi", "by": {"text": "ann"}}, {"text": "ho", "ttl_
 )
 def test_column_option_selects_the_json_field_to_load_as_content(content):
     """It works like a table column. Without the option, the error says what to pass."""
-    *ignored, first, second = _read(content, "a.json", column="text")
+    *ignored, first, second = _read(content, "a.json", content_column="text")
     assert [item.description for item in ignored] == [
         'the field "id" is not stored',
         'the field "by" is not stored',
@@ -398,7 +403,9 @@ def test_column_option_selects_the_json_field_to_load_as_content(content):
     assert (first.content, second.content, second.ttl_seconds) == ("hi", "ho", 60)
     reason = 'there is no field content; the fields are "id", "text", "by". Pass --column NAME'
     assert reason in str(_read(content, "a.json")[0])
-    assert 'there is no field body; the fields are "id"' in str(_read(content, column="body")[0])
+    assert 'there is no field body; the fields are "id"' in str(
+        _read(content, content_column="body")[0]
+    )
     assert "pass --column content to ignore it" in _reason(_read('{"content": "a", "by": 1}'))
 
 
@@ -415,7 +422,9 @@ class TestKeyValueDumps:
     def test_key_and_ttl_columns_are_loaded(self, name, column):
         """Regression: they were dropped silently, and equal values became one document."""
         rows = [("session:ann", "active", 3600), ("session:bob", "active", 60)]
-        items = _read(_dump(name, f"key {column or 'content'} ttl", *rows), name, column=column)
+        items = _read(
+            _dump(name, f"key {column or 'content'} ttl", *rows), name, content_column=column
+        )
         assert [(item.idempotency_key, item.content, item.ttl_seconds) for item in items] == rows
 
     def test_key_may_be_any_utf8_text_of_up_to_255_bytes(self, name):
@@ -427,24 +436,31 @@ class TestKeyValueDumps:
     def test_each_ignored_column_is_reported_once(self, name):
         rows = [("k1", "a", "text", "x", 5), ("k2", "b", "text", "y", 5)]
         dump = _dump(name, "idempotency_key key value content expires", *rows)
-        *ignored, first, second = _read(dump, name, column="value")
+        *ignored, first, second = _read(dump, name, content_column="value")
         assert [item.description.split('"')[1] for item in ignored] == ["key", "content", "expires"]
         assert (first.idempotency_key, second.idempotency_key) == ("k1", "k2")
 
     def test_csv_column_or_json_field_whose_name_is_key_can_be_loaded_as_the_content(self, name):
-        [item] = _read(_dump(name, "key ttl", ("C major", 5)), name, column="key")
-        assert (item.content, item.idempotency_key) == ("C major", derive_key(b"C major", 5))
+        [item] = _read(_dump(name, "key ttl", ("C major", 5)), name, content_column="key")
+        assert (item.content, item.idempotency_key) == (
+            "C major",
+            derive_idempotency_key(b"C major", 5),
+        )
 
     @pytest.mark.parametrize(("ttl", "why"), [(1_800_000_000, "Unix time"), (-1, "whole number")])
     def test_ttl_is_rejected_if_it_is_negative_or_looks_like_a_unix_timestamp(self, name, ttl, why):
-        reason = _reason(_read(_dump(name, "key value ttl", ("k", "v", ttl)), name, column="value"))
+        reason = _reason(
+            _read(_dump(name, "key value ttl", ("k", "v", ttl)), name, content_column="value")
+        )
         assert ": ttl is " in reason
         assert why in reason
 
 
 def test_report_of_ignored_fields_is_capped_at_a_hundred():
     dump = "".join(f'{{"content": "{number}", "f{number}": 0}}\n' for number in range(300))
-    ignored = [item for item in _read(dump, column="content") if isinstance(item, Skipped)]
+    ignored = [
+        item for item in _read(dump, content_column="content") if isinstance(item, SkippedInput)
+    ]
     assert len(ignored) == 101
     assert "and perhaps others" in ignored[-1].description
 
@@ -452,11 +468,16 @@ def test_report_of_ignored_fields_is_capped_at_a_hundred():
 def test_duplicate_texts_can_be_kept_as_separate_documents():
     """They get the same keys in every run. An explicit key still identifies one document."""
     chat = '{"content": "ok"}\n' * 3 + '{"content": "ok", "idempotency_key": "a b"}\n' * 2
-    assert [type(one) for one in _read(chat)] == [Document, *[Duplicate] * 2, Document, Duplicate]
-    *kept, last = _read(chat, keep_equal=True)
+    assert [type(one) for one in _read(chat)] == [
+        Document,
+        *[DuplicateDocument] * 2,
+        Document,
+        DuplicateDocument,
+    ]
+    *kept, last = _read(chat, keep_duplicates=True)
     keys = [one.idempotency_key for one in kept]
-    made = derive_key(b"ok", None)
-    assert (keys, type(last)) == ([made, f"{made}-2", f"{made}-3", "a b"], Duplicate)
+    made = derive_idempotency_key(b"ok", None)
+    assert (keys, type(last)) == ([made, f"{made}-2", f"{made}-3", "a b"], DuplicateDocument)
 
 
 def test_ttl_accepts_integer_float_and_string_notation():
@@ -485,7 +506,7 @@ def test_arbitrary_bytes_never_crash_the_reader(content, form, mark, encoding):
     """Every document that is returned must have a text that occurs in the file."""
     for packed in (mark + content, gzip.compress(content)):
         for item in _read(packed, file_format=form, encoding=encoding):
-            assert isinstance(item, Document | Rejection | Duplicate | Skipped)
+            assert isinstance(item, Document | RejectedInput | DuplicateDocument | SkippedInput)
 
 
 ENDLESS = {
@@ -511,7 +532,7 @@ def test_time_and_memory_stay_bounded_on_unterminated_input(name):
     tracemalloc.start()
     began_s = time.process_time()
     try:
-        with closing(spool_pipe("endless", io.BytesIO(content))) as pipe:
+        with closing(copy_pipe_to_temporary_file("endless", io.BytesIO(content))) as pipe:
             found = _read_all([pipe], file_format=form)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
@@ -526,12 +547,12 @@ def test_gzip_bomb_and_endless_pipe_are_rejected_at_the_size_limit(monkeypatch):
     bomb = gzip.compress(b"\n%\na" * 100_000)
     monkeypatch.setattr(files, "_SPOOL_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(files, "_COMPRESSION_CHECK_AFTER_BYTES", 100_000)
-    with closing(spool_pipe("bomb", io.BytesIO(bomb))) as pipe:
+    with closing(copy_pipe_to_temporary_file("bomb", io.BytesIO(bomb))) as pipe:
         *_, last = _read_all([pipe])
     assert isinstance(last, UnreadableFile)
     assert "expands to more than 200 times its size" in last.reason
 
-    (source,) = find_sources([Path("-")], io.BytesIO(LINES.encode() * 15_000))
+    (source,) = find_input_files([Path("-")], io.BytesIO(LINES.encode() * 15_000))
     with closing(source):
         *_, last = _read_all([source])
     assert isinstance(last, UnreadableFile)
@@ -550,9 +571,11 @@ def test_directory_scan_lists_each_text_file_once(tmp_path):
     (tmp_path / "art.dat").write_bytes(bytes([0, 0, 0, 2]))
     (tmp_path / "0.u8").symlink_to("art")
 
-    names = [str(Path(one.name).relative_to(tmp_path)) for one in find_sources([tmp_path])]
+    names = [str(Path(one.name).relative_to(tmp_path)) for one in find_input_files([tmp_path])]
     assert names == ["art", "docs.jsonl", "log", "log.dat", "lone.dat", "off/zippy"]
-    assert [one.name for one in find_sources([tmp_path / "art.dat"])] == [str(tmp_path / "art.dat")]
+    assert [one.name for one in find_input_files([tmp_path / "art.dat"])] == [
+        str(tmp_path / "art.dat")
+    ]
 
 
 def test_every_directory_entry_is_read_or_reported(tmp_path, monkeypatch):
@@ -573,7 +596,7 @@ def test_every_directory_entry_is_read_or_reported(tmp_path, monkeypatch):
         return scan(path)
 
     monkeypatch.setattr(os, "scandir", guarded)
-    items = _read_all(find_sources([top]), file_format=InputFormat.TEXT)
+    items = _read_all(find_input_files([top]), file_format=InputFormat.TEXT)
 
     assert [one.content for one in items if isinstance(one, Document)] == ["one", "three"]
     assert {one.position.file.removeprefix(f"{top}"): type(one) for one in items} == {
@@ -581,8 +604,8 @@ def test_every_directory_entry_is_read_or_reported(tmp_path, monkeypatch):
         "/linked/three.txt": Document,
         "/private": UnreadableFile,
         "/gone": UnreadableFile,
-        "/pipe": Skipped,
-        "": Skipped,
+        "/pipe": SkippedInput,
+        "": SkippedInput,
     }
     assert "(.git)" in str(items)
 
@@ -603,7 +626,7 @@ def test_directory_scan_is_linear_in_the_number_of_files(tmp_path):
 
         sys.setprofile(count_call)
         try:
-            find_sources([folder])
+            find_input_files([folder])
         finally:
             sys.setprofile(None)
         return made
@@ -615,23 +638,23 @@ def test_an_input_that_is_named_twice_is_read_once(tmp_path):
     """Standard input would be empty the second time."""
     paths = [Path("-"), tmp_path, Path("-")]
     (tmp_path / "a.jsonl").write_text(LINES)
-    found = find_sources(paths, io.BytesIO(b'{"content": "piped"}\n'))
+    found = find_input_files(paths, io.BytesIO(b'{"content": "piped"}\n'))
     with closing(found[0]):
         assert _texts(_read_all(found)) == ["piped", "Größe, in m", "zwei"]
 
 
 def test_missing_path_or_empty_directory_is_an_error(tmp_path):
     """A mistyped path must not look like a successful load of zero documents."""
-    with pytest.raises(SourceError, match="does not exist"):
-        find_sources([tmp_path / "none"])
-    with pytest.raises(SourceError, match="contains no files to load"):
-        find_sources([tmp_path])
+    with pytest.raises(InputPathError, match="does not exist"):
+        find_input_files([tmp_path / "none"])
+    with pytest.raises(InputPathError, match="contains no files to load"):
+        find_input_files([tmp_path])
 
 
 def test_a_file_that_cannot_be_read_does_not_hide_the_others(tmp_path):
     (tmp_path / "a.jsonl").write_text(LINES)
     (tmp_path / "b.jsonl").write_text(LINES.replace("zwei", "drei"))
-    sources = find_sources([tmp_path])
+    sources = find_input_files([tmp_path])
     (tmp_path / "a.jsonl").unlink()
 
     refused, *found = _read_all(sources)

@@ -159,7 +159,7 @@ def test_zombie_process_counts_as_stopped(var, started):
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     assert Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
     assert _pid(var) is None
-    assert var.names_with_pid_file() == []
+    assert var.process_names_with_pid_file() == []
 
 
 def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, started):
@@ -172,7 +172,7 @@ def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, starte
 
 def test_newly_spawned_process_counts_as_alive(var):
     """Otherwise a command that checks at once would conclude that it exited during startup."""
-    place = var.process_identifying_path("a1")
+    place = var.path_in_process_command_line("a1")
     command = [sys.executable, "-S", "-c", "import signal; signal.pause()", str(place)]
     for _ in range(20):
         with processes.spawn(command, var.log_file("a1")) as child:
@@ -188,7 +188,7 @@ def test_node_counts_as_alive_while_it_reexecutes_itself(var):
         "if int(left): os.execv(rest[0], [*rest, str(int(left) - 1), place])\n"
         "print('ended', flush=True)"
     )
-    place = var.process_identifying_path("a1")
+    place = var.path_in_process_command_line("a1")
     command = [sys.executable, "-S", "-E", "-c", anew, "20", str(place)]
     with processes.spawn(command, var.log_file("a1")) as child:
         process = processes.Process(child.pid, place)
@@ -295,8 +295,8 @@ def test_supervisor_kills_a_new_process_if_it_was_told_to_stop_while_spawning_it
     ended = []
     child = SimpleNamespace(pid=1, kill=lambda: ended.append("a1"))
     monkeypatch.setattr(processes, "spawn", lambda *_: child)
-    assert supervisor._start_or_adopt(var, "a1", "") is child
-    assert (ended, var.names_with_pid_file()) == (["a1"], [])
+    assert supervisor._find_or_start_process(var, "a1", "") is child
+    assert (ended, var.process_names_with_pid_file()) == (["a1"], [])
 
 
 def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
@@ -429,13 +429,13 @@ class Machine:
 
     def ask(self, _):
         reason = self._says(self.now_s)
-        if reason == startup.NO_RESPONSE_YET:
+        if reason == startup.NO_RESPONSE_YET_MESSAGE:
             raise NoResponse
         return Readiness(ready=reason is None, reasons=[reason] if reason else [])
 
     def wait(self):
         """Return whether the node became ready before the timeout."""
-        process = SimpleNamespace(is_alive=lambda: True, cpu_s=self.cpu_s)
+        process = SimpleNamespace(is_alive=lambda: True, cpu_time_s=self.cpu_s)
         one = StartingProcess("a1", process, self.log, 0, self.ask)
         console = Console(file=self.told, width=200)
         return not wait_until_ready([one], STILL_S, console, extend_on_progress=True)
@@ -469,7 +469,7 @@ def test_startup_progress_message_stays_short_with_many_nodes(tmp_path):
         one.unready_reason = reason
         return one
 
-    silent = [late(f"a{number}", startup.NO_RESPONSE_YET) for number in range(20)]
+    silent = [late(f"a{number}", startup.NO_RESPONSE_YET_MESSAGE) for number in range(20)]
     joining = [late("b1", "b2 may yet connect"), late("b3", "b2 may yet connect")]
     others = [late(f"c{number}", f"{number} partitions to go") for number in range(9)]
     told = startup.describe_unready_processes([*others, *joining, *silent])
@@ -481,10 +481,10 @@ def test_startup_progress_message_stays_short_with_many_nodes(tmp_path):
 
 def test_cpu_usage_counts_as_startup_progress_for_a_limited_time(make_machine):
     """The node may be replaying its log or short of CPU. One that only spins still times out."""
-    machine = make_machine(lambda s: None if s > 200 else startup.NO_RESPONSE_YET)
+    machine = make_machine(lambda s: None if s > 200 else startup.NO_RESPONSE_YET_MESSAGE)
     machine.cpu_s = lambda: machine.now_s / 50
     assert machine.wait()
-    machine = make_machine(lambda _: startup.NO_RESPONSE_YET)
+    machine = make_machine(lambda _: startup.NO_RESPONSE_YET_MESSAGE)
     machine.cpu_s = machine.monotonic
     assert not machine.wait()
 

@@ -64,7 +64,7 @@ def test_manifest_parser_agrees_with_leveldb(batches):
         (manifest,) = directory.glob("MANIFEST-*")
         logs = [int(log.stem) for log in directory.glob("*.log")]
         tables = parse_manifest(manifest.read_bytes())
-        assert tables.log_number in logs
+        assert tables.oldest_unflushed_log_number in logs
         assert tables.table_numbers <= {int(table.stem) for table in directory.glob("*.ldb")}
 
 

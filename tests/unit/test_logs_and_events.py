@@ -129,7 +129,7 @@ def serve_events(patch, rings, down=()):
             ring = rings[node.id]
             page = ring.events_after(ring.resume_position(path.partition("after=")[2])[0], 2)
             return replace(
-                SNAPSHOT, events=[LogLine(ring.id_of(event), event.line) for event in page]
+                SNAPSHOT, events=[LogLine(ring.id_of(event), event.json_line) for event in page]
             )
 
         return request

@@ -12,7 +12,7 @@ from msgspec.structs import astuple
 
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
-    Digest,
+    GossipDigest,
     LivenessQuery,
     Member,
     MemberChanged,
@@ -48,8 +48,8 @@ def member(node, names="abcd", *, now_s=0.0, incarnation=1):
 
 def exchange(a, b, now_s):
     """Run one complete exchange started by ``a``, and return the changes on both sides."""
-    changes = a.receive(b.updates_for_digest(a.digest()), now_s)
-    return changes + b.receive(a.updates_for_digest(b.digest()), now_s)
+    changes = a.merge_gossip_updates(b.updates_for_digest(a.digest()), now_s)
+    return changes + b.merge_gossip_updates(a.updates_for_digest(b.digest()), now_s)
 
 
 @settings(max_examples=30)
@@ -57,12 +57,12 @@ def exchange(a, b, now_s):
 def test_membership_does_not_depend_on_message_order(news, random):
     """Late, duplicated, reordered and regrouped messages all lead to the same state."""
     at_once, piecemeal = member(A), member(A)
-    at_once.receive(news, 1.0)
+    at_once.merge_gossip_updates(news, 1.0)
 
     redelivered = news + random.choices(news or [Member(B, 0, 0, ALIVE, 0)], k=3)
     random.shuffle(redelivered)
     for row in redelivered:
-        piecemeal.receive([row], 1.0)
+        piecemeal.merge_gossip_updates([row], 1.0)
 
     assert piecemeal.members() == at_once.members()
     assert piecemeal.up == at_once.up
@@ -73,8 +73,8 @@ def test_membership_does_not_depend_on_message_order(news, random):
 def test_one_gossip_exchange_synchronises_both_nodes(left, right):
     """Two messages out and one back are enough, whatever each node knew before."""
     a, b = member(A), member(B)
-    a.receive([row for row in left if row.node != B], 1.0)
-    b.receive([row for row in right if row.node != B], 1.0)
+    a.merge_gossip_updates([row for row in left if row.node != B], 1.0)
+    b.merge_gossip_updates([row for row in right if row.node != B], 1.0)
 
     exchange(a, b, 2.0)
 
@@ -94,7 +94,7 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
         now_s += random.choice([0.1, 1.0, 1.0, 30.0])
         a.increment_heartbeat(1)
         if step < 6:
-            b.receive(a.updates_for_digest(b.digest()), now_s)  # the other leg is lost
+            b.merge_gossip_updates(a.updates_for_digest(b.digest()), now_s)  # the other leg is lost
         elif step < 9:
             for second in range(random.choice([1, 10, 60])):
                 a.check_timeouts(now_s + second)
@@ -119,11 +119,11 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
 @given(news_of_peers)
 def test_rows_round_trip_over_the_wire(news):
     knower = member(A)
-    knower.receive(news, 1.0)
+    knower.merge_gossip_updates(news, 1.0)
     as_lists = [list(row) for row in encode_gossip_rows(knower.members())]
     assert msgspec.convert(as_lists, MemberUpdates) == knower.members()
     assert (
-        msgspec.convert([list(row) for row in encode_gossip_rows(knower.digest())], Digest)
+        msgspec.convert([list(row) for row in encode_gossip_rows(knower.digest())], GossipDigest)
         == knower.digest()
     )
 
@@ -143,7 +143,7 @@ almost_rows = st.lists(
 @given(anything | almost_rows)
 def test_malformed_gossip_raises_no_exception_other_than_value_error(raw):
     """Any input from a broken peer yields either valid rows or a ValueError."""
-    for kind in (MemberUpdates, Digest):
+    for kind in (MemberUpdates, GossipDigest):
         try:
             decoded = msgspec.convert(raw, kind)
         except ValueError:
@@ -305,7 +305,7 @@ def test_membership_matches_the_reference_model(seed, interval_s):
         elif deed < 0.9:
             news = [_row(random, model.known) for _ in range(random.randint(1, 3))]
             expected = [change for row in news for change in model.hear(row, now_s)]
-            assert membership.receive(news, now_s) == expected
+            assert membership.merge_gossip_updates(news, now_s) == expected
         elif deed < 0.95:
             own = model.known[A]
             epoch = random.choice([own.ring_epoch, random.randrange(99)])

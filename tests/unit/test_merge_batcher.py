@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.merges import BATCH_BYTES_MAX, BATCH_DELAY_S, DEFERRED_BATCH_DELAY_S, MergeBatcher
+from kvnode.rpc.merges import BATCH_BYTES_MAX, BATCH_DELAY_S, NON_URGENT_BATCH_DELAY_S, MergeBatcher
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
@@ -97,7 +97,7 @@ def test_each_sender_gets_the_outcome_of_its_record_once(rows):
         held = discrepancies.get(0)
         assert target == TARGETS[0]
         if isinstance(row, str):
-            assert (held.code, held.sent) == (row, False)
+            assert (held.code, held.may_have_executed) == (row, False)
         else:
             assert held == row
 
@@ -141,7 +141,7 @@ _anything = st.recursive(
 def test_every_sender_gets_an_outcome_even_for_a_malformed_or_lost_response(answer):
     """A write that is not told of the failure would wait until its deadline."""
     assert list(map(len, Sending().outcomes(answer, 3))) == [1, 1, 1]
-    lost = RpcFailure("timeout", "no answer in time", sent=True)
+    lost = RpcFailure("timeout", "no answer in time", may_have_executed=True)
     assert Sending().outcomes(lost, 2) == [[(TARGETS[0], {0: lost})]] * 2
 
 
@@ -170,12 +170,12 @@ def test_first_record_is_sent_at_once_and_later_ones_are_batched():
 
     for number in (b"1", b"2", b"3"):
         sending.send(TARGETS[0], number)
-        sending.loop.run_until(sending.loop.now_s + DEFERRED_BATCH_DELAY_S / 4)
+        sending.loop.run_until(sending.loop.now_s + NON_URGENT_BATCH_DELAY_S / 4)
     assert len(sending.wire.requests) == 1
     sending.loop.run_all()
     assert [len(pairs) for _, _, pairs, *_ in sending.wire.requests] == [1, 3]
 
-    sending.loop.run_until(sending.loop.now_s + 2 * DEFERRED_BATCH_DELAY_S)
+    sending.loop.run_until(sending.loop.now_s + 2 * NON_URGENT_BATCH_DELAY_S)
     sending.send(TARGETS[0], b"4")
     sending.loop.run_until(sending.loop.now_s)
     assert len(sending.wire.requests) == 3

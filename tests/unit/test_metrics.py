@@ -81,7 +81,7 @@ async def test_each_request_is_counted_once_under_its_outcome(failure, outcome):
     store = TenantStore(memory, StoppedWallClock(), calls)
     assert store.partition_for_new_id() == 3
     options = WriteOptions(2, sloppy=True)
-    everywhere = msgspec.structs.replace(options, each_region=True)
+    everywhere = msgspec.structs.replace(options, quorum_in_each_region=True)
     records = [(bytes(16), RECORD), (bytes(range(16)), RECORD)]
     results = await store.create(records, options, 1.0)
     assert [one if isinstance(one, StoreError) else None for one in results] == [failure] * 2
@@ -130,7 +130,7 @@ def test_rpc_counters_never_decrease_as_peers_are_added():
     by_peer = {}
     for number, peer in enumerate(_peers(PEER_SERIES_MAX + 20), start=1):
         one = ResponseStats()
-        one.count, one.total_s = 2, 0.5
+        one.count, one.total_latency_s = 2, 0.5
         by_peer[peer] = {Op.READ: one}
         sums = rpc_durations(by_peer)
         assert sum(count for count, _ in sums.values()) == 2 * number
@@ -175,14 +175,14 @@ def test_rates_cover_only_document_requests_between_two_snapshots():
     """Page views and earlier requests do not count. Rejections for overload count as errors."""
     node = served()
     node.observe("GET", "/documents/{id}", 200, 3.0)
-    before = node.traffic()
+    before = node.document_request_totals()
     for _ in range(20):
         node.observe("POST", "/documents", 201, 0.004)
     for status, seconds in ((200, 0.001), (404, 0.001), (503, 0.2), (429, 0.2)):
         node.observe("GET", "/documents/{id}", status, seconds)
     node.observe("DELETE", "/documents/{id}", 204, 0.004)
     node.observe("GET", "/docs", 500, 9.0)
-    found = node.traffic().since(before).to_rates(2.0)
+    found = node.document_request_totals().minus_earlier_counts(before).to_rates(2.0)
     assert (found.requests_per_s, found.errors_per_s) == (12.5, 1.0)
     assert (found.creates_per_s, found.reads_per_s, found.deletes_per_s) == (10.0, 2.0, 0.5)
     assert found.p50_s is not None
@@ -197,5 +197,9 @@ def test_counter_reset_after_a_restart_gives_no_negative_rate():
     for _ in range(100):
         before.observe("GET", "/documents/{id}", 200, 0.001)
     after.observe("GET", "/documents/{id}", 200, 0.001)
-    found = after.traffic().since(before.traffic()).to_rates(1.0)
+    found = (
+        after.document_request_totals()
+        .minus_earlier_counts(before.document_request_totals())
+        .to_rates(1.0)
+    )
     assert (found.requests_per_s, found.errors_per_s) == (1.0, 0.0)

@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.neighbours import DeferredConnectionPolicy, Neighbours
+from kvnode.services.membership.neighbours import Neighbours, StartupDialDelayPolicy
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import (
     MONITORS_PER_REMOTE_REGION,
     NEIGHBOUR_HASH_CIRCLE_COUNT,
-    neighbours,
+    neighbours_to_monitor,
     remote_monitoring_order,
     remote_region_monitors,
 )
@@ -34,7 +34,9 @@ def names(count, region="a"):
 
 
 def graph(nodes):
-    return {node: neighbours(node, [one for one in nodes if one != node]) for node in nodes}
+    return {
+        node: neighbours_to_monitor(node, [one for one in nodes if one != node]) for node in nodes
+    }
 
 
 def hops(watched, start):
@@ -140,22 +142,22 @@ class Node:
     def peers_with_usable_link(self):
         return [node for node in HERE + THERE if node not in {self.name, *self.gone}]
 
-    def watch(self, nodes):
+    def set_monitored_peers(self, nodes):
         self.watched = {*nodes}
 
     def set_persistent_peers(self, nodes):
         self.kept = {*nodes}
 
-    def suspect(self, nodes):
+    def probe_suspect_peers(self, nodes):
         self.doubted |= {*nodes}
 
-    def set_reported_up(self, nodes):
+    def set_peers_reported_up(self, nodes):
         self.seen = {*nodes}
 
     def lose(self, *nodes):
         self.gone |= {*nodes}
         for node in nodes:
-            self.neighbours.peer_changed(node)
+            self.neighbours.peer_connection_changed(node)
 
     def hear(self, op, *fields):
         heard = []
@@ -173,11 +175,11 @@ def test_only_a_few_nodes_open_monitoring_connections_to_another_region():
     """So an unresponsive region costs few probes, whatever the cluster's size."""
     nodes = [Node(name) for name in HERE]
     for node in nodes:
-        node.neighbours.refresh()
+        node.neighbours.reselect_if_needed()
     looking = [node for node in nodes if node.watched & {*THERE}]
     assert len(looking) == watching.MONITORS_PER_REMOTE_REGION
     nodes[0].watched.clear()
-    nodes[0].neighbours.refresh()
+    nodes[0].neighbours.reselect_if_needed()
     assert not nodes[0].watched, "no connection has changed"
 
 
@@ -200,7 +202,7 @@ async def test_node_tells_subscribers_in_other_regions_which_local_nodes_are_ali
 
 def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
     node = Node(HERE[0])
-    node.neighbours.refresh()
+    node.neighbours.reselect_if_needed()
     ((followed, _, _),) = node.sent
     other = next(one for one in THERE if one != followed)
     assert len(node.kept) == 3, "one of them may die"
@@ -213,10 +215,10 @@ def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
         node.hear(Op.SEEN, "z9", THERE)
     node.lose(followed)
     node.gone.clear()
-    node.neighbours.refresh()
+    node.neighbours.reselect_if_needed()
     assert len(node.sent) == 2, "it may have missed something meanwhile"
     node.lose(followed)
-    node.neighbours.refresh()
+    node.neighbours.reselect_if_needed()
     assert node.sent[-1][0] != followed, "it follows the next one"
     assert node.seen == {*THERE[:5]}
     node.lose(*THERE)
@@ -227,13 +229,13 @@ def test_idle_connection_may_close_only_if_the_peer_is_remote_and_shares_no_part
     """Connections stay open to the local region, to co-replicas, and to a few more nodes."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)
-    may_go_idle = DeferredConnectionPolicy(rings, HERE[0])
+    may_go_idle = StartupDialDelayPolicy(rings, HERE[0])
     assert [one for one in HERE + THERE if may_go_idle(one)] == THERE[3:]
     needed = may_go_idle._peers_needed_at_start
     assert may_go_idle(THERE[3])
     assert may_go_idle._peers_needed_at_start is needed, "it is computed once"
     layout, owners = rings.layouts["b"], owners["b"][::-1]
-    rings.adopt(replace(layout, epoch=2, old=owners, new=owners, target=owners))
+    rings.install_layout(replace(layout, epoch=2, old=owners, new=owners, target=owners))
     assert [one for one in THERE if may_go_idle(one)] == THERE[3:7]
     assert [watching.cluster_closes_idle_links(len(HERE) + more) for more in (0, 1)] == [
         False,
@@ -246,22 +248,22 @@ def test_idle_connection_may_close_only_if_the_peer_is_remote_and_shares_no_part
 def test_failed_subscription_to_liveness_updates_from_a_remote_region_is_retried():
     node = Node(HERE[0])
     for _ in range(2):
-        node.neighbours.refresh()
-        node.answer(RpcFailure("timeout", "", sent=True))
+        node.neighbours.reselect_if_needed()
+        node.answer(RpcFailure("timeout", "", may_have_executed=True))
     assert [op for _, op, _ in node.sent] == [Op.FOLLOW] * 2
 
 
 def test_suspicion_that_a_region_is_down_spreads_to_all_nodes():
     nodes = {name: Node(name) for name in HERE}
     for node in nodes.values():
-        node.neighbours.refresh()
+        node.neighbours.reselect_if_needed()
         node.sent.clear()
-    nodes[HERE[0]].neighbours.suspect_region("a")
+    nodes[HERE[0]].neighbours.probe_all_nodes_in_region("a")
     assert not nodes[HERE[0]].sent, "its own region is heard by everybody"
     for wrong in (("z", b"token"), ("b", "token")):
         with pytest.raises(ValueError, match="expected a known region name"):
             nodes[HERE[0]].hear(Op.SILENT, *wrong)
-    nodes[HERE[0]].neighbours.suspect_region("b")
+    nodes[HERE[0]].neighbours.probe_all_nodes_in_region("b")
     told = []
     while news := [one for node in nodes.values() for one in node.sent]:
         for node in nodes.values():

@@ -9,7 +9,7 @@ from cluster.commands import layout
 from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import HostSpec, plan
+from cluster.hosts.plan import HostSpec, plan_secure_cluster
 from kvnode.config.template import render_cluster_file
 from tests.unit.test_commands import SETTINGS, stele
 from tests.unit.test_hosts import ID, SECRET, THREE
@@ -35,7 +35,7 @@ def local(tmp_path):
 @pytest.fixture
 def remote(tmp_path):
     """A cluster on the hosts a1 to a3, each with two nodes such as a1-1 and a1-2."""
-    settings, hosts = plan(ID, THREE, per_host=2)
+    settings, hosts = plan_secure_cluster(ID, THREE, per_host=2)
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     return str(tmp_path / "prod")
 
@@ -93,7 +93,7 @@ def test_layout_stage_expands_a_host_name_to_all_nodes_on_that_host(capsys, remo
 
 
 def test_forget_removes_all_nodes_of_a_named_host(capsys, tmp_path, monkeypatch):
-    settings, hosts = plan(ID, [*THREE, HostSpec("a4", "10.0.0.4")], per_host=2)
+    settings, hosts = plan_secure_cluster(ID, [*THREE, HostSpec("a4", "10.0.0.4")], per_host=2)
     create_cluster_directory(tmp_path / "prod", settings, hosts, SECRET)
     monkeypatch.setattr(members, "_prepare_removal", lambda *_: set())
     stele(capsys, "forget", "a4", "--var", str(tmp_path / "prod"))

@@ -48,9 +48,9 @@ def var(idle, monkeypatch):
         raise Made([node.id for node in nodes])
 
     view = SimpleNamespace(
-        own_layout=SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[]),
+        own_region_layout=SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[]),
         node="a1",
-        initiating_node="",
+        change_initiator_node="",
     )
     monkeypatch.setattr(members, "Responses", lambda *_: SimpleNamespace(received={"a1": None}))
     monkeypatch.setattr(members, "is_running", lambda _: False)
@@ -94,16 +94,21 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
     own = SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[])
     views = [
         SimpleNamespace(
-            own_layout=own, node="a1", initiating_node="a1", staged=StagedChanges(add=(a4,))
+            own_region_layout=own,
+            node="a1",
+            change_initiator_node="a1",
+            staged=StagedChanges(add=(a4,)),
         ),
-        SimpleNamespace(own_layout=own, node="a2", initiating_node="a1", staged=StagedChanges()),
+        SimpleNamespace(
+            own_region_layout=own, node="a2", change_initiator_node="a1", staged=StagedChanges()
+        ),
     ]
     sent = []
     monkeypatch.setattr(members, "fetch_layout_views", lambda *_, **__: views)
     monkeypatch.setattr(
         members, "send_admin_request", lambda node, _, __, what: sent.append((node.id, what))
     )
-    members.forget(var, ["a4"], Console())
+    members.remove_nodes_from_cluster_files(var, ["a4"], Console())
     assert sent == [("a1", StagedChanges(remove=(a4.node_id,)))]
     assert "a4" not in [node.id for node in var.settings().node]
 
@@ -120,11 +125,11 @@ def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monke
     monkeypatch.setattr(members, "fetch_layout_views", all_views)
     every = ["b1", "b2", "b3", "b4"]
     with pytest.raises(Unreachable, match="stele region gone b"):
-        members.forget(var, every, Console())
+        members.remove_nodes_from_cluster_files(var, every, Console())
     monkeypatch.setattr(members, "fetch_gone_regions", lambda _: ["b"])
     with pytest.raises(CommandError, match="stele forget b1 b2 b3 b4"):
-        members.forget(var, ["b1"], Console())
-    members.forget(var, every, Console())
+        members.remove_nodes_from_cluster_files(var, ["b1"], Console())
+    members.remove_nodes_from_cluster_files(var, every, Console())
     assert var.settings().region_names == ("a",)
 
 
@@ -144,7 +149,7 @@ def test_interrupted_leave_command_resumes_when_run_again(var, monkeypatch, caps
     own = RegionLayout("a", 5, "fill", "", 3, shares)
     followed = []
     monkeypatch.setattr(
-        layout.jobs, "fetch_current_layout", lambda *_: SimpleNamespace(own_layout=own)
+        layout.jobs, "fetch_current_layout", lambda *_: SimpleNamespace(own_region_layout=own)
     )
     monkeypatch.setattr(
         layout, "_follow_layout_change", lambda _, __, epoch, **___: followed.append(epoch)

@@ -75,8 +75,8 @@ def test_secure_node_is_reached_over_tls(node):
     with listener(contexts("a1").ops_server_context) as port:
         assert readiness_request(at(node, port), 5.0).ready
     # For example the address of a document service, which is not in any cluster file.
-    assert api.is_secure(api.copy_node_settings(node, id="127.0.0.1:10109"))
-    assert not api.is_secure(replace(node))
+    assert api.uses_tls(api.copy_node_settings(node, id="127.0.0.1:10109"))
+    assert not api.uses_tls(replace(node))
 
 
 def test_wrong_node_at_the_expected_address_is_detected(node):
@@ -137,7 +137,7 @@ def test_error_suggests_a_fix_if_the_nodes_use_tls_but_the_cluster_file_does_not
 )
 def test_connection_errors_map_to_distinct_findings(node, error, code):
     """Advice to start a node is useless if it is running and the network drops its packets."""
-    assert findings.connection_finding(node, error).code == code
+    assert findings.diagnose_connection_error(node, error).code == code
 
 
 def test_node_that_accepts_connections_but_never_responds_is_reported_as_timed_out(node):

@@ -105,12 +105,12 @@ class OutboxModel(RuleBasedStateMachine):
     @rule()
     def shed(self):
         if entries := self.outbox.oldest_entries(200):
-            self.outbox.drop(entries)
+            self.outbox.drop_entries_and_schedule_repair(entries)
 
     @rule()
     def lose_the_log(self):
         self.commit()
-        self.outbox.abandon_log()
+        self.outbox.skip_all_entries_and_repair()
 
     @rule(by_ms=st.integers(-3000, 3000))
     def jump(self, by_ms):
@@ -147,7 +147,10 @@ class OutboxModel(RuleBasedStateMachine):
             lacks = self.lacks[region]
             behind = self.outbox.read(self.outbox.cursors[region].sequence, 1 << 20)
             waiting = {entry.document_id for entry in behind}
-            owed = {debt.partition: debt.since_ms for debt in self.outbox.pending_repairs(region)}
+            owed = {
+                debt.partition: debt.writes_missing_since_ms
+                for debt in self.outbox.pending_repairs(region)
+            }
             for document_id, time_ms in lacks.items():
                 partition = partition_of(document_id, PARTITIONS)
                 assert document_id in waiting or owed[partition] <= time_ms
@@ -162,7 +165,9 @@ class OutboxModel(RuleBasedStateMachine):
         rows = {
             key: len(value) for key, value in self.disk.values.items() if key[:1] == OUTBOX_PREFIX
         }
-        assert self.outbox.held_bytes == sum(len(key) + size for key, size in rows.items())
+        assert self.outbox.largest_backlog_bytes == sum(
+            len(key) + size for key, size in rows.items()
+        )
         assert len(rows) == max(map(self.outbox.backlog_count, self.outbox.regions), default=0)
 
 
@@ -208,11 +213,11 @@ def test_single_region_cluster_writes_no_outbox_rows():
     without_room = Outbox(engine, residue_of(engine), Wall(), ["b"], 4, bytes_max=0)
     without_room.restore(is_new=True)
     without_room.append(bytes(16), None)
-    assert without_room.backlog_fraction("b") == without_room.held_bytes > 0
+    assert without_room.backlog_fraction("b") == without_room.largest_backlog_bytes > 0
 
 
 def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
-    monkeypatch.setattr(module, "_READ_ROWS_MAX", 4)
+    monkeypatch.setattr(module, "_ENTRIES_PER_READ_MAX", 4)
     monkeypatch.setattr(module, "_DELETES_PER_TRIM_MAX", 3)
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
@@ -229,7 +234,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
     assert numbers(0, 3 * ENTRY_ROW.size) == [1, 2, 3]
     assert numbers(0, 1 << 20) == [1, 2, 3, 4]
     assert numbers(8, 1 << 20) == [9, 10]
-    assert outbox.backlog_fraction("b") == outbox.held_bytes / BYTES_MAX > 1
+    assert outbox.backlog_fraction("b") == outbox.largest_backlog_bytes / BYTES_MAX > 1
     assert outbox.exceeds_size_limit
 
     (last,) = outbox.read(9, 1)
@@ -243,7 +248,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
         outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
         outbox.restore(is_new=False)
         outbox.trim()
-    assert (outbox.held_bytes, outbox.exceeds_size_limit) == (0, False)
+    assert (outbox.largest_backlog_bytes, outbox.exceeds_size_limit) == (0, False)
     outbox.acknowledge("c", last)
     assert engine.is_all_durable(), "that is known"
 
@@ -257,13 +262,13 @@ def test_dropped_writes_and_completed_repairs_are_counted():
         outbox.append(bytes(14) + tail.to_bytes(2, "big"), None)
     loop.run_all()
     outbox.acknowledge("c", outbox.read(0, 1)[0])
-    outbox.drop(outbox.read(0, 1 << 20))
+    outbox.drop_entries_and_schedule_repair(outbox.read(0, 1 << 20))
     assert [debt.partition for debt in outbox.pending_repairs("b")] == [0, 1]
     assert [debt.partition for debt in outbox.pending_repairs("c")] == [1]
     assert (outbox.dropped_count, outbox.completed_repair_count) == (3, 0)
     assert (outbox.backlog_count("b"), outbox.backlog_count("c")) == (0, 0)
     first, second = outbox.pending_repairs("b")
-    outbox.schedule_repair("b", 0, first.since_ms)
+    outbox.schedule_repair("b", 0, first.writes_missing_since_ms)
     outbox.complete_repair(first)
     outbox.complete_repair(second)
     outbox.complete_repair(second)

@@ -36,9 +36,9 @@ from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, enco
 from kvnode.rpc.handshake import PROTOCOL_VERSION, Handshake
 from kvnode.storage.identity import (
     Identity,
-    ReplacementMarker,
+    ReplacedDatabaseMarker,
     decode_identity,
-    decode_replacement_marker,
+    decode_replaced_database_marker,
 )
 from kvnode.storage.recovery.logcheck import find_invalid_batch, parse_manifest
 from kvnode.topology.ids import format_document_id, parse_document_id
@@ -102,7 +102,7 @@ def handshaken(payload):
         secret=b"s" * 32,
         cluster_id=CLUSTER_ID,
         name="a1",
-        layouts=RINGS.versions,
+        layouts=RINGS.layout_versions,
         dialer=False,
         nonce=bytes(16),
     )
@@ -160,7 +160,14 @@ MANIFEST = [
 ]
 BATCHES = [struct.pack("<QI", number, 1) + b"\x01\x01k\x05value" for number in range(1, 6)]
 FRAMES = [encode_frame([[16, 1, 100, [ID, b"x"]], [0, 1, None, True]]), encode_frame([])]
-HELLO = [2, PROTOCOL_VERSION, CLUSTER_ID, "a2", [list(one) for one in RINGS.versions], bytes(16)]
+HELLO = [
+    2,
+    PROTOCOL_VERSION,
+    CLUSTER_ID,
+    "a2",
+    [list(one) for one in RINGS.layout_versions],
+    bytes(16),
+]
 
 PARSERS = {
     "record": Parser(
@@ -188,11 +195,15 @@ PARSERS = {
     ),
     "token": Parser(lambda text: TOKENS.read(text.decode("latin-1")), (InvalidToken,), sessions()),
     "rows of a token": Parser(
-        read_rows, (InvalidToken,), [TOKENS.read(one.decode()).rows for one in sessions()[:4]]
+        read_rows,
+        (InvalidToken,),
+        [TOKENS.read(one.decode()).packed_entries for one in sessions()[:4]],
     ),
     "identity": Parser(decode_identity, (CannotStart,), [Identity(CLUSTER_ID, "a1", 64).encode()]),
     "replaced": Parser(
-        decode_replacement_marker, (CorruptBlock,), [ReplacementMarker(1, "why", "where").encode()]
+        decode_replaced_database_marker,
+        (CorruptBlock,),
+        [ReplacedDatabaseMarker(1, "why", "where").encode()],
     ),
     "layout": Parser(
         lambda encoded: decode_layout(encoded).ring(),

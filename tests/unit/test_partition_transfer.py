@@ -10,12 +10,12 @@ import pytest
 from kvnode.codec import encode
 from kvnode.record import Create, Record
 from kvnode.services.layout import transfer
-from kvnode.services.layout.transfer import Transfer
+from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
-from kvnode.topology.layout import Layout, Phase
+from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.rings import Rings
 from tests.support.context import context_of
 from tests.support.owners import LoopClock, Owner, Wire, virtually
@@ -33,7 +33,7 @@ CREATE = Create(b"x", 1000, 0, b"c" * 32, b"f" * 16)
 class Leaver:
     """Node a1 in the last phase of a layout change, with the current replicas."""
 
-    def __init__(self, phase=Phase.RETIRE):
+    def __init__(self, phase=RebalancePhase.RETIRE):
         self.clock = LoopClock()
         layout = Layout("a", 5, phase, 2, tuple(map(member, A)), OLD, NEW, NEW)
         self.rings = Rings([layout], dict.fromkeys(A, "a"))
@@ -49,12 +49,12 @@ class Leaver:
         self.settled = False
         self.events = []
         self.removed = Counter()
-        self.transfer = Transfer(
+        self.transfer = PartitionTransfer(
             context_of(
                 A1,
                 replica=self.replica,
                 rings=self.rings,
-                merges=self.wire.merges(),
+                merge_batcher=self.wire.merges(),
                 clock=self.clock,
                 log=SimpleNamespace(info=lambda event, **_: self.events.append(event)),
             ),
@@ -94,7 +94,7 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
     kept = [*ids[0], *ids[1], *ids[FOREIGN[1]]]
     for one in fenced:
         replica.set_fenced(one, True)
-    await replica.durable()
+    await replica.wait_until_durable()
     damaged = ids[fenced[0]][2]
     leaver.owner.disk.values[record_key(damaged)] = b"damaged"
     doubted = [one for partition in fenced for one in ids[partition] if one != damaged]
@@ -113,7 +113,7 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
         assert all(leaver.is_elsewhere(one) for one in doubted if one not in leaver.left(doubted))
         if leaver.transfer.is_done():
             break
-        done, total = leaver.transfer.progress()
+        done, total = leaver.transfer.moved_and_total_partition_counts()
         assert total == len(LOST)
         assert done <= len(dropped)
         peer = random.choice(A[1:])
@@ -124,33 +124,33 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
         ledger.finish_attempt(comparison, ended)
         compared |= {(one, peer) for one in ended}
     assert leaver.transfer.is_done()
-    assert leaver.transfer.progress() == (len(LOST), len(LOST))
-    assert leaver.transfer.repair_peers == [A3, A2, A4]
+    assert leaver.transfer.moved_and_total_partition_counts() == (len(LOST), len(LOST))
+    assert leaver.transfer.peers_to_repair_with == [A3, A2, A4]
     assert leaver.left([one for some in ids.values() for one in some]) == kept
     assert leaver.removed == Counter(dict.fromkeys([*LOST, fenced[1]], 5))
     assert replica.hints.stored_count == len(doubted), "what was compared is there already"
     assert leaver.events == ["partition.handed_over"] * len(LOST)
-    assert await leaver.transfer.run_once() is Work.IDLE
+    assert await leaver.transfer.run_once() is RunOutcome.IDLE
 
 
 @pytest.mark.parametrize("unit", [1, 2, 3, 500])
 @virtually
 async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypatch):
     monkeypatch.setattr(transfer, "_HANDOVER_RECORDS_PER_RUN", unit)
-    leaver = Leaver(Phase.SWITCH)
+    leaver = Leaver(RebalancePhase.SWITCH)
     quarantine, held = leaver.replica.quarantine, []
     for number in range(12):
         partition = (0, 7, 6, 1)[number % 4]
         held.append(DocumentId(number.to_bytes(14, "big") + bytes([partition << 5, 0])))
         quarantine.add(held[-1], encode(held[-1], Record(CREATE)))
-    await leaver.replica.durable()
+    await leaver.replica.wait_until_durable()
     decided = [one for one in quarantine.copies(b"", 99) if one.document_id in held[1:4]]
     for copy in decided:
         quarantine.mark_orphan(copy)
-    await leaver.replica.durable()
+    await leaver.replica.wait_until_durable()
     orphans = [one.document_id for one in decided]
     others = [one for n, one in enumerate(held) if n % 4 in {1, 2} and one not in orphans]
-    (told,) = leaver.transfer.pending_handover()
+    (told,) = leaver.transfer.describe_pending_handover()
     late = int(told.removesuffix(" stale copies"))
     assert min(unit, len(others)) <= late <= min(2 * unit - 1, len(others))
     assert leaver.transfer.is_done(), "nothing is given away in this phase"
@@ -159,9 +159,9 @@ async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypat
     assert all(map(leaver.is_elsewhere, others))
     left = {one.document_id for one in quarantine.copies(b"", 99)}
     assert left == {*held} - {*others}
-    assert leaver.transfer.pending_handover() == []
+    assert leaver.transfer.describe_pending_handover() == []
     quarantine.copies = None
-    assert await leaver.transfer.run_once() is Work.IDLE, "it does not look again"
+    assert await leaver.transfer.run_once() is RunOutcome.IDLE, "it does not look again"
 
 
 @virtually
@@ -174,7 +174,7 @@ async def test_leaving_node_stores_records_of_a_fenced_partition_as_hints_before
     for one, owners in zip(ids, ((A2, A3), (A2,), (A2,)), strict=True):
         for owner in owners:
             hold(owner, one, encode(one, Record(CREATE)), lambda _: None)
-    await leaver.replica.durable()
+    await leaver.replica.wait_until_durable()
     damaged = [hint_key(A2, ids[0]), hint_key(A3, ids[0]), hint_key(A2, ids[1])]
     leaver.owner.disk.damaged.update(damaged)
     values[record_key(ids[2])] = b"damaged"
@@ -186,7 +186,7 @@ async def test_leaving_node_stores_records_of_a_fenced_partition_as_hints_before
     await leaver.transfer.run_once()
     assert leaver.left(ids) == []
     leaver.transfer.layout_changed()
-    assert await leaver.transfer.run_once() is Work.IDLE, "nothing is left to give away"
+    assert await leaver.transfer.run_once() is RunOutcome.IDLE, "nothing is left to give away"
 
 
 @virtually
@@ -200,10 +200,10 @@ async def test_leaving_node_waits_until_its_hints_and_outbox_are_delivered():
     outbox.regions = tuple(outbox.cursors | {"b": outbox.cursors.get("b")})
     outbox.backlog_count = {"b": 3}.__getitem__
     outbox.pending_repairs = {"b": [1, 2]}.__getitem__
-    assert leaver.transfer.pending_handover() == []
-    leaver.rings.adopt(layout)
+    assert leaver.transfer.describe_pending_handover() == []
+    leaver.rings.install_layout(layout)
     leaver.transfer.layout_changed()
-    assert leaver.transfer.pending_handover() == [
+    assert leaver.transfer.describe_pending_handover() == [
         "1 hints",
         "3 writes for other regions",
         "2 repairs for other regions",
@@ -211,26 +211,29 @@ async def test_leaving_node_waits_until_its_hints_and_outbox_are_delivered():
     assert not leaver.transfer.is_done()
     leaver.replica.hints.held_count = 0
     outbox.regions = ()
-    leaver.rings.adopt(msgspec.structs.replace(layout, leaving=()))
+    leaver.rings.install_layout(msgspec.structs.replace(layout, leaving=()))
     assert leaver.transfer.is_done()
 
 
 @virtually
 async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_repaired():
-    leaver = Leaver(Phase.FILL)
+    leaver = Leaver(RebalancePhase.FILL)
     layout = msgspec.structs.replace(leaver.rings.layouts["a"], old=NEW, new=OLD, target=OLD)
-    leaver.rings.adopt(layout)
+    leaver.rings.install_layout(layout)
     gained = [PartitionId(one) for one in LOST]
     for one in gained:
         leaver.replica.set_fenced(one, True)
     leaver.transfer.layout_changed()
     for number, one in enumerate(gained):
-        assert (leaver.transfer.progress(), leaver.transfer.is_done()) == ((number, 4), False)
+        assert (leaver.transfer.moved_and_total_partition_counts(), leaver.transfer.is_done()) == (
+            (number, 4),
+            False,
+        )
         leaver.replica.set_fenced(one, False)
     assert leaver.transfer.is_done()
-    leaver.rings.adopt(msgspec.structs.replace(layout, phase=Phase.LEVEL))
+    leaver.rings.install_layout(msgspec.structs.replace(layout, phase=RebalancePhase.LEVEL))
     leaver.transfer.layout_changed()
-    assert leaver.transfer.progress() == (0, 4)
+    assert leaver.transfer.moved_and_total_partition_counts() == (0, 4)
     early = [leaver.ledger.start_attempt(peer) for peer in A]
     leaver.settled = True
     await leaver.transfer.run_once()
@@ -239,7 +242,10 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
         leaver.ledger.finish_attempt(comparison, gained)
     await leaver.transfer.run_once()
     for number, one in enumerate(gained):
-        assert (leaver.transfer.progress(), leaver.transfer.is_done()) == ((number, 4), False)
+        assert (leaver.transfer.moved_and_total_partition_counts(), leaver.transfer.is_done()) == (
+            (number, 4),
+            False,
+        )
         leaver.replica.set_fenced(one, True)
         for peer in NEW[one]:
             assert (
@@ -249,7 +255,7 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
             leaver.ledger.finish_attempt(leaver.ledger.start_attempt(peer), [one])
     assert leaver.transfer.is_done()
     document_id = leaver.put(gained[0], 1)
-    await leaver.replica.durable()
+    await leaver.replica.wait_until_durable()
     for _ in range(3):
         await leaver.transfer.run_once()
     assert leaver.left([document_id]), "it was taken over, and stays"
@@ -265,13 +271,13 @@ async def test_handover_progress_does_not_carry_over_to_the_next_phase():
     await leaver.transfer.run_once()
     for node in A[1:]:
         leaver.ledger.finish_attempt(leaver.ledger.start_attempt(node), LOST)
-    durable, layout = leaver.replica.durable, leaver.rings.layouts["a"]
+    durable, layout = leaver.replica.wait_until_durable, leaver.rings.layouts["a"]
 
     async def overtaken():
-        leaver.rings.adopt(msgspec.structs.replace(layout, epoch=layout.epoch + 1))
+        leaver.rings.install_layout(msgspec.structs.replace(layout, epoch=layout.epoch + 1))
         leaver.transfer.layout_changed()
         await durable()
 
-    leaver.replica.durable = overtaken
+    leaver.replica.wait_until_durable = overtaken
     await leaver.transfer.run_once()
-    assert leaver.transfer.progress() == (0, len(LOST))
+    assert leaver.transfer.moved_and_total_partition_counts() == (0, len(LOST))

@@ -10,15 +10,15 @@ import msgpack
 import msgspec
 import pytest
 
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.layout import phases
-from kvnode.services.layout.phases import INTERVAL_S, LayoutProtocol
+from kvnode.services.layout.phases import PROGRESS_CHECK_INTERVAL_S, LayoutProtocol
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import (
-    Phase,
+    RebalancePhase,
     build_initial_layout,
     decode_layout,
     next_phase_layout,
@@ -34,7 +34,7 @@ from tests.support.rings import member
 A1, A2, A3, A4 = [NodeId(f"a{number}") for number in range(1, 5)]
 B1, B2 = NodeId("b1"), NodeId("b2")
 SETTLE_S = 2.0
-LOST = RpcFailure("timeout", "no answer in time", sent=True)
+LOST = RpcFailure("timeout", "no answer in time", may_have_executed=True)
 
 
 class Net:
@@ -54,10 +54,10 @@ class Net:
         self.nodes = {node: Node(self, node, Rings(layouts, regions)) for node in regions}
 
     async def run(self, seconds):
-        for _ in range(int(seconds / INTERVAL_S)):
+        for _ in range(int(seconds / PROGRESS_CHECK_INTERVAL_S)):
             for node in self.nodes.values():
                 await node.layouts.run_once()
-                await asyncio.sleep(INTERVAL_S / len(self.nodes))
+                await asyncio.sleep(PROGRESS_CHECK_INTERVAL_S / len(self.nodes))
 
     def known(self, region="a"):
         return {name: node.rings.layouts[region] for name, node in self.nodes.items()}
@@ -116,24 +116,24 @@ class Node:
         if after.epoch == before.epoch + 1 and not before.is_stable:
             members = [self.net.nodes[one] for one in before.ids]
             assert all(before.epoch in one.did for one in members)
-            if before.phase is Phase.RETIRE:
+            if before.phase is RebalancePhase.RETIRE:
                 assert min(one.epoch for one in self.net.known().values()) >= before.epoch
 
     def is_done(self):
-        now_s, own = self.net.clock.monotonic_s(), self.layouts.own_layout
+        now_s, own = self.net.clock.monotonic_s(), self.layouts.own_region_layout
         assert self.name in own.ids
         assert not own.is_stable
         for one in map(self.net.nodes.__getitem__, own.ids):
-            assert one.layouts.own_layout == own
+            assert one.layouts.own_region_layout == own
             assert now_s - one.adopted_s > SETTLE_S + 1 - 1e-6
-        assert self.layouts.all_finished_earlier_requests()
+        assert self.layouts.all_finished_prior_phase_requests()
         if self.can_do:
             self.did.add(own.epoch)
         return self.can_do
 
     def allow(self, allowed):
         self.takes_part = allowed
-        if allowed and self.name in self.layouts.own_layout.joining:
+        if allowed and self.name in self.layouts.own_region_layout.joining:
             assert all(self.name in self.net.known()[one].ids for one in (B1, B2))
 
     def neighbours(self):
@@ -168,15 +168,15 @@ class Node:
             return
         answers = SimpleNamespace(
             reply=lambda _, answer, __: on_outcome(msgpack.unpackb(msgpack.packb(answer))),
-            fail=lambda *_: on_outcome(LOST),
+            reply_with_error=lambda *_: on_outcome(LOST),
         )
         sent = msgpack.unpackb(msgpack.packb([self.name, *fields]))
         there = self.net.nodes[peer].handlers[Op.LAYOUT]
         loop.call_later(0.01, partial(there, answers, 0, 1.0, sent))
 
-    def apply_communication_policy(self):
+    def apply_peer_bans(self):
         self.reviewed += 1
-        assert self.takes_part == self.layouts.may_coordinate
+        assert self.takes_part == self.layouts.may_coordinate_writes
 
 
 @cache
@@ -192,8 +192,8 @@ async def test_layout_change_completes_all_phases_despite_message_loss(seed, los
     await net.run(30)
     first = net.nodes[A1].layouts
     assert [node.takes_part for node in net.nodes.values()] == [True] * 3 + [False, True, True]
-    change = start_layout_change(first.own_layout, add=[member(A4, zone="z4")], remove=[A2])
-    first.begin(change)
+    change = start_layout_change(first.own_region_layout, add=[member(A4, zone="z4")], remove=[A2])
+    first.begin_layout_change(change)
     phases = 1
     last = change
     while (following := next_phase_layout(last, last.ids)) is not None:
@@ -209,7 +209,7 @@ async def test_layout_change_completes_all_phases_despite_message_loss(seed, los
     await net.run(1)
     for name, node in net.nodes.items():
         assert node.takes_part == node.layouts.is_member == (name != A2)
-        assert node.layouts.versions == node.rings.versions
+        assert node.layouts.versions == node.rings.layout_versions
         assert node.newest == last
         assert node.reviewed >= phases
 
@@ -220,24 +220,27 @@ async def test_phase_advances_as_soon_as_all_nodes_are_done():
     net = Net()
     await net.run(1)
     first = net.nodes[A1].layouts
-    assert first.blocking_members() == {}
+    assert first.members_blocking_phase() == {}
     net.nodes[A2].can_do = False
-    first.begin(start_layout_change(first.own_layout, weights={A1: 0.1}))
-    assert first.blocking_members() == dict.fromkeys((A1, A2, A3), "to settle")
+    first.begin_layout_change(start_layout_change(first.own_region_layout, weights={A1: 0.1}))
+    assert first.members_blocking_phase() == dict.fromkeys((A1, A2, A3), "to settle")
     net.nodes[A3].cut |= {*net.nodes}
     await net.run(SETTLE_S)
-    assert first.blocking_members() == dict.fromkeys((A1, A2, A3), "to settle")
+    assert first.members_blocking_phase() == dict.fromkeys((A1, A2, A3), "to settle")
     net.nodes[A3].cut.clear()
     await net.run(2.0)
-    assert first.blocking_members() == {A3: "to settle"}
+    assert first.members_blocking_phase() == {A3: "to settle"}
     await net.run(2.0)
     for node in (A1, A2, A3):
-        waits_for = net.nodes[node].layouts.blocking_members()
+        waits_for = net.nodes[node].layouts.members_blocking_phase()
         assert waits_for == {A2: "to finish what it is working on"}
     assert 5.5 < first.phase_age_s < 6.5
     net.nodes[A2].can_do = True
-    await net.run(3 * INTERVAL_S)
-    assert (first.own_layout.epoch, first.own_layout.phase) == (3, Phase.LEVEL)
+    await net.run(3 * PROGRESS_CHECK_INTERVAL_S)
+    assert (first.own_region_layout.epoch, first.own_region_layout.phase) == (
+        3,
+        RebalancePhase.LEVEL,
+    )
     assert first.phase_age_s < 1.0
 
 
@@ -249,13 +252,16 @@ async def test_unreachable_region_blocks_only_the_last_phase():
     for node in (B1, B2):
         net.nodes[node].cut |= {A1, A2, A3, A4}
     first = net.nodes[A1].layouts
-    first.begin(start_layout_change(first.own_layout, weights={A1: 0.1}))
+    first.begin_layout_change(start_layout_change(first.own_region_layout, weights={A1: 0.1}))
     await net.run(60)
-    assert (first.own_layout.phase, first.outdated_nodes()) == (Phase.RETIRE, [B1, B2])
+    assert (first.own_region_layout.phase, first.remote_nodes_with_outdated_layout()) == (
+        RebalancePhase.RETIRE,
+        [B1, B2],
+    )
     net.nodes[B1].cut.clear()
     net.nodes[B2].cut.clear()
     await net.run(2)
-    assert first.own_layout.phase is not Phase.RETIRE
+    assert first.own_region_layout.phase is not RebalancePhase.RETIRE
 
 
 @virtually
@@ -263,20 +269,22 @@ async def test_layout_change_can_start_only_on_the_first_member_and_with_all_mem
     """Every member must be connected and know the layout that is to be changed."""
     net = Net()
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
-    change = start_layout_change(first.own_layout, weights={A1: 0.1})
-    with pytest.raises(Refused, match="disconnected or have an outdated layout: a2, a3;"):
-        first.begin(change)
+    change = start_layout_change(first.own_region_layout, weights={A1: 0.1})
+    with pytest.raises(
+        AdminRequestRefused, match="disconnected or have an outdated layout: a2, a3;"
+    ):
+        first.begin_layout_change(change)
     await net.run(1)
-    with pytest.raises(Refused, match="only a1 can start a layout change"):
-        third.begin(change)
+    with pytest.raises(AdminRequestRefused, match="only a1 can start a layout change"):
+        third.begin_layout_change(change)
     net.nodes[A1].cut.add(A3)
-    with pytest.raises(Refused, match="outdated layout: a3;"):
-        first.begin(change)
+    with pytest.raises(AdminRequestRefused, match="outdated layout: a3;"):
+        first.begin_layout_change(change)
     net.nodes[A1].cut.clear()
-    with pytest.raises(Refused, match="plan the change again"):
-        first.begin(first.own_layout)
-    first.begin(change)
-    assert first.own_layout == change
+    with pytest.raises(AdminRequestRefused, match="plan the change again"):
+        first.begin_layout_change(first.own_region_layout)
+    first.begin_layout_change(change)
+    assert first.own_region_layout == change
 
 
 @pytest.mark.parametrize(("teller", "listener"), [(A1, A3), (A3, A1)])
@@ -287,53 +295,58 @@ async def test_node_with_a_stale_layout_is_isolated_until_it_catches_up(teller, 
     await net.run(1)
     net.nodes[A3].cut |= {*net.nodes}
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
-    net.nodes[A1].rings.adopt(start_layout_change(first.own_layout, weights={A1: 0.5}))
-    versions = net.nodes[A1].rings.versions
-    assert third.may_communicate(A1)
-    third.peer_linked(A1, versions)
-    first.peer_linked(A3, third.versions)
-    net.nodes[B1].layouts.peer_linked(A1, versions)
-    assert (third.may_communicate(A1), first.may_communicate(A3)) == (False, True)
-    assert net.nodes[B1].layouts.may_communicate(A1)
+    net.nodes[A1].rings.install_layout(
+        start_layout_change(first.own_region_layout, weights={A1: 0.5})
+    )
+    versions = net.nodes[A1].rings.layout_versions
+    assert third.is_layout_recent_enough_for(A1)
+    third.record_handshake_layout_versions(A1, versions)
+    first.record_handshake_layout_versions(A3, third.versions)
+    net.nodes[B1].layouts.record_handshake_layout_versions(A1, versions)
+    assert (third.is_layout_recent_enough_for(A1), first.is_layout_recent_enough_for(A3)) == (
+        False,
+        True,
+    )
+    assert net.nodes[B1].layouts.is_layout_recent_enough_for(A1)
     net.nodes[A3].cut.clear()
-    third.peer_linked(B1, versions)
-    assert third.may_communicate(B1), "it is of another region"
+    third.record_handshake_layout_versions(B1, versions)
+    assert third.is_layout_recent_enough_for(B1), "it is of another region"
     net.nodes[teller].layouts.peer_connected(listener)
-    await net.run(2 * INTERVAL_S)
-    assert third.own_layout == first.own_layout
-    assert third.may_communicate(A1)
+    await net.run(2 * PROGRESS_CHECK_INTERVAL_S)
+    assert third.own_region_layout == first.own_region_layout
+    assert third.is_layout_recent_enough_for(A1)
 
 
 @virtually
 async def test_layout_is_resent_periodically_to_nodes_that_lack_it():
     net = Net()
     first = net.nodes[A1].layouts
-    assert first.outdated_nodes() == [B1, B2]
-    first.peer_linked(B1, first.versions)
+    assert first.remote_nodes_with_outdated_layout() == [B1, B2]
+    first.record_handshake_layout_versions(B1, first.versions)
     first.peer_connected(B1)
-    assert (first.outdated_nodes(), net.nodes[A1].asked) == ([B2], {B1})
+    assert (first.remote_nodes_with_outdated_layout(), net.nodes[A1].asked) == ([B2], {B1})
     await net.run(1)
-    assert first.outdated_nodes() == []
+    assert first.remote_nodes_with_outdated_layout() == []
     net.nodes[B2].cut |= {*net.nodes}
     first._adopt_layout(
-        start_layout_change(first.own_layout, add=[member(A4, zone="z1", weight=0.01)])
+        start_layout_change(first.own_region_layout, add=[member(A4, zone="z1", weight=0.01)])
     )
-    assert first.outdated_nodes() == [B1, B2]
+    assert first.remote_nodes_with_outdated_layout() == [B1, B2]
     await net.run(6)
-    assert first.outdated_nodes() == [B2]
+    assert first.remote_nodes_with_outdated_layout() == [B2]
     net.nodes[B2].cut.clear()
     await net.run(3)
-    assert first.outdated_nodes() == [B2]
+    assert first.remote_nodes_with_outdated_layout() == [B2]
     await net.run(3)
-    assert first.outdated_nodes() == []
+    assert first.remote_nodes_with_outdated_layout() == []
     told = [node.told for node in net.nodes.values()]
     await net.run(7)
     assert [node.told for node in net.nodes.values()] == told, "nobody lacks any"
     first._peer_epochs.clear()
     first._region_states.merge({"b": 1})
-    assert first.outdated_nodes() == []
-    first._rings.adopt(msgspec.structs.replace(first._rings.layouts["b"], epoch=9))
-    assert first._newer_layouts({}) == [first.own_layout]
+    assert first.remote_nodes_with_outdated_layout() == []
+    first._rings.install_layout(msgspec.structs.replace(first._rings.layouts["b"], epoch=9))
+    assert first._layouts_peer_lacks({}) == [first.own_region_layout]
 
 
 @virtually
@@ -347,14 +360,14 @@ async def test_messages_per_node_do_not_grow_with_cluster_size():
     assert all(len(node.asked) == len(net.nodes) - 1 for node in net.nodes.values())
     first = net.nodes[A1].layouts
     first._adopt_layout(
-        start_layout_change(first.own_layout, add=[member(A4, zone="z1", weight=0.01)])
+        start_layout_change(first.own_region_layout, add=[member(A4, zone="z1", weight=0.01)])
     )
     await net.run(2)
-    assert set(net.known().values()) == {first.own_layout}
+    assert set(net.known().values()) == {first.own_region_layout}
     assert max(node.told for node in net.nodes.values()) <= 8
-    first._adopt_layout(start_layout_change(first.own_layout, weights={A1: 0.1}))
+    first._adopt_layout(start_layout_change(first.own_region_layout, weights={A1: 0.1}))
     for _ in range(3):
-        await net.run(INTERVAL_S)
+        await net.run(PROGRESS_CHECK_INTERVAL_S)
         for node in map(net.nodes.get, (A1, A2, A3)):
             assert node.asked >= {*node.neighbours()}, "they hear at once how far a change is"
             node.asked.clear()
@@ -373,9 +386,9 @@ async def test_idle_work_per_node_does_not_grow_with_cluster_size():
                 calls.append(frame.f_code.co_name)
 
         async def work(seconds, layouts=layouts):
-            for _ in range(int(seconds / INTERVAL_S)):
+            for _ in range(int(seconds / PROGRESS_CHECK_INTERVAL_S)):
                 await layouts.run_once()
-                await asyncio.sleep(INTERVAL_S)
+                await asyncio.sleep(PROGRESS_CHECK_INTERVAL_S)
 
         await work(100)
         node.sent = 0
@@ -388,7 +401,7 @@ async def test_idle_work_per_node_does_not_grow_with_cluster_size():
         forgetful = min(node.asked)
         node.asked.clear()
         layouts._peer_epochs.pop(forgetful)
-        await work(5 + INTERVAL_S)
+        await work(5 + PROGRESS_CHECK_INTERVAL_S)
         assert forgetful in node.asked, "the others can wait"
     assert counts[0] == counts[1]
     assert counts[0][1] == 4, "one in five seconds"
@@ -420,7 +433,9 @@ async def test_rejects_a_layout_from_another_cluster():
     later = msgspec.structs.replace(build_initial_layout("a", [member(A1)], 8, 1), epoch=9)
     fields = [[["a", 9, b""]], [later.encoded], "a", 9, []]
     answers = []
-    answer = SimpleNamespace(fail=lambda *said: answers.append(said[:2]), reply=lambda *_: None)
+    answer = SimpleNamespace(
+        reply_with_error=lambda *said: answers.append(said[:2]), reply=lambda *_: None
+    )
     hear = partial(node.handlers[Op.LAYOUT], answer, 7, 1.0)
     with pytest.raises(ValueError, match="the layout belongs to another cluster"):
         hear([A2, *fields])
@@ -428,7 +443,7 @@ async def test_rejects_a_layout_from_another_cluster():
     lost = msgspec.structs.replace(build_initial_layout("c", [member("c1", "c")], 4, 1), epoch=9)
     hear([A2, [["a", 1, b""], ["c", 9, b""]], [lost.encoded], "a", 1, []])
     assert "c" not in node.rings.layouts
-    assert node.layouts.own_layout.epoch == 1
+    assert node.layouts.own_region_layout.epoch == 1
     node.cut.add(A2)
     hear([A2, [], [], "a", 1, []])
     assert answers == [(7, "parted")]

@@ -16,7 +16,7 @@ from kvnode.coordinator.placement import (
 )
 from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.ring import MoveRoles, ReplicaTarget, Ring
+from kvnode.topology.ring import MovingPartitionOwners, ReplicaTarget, Ring
 from tests.support.rings import candidate
 
 PARTITIONS = 16
@@ -45,7 +45,7 @@ class Region:
 def plans_of(placement):
     """Return all plans of a placement, which caches them from then on."""
     return [placement.fraction_of_partitions_with_quorum(required) for required in (1, 2, 3)], [
-        (plan(PartitionId(one), sloppy=sloppy), placement.owns(one))
+        (plan(PartitionId(one), sloppy=sloppy), placement.owns_partition(one))
         for plan in (placement.write_plan, placement.read_plan)
         for one in range(PARTITIONS)
         for sloppy in (False, True)
@@ -104,7 +104,7 @@ def test_write_plans_in_the_same_batching_group_have_the_same_targets(region, sl
         shared = (
             set(plan.targets),
             set(plan.down_replicas_without_fallback),
-            plan.extra_acks,
+            plan.extra_acks_while_rebalancing,
             plan.bootstrapping_nodes,
         )
         assert seen.setdefault(plan.replica_set_key, shared) == shared
@@ -121,16 +121,16 @@ def test_read_plan_lists_every_primary_once_with_reachable_ones_first(region, pa
     reachable = [region.is_up(node) for node in nodes]
     assert reachable == sorted(reachable, reverse=True)
     assert sloppy or len(nodes) == len(primaries)
-    assert not region.placement.owns(partition) or nodes[0] == region.self_node
+    assert not region.placement.owns_partition(partition) or nodes[0] == region.self_node
 
 
 @given(regions)
 def test_node_owns_exactly_the_partitions_that_the_ring_assigns_to_it(region):
     """It may report documents as absent only in these partitions. A client owns none."""
     every = [set(region.ring.primaries(PartitionId(p))) for p in range(PARTITIONS)]
-    is_fully_replicated = region.placement.is_fully_replicated(region.ring.copies)
+    is_fully_replicated = region.placement.every_node_stores_all_partitions(region.ring.copies)
     assert not is_fully_replicated or every == [set(region.nodes)] * PARTITIONS
-    owned = [PartitionId(p) for p in range(PARTITIONS) if region.placement.owns(p)]
+    owned = [PartitionId(p) for p in range(PARTITIONS) if region.placement.owns_partition(p)]
     assert tuple(owned) == region.placement.readable_partitions
     assert owned == [
         p for p in range(PARTITIONS) if region.self_node in region.ring.primaries(PartitionId(p))
@@ -150,7 +150,7 @@ def test_cached_plans_are_recomputed_only_when_placement_is_notified_of_a_peer_c
             region.placement.on_peer_status_changed(one)
         assert plans_of(region.placement) == plans_of(region.new_placement())
     region.up ^= set(region.nodes)
-    region.placement.refresh()
+    region.placement.refresh_cached_plans()
     assert plans_of(region.placement) == plans_of(region.new_placement())
 
 
@@ -160,14 +160,16 @@ def test_adopting_a_new_ring_discards_cached_plans(region, nodes):
     assert plans_of(region.placement) == plans, "each was made once"
     new = Region(nodes, 3, frozenset(range(nodes)), is_client=region.self_node is None)
     region.up, region.ring, region.zones = new.up, new.ring, new.zones
-    region.placement.adopt(new.ring, new.zones)
+    region.placement.switch_to_ring(new.ring, new.zones)
     assert plans_of(region.placement) == plans_of(region.new_placement())
 
 
 def test_read_plan_prefers_the_local_zone_then_low_latency():
     """Latencies are read at the time when the plan is built."""
     region = Region(6, 3, frozenset(range(6)), is_client=False)
-    partition = next(PartitionId(p) for p in range(PARTITIONS) if not region.placement.owns(p))
+    partition = next(
+        PartitionId(p) for p in range(PARTITIONS) if not region.placement.owns_partition(p)
+    )
     primaries = region.ring.primaries(partition)
     near = next(node for node in primaries if region.zones[node] == region.zones[NodeId("a0")])
     slow, fast = [node for node in primaries if node != near]
@@ -175,7 +177,7 @@ def test_read_plan_prefers_the_local_zone_then_low_latency():
     order = region.placement.read_plan(partition, sloppy=True)
     assert [target.node for target in order] == [near, fast, slow]
     region.latency_s[fast] = 1.0
-    region.placement.refresh()
+    region.placement.refresh_cached_plans()
     order = region.placement.read_plan(partition, sloppy=True)
     assert [target.node for target in order] == [near, slow, fast]
 
@@ -200,15 +202,15 @@ def test_reads_use_a_new_replica_only_after_it_has_its_data():
     """Until then it may lack older documents, although it receives all new writes."""
     old, new, other = [NodeId(f"a{number}") for number in range(1, 4)]
     zones = dict.fromkeys((old, new, other), "z1")
-    moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MoveRoles((old,), (new,))})
+    moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MovingPartitionOwners((old,), (new,))})
     for node, answered in ((old, {0}), (new, set()), (other, {1})):
         placement = Placement(moving, node, zones, lambda _: True, {})
         assert {one for one in range(2) if placement.serves_reads_by_partition[one]} == answered
     # The readers still differ from the primaries, so W primaries are not enough.
-    moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MoveRoles((old, other), ())})
+    moving = Ring(2, 2, 1, ((old, new), (other,)), {0: MovingPartitionOwners((old, other), ())})
     placement = Placement(moving, old, zones, lambda _: True, {})
     assert not placement.write_plan(PartitionId(0), sloppy=True).all_replicas_healthy
-    assert not placement.is_fully_replicated(len(zones))
+    assert not placement.every_node_stores_all_partitions(len(zones))
 
 
 PEER, OTHER = NodeId("a2"), NodeId("a3")

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from kvnode.replica.presence import Presence, _Presence
+from kvnode.replica.presence import Presence, _StoredIdFilter
 from kvnode.topology.ids import uuid7, uuid8_of_key
 
 _times_ms = st.integers(0, 40)
@@ -17,14 +17,14 @@ _keyed = st.integers(0, 40).map(lambda number: uuid8_of_key(bytes(16), "", str(n
 
 #: The Python class, and that of the native core if it is built.
 both = pytest.mark.parametrize(
-    "make", dict.fromkeys([_Presence, Presence]), ids=lambda one: one.__module__
+    "make", dict.fromkeys([_StoredIdFilter, Presence]), ids=lambda one: one.__module__
 )
 
 
 class Remembering(RuleBasedStateMachine):
     """Checks the filter against the set of all stored ids, with generations of four ids."""
 
-    make = _Presence
+    make = _StoredIdFilter
 
     def __init__(self):
         super().__init__()
@@ -115,7 +115,8 @@ def test_presence_filter_bounds_its_memory_by_tracking_only_recent_ids_individua
     for one in ids:
         presence.add(one)
     assert (
-        make is not _Presence or len(presence._new_generation) + len(presence._old_generation) <= 16
+        make is not _StoredIdFilter
+        or len(presence._new_generation) + len(presence._old_generation) <= 16
     )
     assert not any(presence.surely_absent(one) for one in ids)
     # The last sixteen ids are tracked individually, and the others only by their timestamp.
@@ -133,7 +134,9 @@ def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
         presence.add(uuid8_of_key(bytes(16), "", str(number)))
     others = [uuid8_of_key(bytes(16), "other", str(number)) for number in range(500)]
     assert sum(not presence.surely_absent(one) for one in others) <= 20
-    assert make is not _Presence or len(presence._bloom_filters) <= 3, "each is twice as large"
+    assert make is not _StoredIdFilter or len(presence._bloom_filters) <= 3, (
+        "each is twice as large"
+    )
 
 
 @both

@@ -17,14 +17,14 @@ from msgspec.structs import replace
 from structlog.testing import LogCapture
 
 from docservice.http import providerkeys
-from docservice.http.providerkeys import KEY_SET_BYTES_MAX, download_keys, identity_provider
+from docservice.http.providerkeys import KEY_SET_BYTES_MAX, download_keys, open_identity_provider
 from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.security.provider import IdentityProvider, UnusableKeySet
 from kvnode.security.tokens import (
     TOKEN_LIFETIME_MAX_S,
     Grant,
-    Rejected,
     Scope,
+    TokenRejected,
     TokenRejectionReason,
     TokenUnverifiable,
     Verifier,
@@ -77,7 +77,7 @@ def token(algorithm="ES256", kid=None, **claims):
 
 def reason(text, now_s=NOW_S):
     """Return why a token is rejected. The message must be a sentence that fits in a header."""
-    with pytest.raises(Rejected) as refused:
+    with pytest.raises(TokenRejected) as refused:
         VERIFIER.verify(text, now_s)
     said = str(refused.value)
     assert said.endswith(".")
@@ -141,7 +141,7 @@ def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
     heard = []
     provider.on_unknown_key = lambda: heard.append("missing")
     checked.key_change_callbacks.append(lambda: heard.append("changed"))
-    with pytest.raises(Rejected, match="unknown key"):
+    with pytest.raises(TokenRejected, match="unknown key"):
         checked.verify(token(kid="new"), NOW_S)
     provider.load_key_set(published(new=after))
     assert checked.verify(token(kid="new"), NOW_S).name == "auth0|ann"
@@ -154,7 +154,7 @@ def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
             provider.load_key_set(useless)
     assert checked.verify(token(kid="new"), NOW_S).name == "auth0|ann"
     old = jwt.encode(CLAIMS, before, "ES256", headers={"kid": "old"})
-    with pytest.raises(Rejected, match="unknown key"):
+    with pytest.raises(TokenRejected, match="unknown key"):
         checked.verify(old, NOW_S)
     assert heard == ["missing", "changed", "missing"]
 
@@ -174,14 +174,14 @@ def test_token_with_an_unknown_key_gets_a_retryable_error_while_the_provider_is_
     checked, provider = verifier(keys)
     provider.fetch_error = "away"
     assert checked.verify(token("ES256"), NOW_S).name == "auth0|ann"
-    assert "using the cached keys" in provider.warning
+    assert "using the cached keys" in provider.key_fetch_warning
     new = IdentityProvider(SETTINGS)
-    assert "its tokens cannot be verified" in new.warning
+    assert "its tokens cannot be verified" in new.key_fetch_warning
     for one, text in ((checked, token("RS256")), (Verifier(SECRET, CLUSTER_ID, new), token())):
         with pytest.raises(TokenUnverifiable, match="keys are unavailable"):
             one.verify(text, NOW_S)
     provider.load_key_set(keys)
-    assert not provider.warning
+    assert not provider.key_fetch_warning
     assert reason(token(kid="another")) is TokenRejectionReason.SIGNATURE
 
 
@@ -250,7 +250,7 @@ async def test_unknown_signing_key_triggers_a_refetch_of_the_providers_keys(
 
     async with (
         asyncio.timeout(60),
-        identity_provider(SETTINGS, Path(), log, fetch=fetch) as provider,
+        open_identity_provider(SETTINGS, Path(), log, fetch=fetch) as provider,
     ):
         provider.key_change_callbacks.append(lambda: changes.append(asked.qsize()))
         for _ in range(4):
@@ -275,7 +275,7 @@ async def test_unresponsive_provider_delays_startup_only_until_the_deadline(
     async def fetch():
         return await answer
 
-    async with identity_provider(SETTINGS, Path(), log, fetch=fetch) as provider:
+    async with open_identity_provider(SETTINGS, Path(), log, fetch=fetch) as provider:
         assert not logged.entries
         assert not provider.has_keys
         read = asyncio.Event()
@@ -289,18 +289,18 @@ async def test_unresponsive_provider_delays_startup_only_until_the_deadline(
 async def test_cached_keys_survive_a_restart_without_the_provider(tmp_path, log, logged):
     """Keys cached under different settings are dropped, as the change may be deliberate."""
     (tmp_path / "keys.json").write_bytes(OLD)
-    async with identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
+    async with open_identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
         assert provider.has_keys
     (tmp_path / "keys.json").unlink()
-    async with identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
+    async with open_identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
         assert provider.has_keys
-        assert "using the cached keys" in provider.warning
+        assert "using the cached keys" in provider.key_fetch_warning
     others = [replace(SETTINGS, issuer="https://new.test/"), replace(SETTINGS, jwks="new.json")]
     for other in others:
-        async with identity_provider(other, tmp_path, log, tmp_path) as provider:
+        async with open_identity_provider(other, tmp_path, log, tmp_path) as provider:
             assert not provider.has_keys
     (tmp_path / providerkeys.CACHE_FILE).write_bytes(b"{")
-    async with identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
+    async with open_identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
         assert not provider.has_keys
     told = [line["event"] for line in logged.entries]
     assert told.count("provider.keys_recalled") == 1
@@ -318,9 +318,9 @@ async def test_key_download_uses_the_proxy_from_the_environment(serve, monkeypat
 
 async def test_keys_can_be_loaded_from_a_file(tmp_path, log, logged):
     (tmp_path / "keys.json").write_bytes(OLD)
-    async with identity_provider(SETTINGS, tmp_path, log) as provider:
+    async with open_identity_provider(SETTINGS, tmp_path, log) as provider:
         assert provider.load_key_set(OLD) == 1
-    async with identity_provider(AuthSettings(), tmp_path, log) as nobody:
+    async with open_identity_provider(AuthSettings(), tmp_path, log) as nobody:
         assert nobody is None
     assert [line["event"] for line in logged.entries] == ["provider.keys_read"]
 

@@ -16,10 +16,10 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.services.removal import purge
 from kvnode.services.removal.purge import Purge, PurgeVoter
-from kvnode.services.service import Work
-from kvnode.storage.keys import Bucket
+from kvnode.services.service import RunOutcome
+from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId, NodeId
-from kvnode.topology.layout import Phase
+from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.context import context_of
 from tests.support.owners import LoopClock, virtually
@@ -71,10 +71,12 @@ class Node:
             deleted_ms = deleted_ms or DELETED_MS + number - 10 * partition
             record = Record(None, Tombstone(deleted_ms, delete_at_ms))
             self.replica.merge_verified(document_id, encode(document_id, record))
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
 
     def purges(self):
-        return [self.replica.lifecycle.purge_state(one).purged_up_to for one in range(PARTITIONS)]
+        return [
+            self.replica.lifecycle.purge_state(one).purged_up_to_bucket for one in range(PARTITIONS)
+        ]
 
 
 class Net:
@@ -95,8 +97,8 @@ class Net:
                 replica=self.first.replica,
                 rings=self.first.rings,
                 requester=Requester(self, self.first.clock),
-                is_up=self.up.__contains__,
-                is_down_beyond_retention=self.away.__contains__,
+                is_node_up=self.up.__contains__,
+                is_down_past_tombstone_retention=self.away.__contains__,
                 clock=self.first.clock,
                 log=SimpleNamespace(info=self._note),
             ),
@@ -123,7 +125,7 @@ class Net:
         if op is Op.PROMISE:
             self.meanwhile()
         if node in self.silent:
-            on_outcome(RpcFailure("timeout", "no answer in time", sent=True))
+            on_outcome(RpcFailure("timeout", "no answer in time", may_have_executed=True))
             return
 
         def reply(_, answer, size_bytes):
@@ -136,7 +138,7 @@ class Net:
         self.nodes[node].handlers[op](SimpleNamespace(reply=reply), 1, 1.0, sent)
 
     async def one_pass(self):
-        while await self.purge.run_once() is Work.BUSY:
+        while await self.purge.run_once() is RunOutcome.BUSY:
             pass
 
     def why(self):
@@ -153,7 +155,9 @@ async def test_tombstones_are_purged_once_all_replicas_agree():
         reached = [DUE, DUE, 0, 0] if name != A4 else [0] * 4
         assert node.purges() == reached, name
         assert not any(node.replica.fenced)
-        newest_ms = [node.replica.lifecycle.purge_state(one).newest_deleted_ms for one in (0, 1)]
+        newest_ms = [
+            node.replica.lifecycle.purge_state(one).newest_purged_deletion_ms for one in (0, 1)
+        ]
         assert newest_ms == ([DELETED_MS + 2, DELETED_MS - 8] if name != A4 else [0, 0])
     assert (net.why(), net.events) == ({}, [("purge.agreed", 2)])
     assert net.asked.count((A4, Op.PROMISE)) == 2
@@ -173,7 +177,7 @@ async def test_purge_records_the_time_of_the_latest_delete_among_the_purged_tomb
         await node.delete(0, 2)
         await node.delete(0, 1, 1_003_000, DELETED_MS + 50)
     await net.one_pass()
-    assert net.first.replica.lifecycle.purge_state(0).newest_deleted_ms == DELETED_MS + 50
+    assert net.first.replica.lifecycle.purge_state(0).newest_purged_deletion_ms == DELETED_MS + 50
 
 
 @pytest.mark.parametrize(
@@ -194,9 +198,9 @@ def _hint(net):
     return hold(A2, DocumentId(bytes(16)), b"x", lambda _: None)
 
 
-def _moving(node, phase=Phase.RETIRE):
+def _moving(node, phase=RebalancePhase.RETIRE):
     layout = node.rings.layouts["a"]
-    node.rings.adopt(msgspec.structs.replace(layout, epoch=2, phase=phase))
+    node.rings.install_layout(msgspec.structs.replace(layout, epoch=2, phase=phase))
 
 
 def _late(net, behind_ms):
@@ -219,7 +223,10 @@ REFUSALS = {
     "a region has all of that time": (lambda net: _late(net, 1), None),
     "owners change here": (lambda net: _moving(net.first), (A1, "layout")),
     "owners change there": (lambda net: _moving(net.nodes[A3]), (A3, "layout")),
-    "owners have changed": (lambda net: _moving(net.nodes[A3], Phase.STABLE), (A3, "layout")),
+    "owners have changed": (
+        lambda net: _moving(net.nodes[A3], RebalancePhase.STABLE),
+        (A3, "layout"),
+    ),
     "a node is silent": (lambda net: net.silent.add(A3), (A3, "timeout")),
     "a node elsewhere is silent": (lambda net: net.silent.add(B3), (B3, "timeout")),
     "one is absent": (lambda net: net.away.add(A3), None),
@@ -262,7 +269,7 @@ async def test_one_node_can_veto_a_purge(case):
     await net.fill()
     happens(net)
     for node in net.nodes.values():
-        await node.replica.durable()
+        await node.replica.wait_until_durable()
     await net.one_pass()
     if refusal is None:
         assert 0 not in net.purge.vetoes
@@ -281,7 +288,7 @@ async def test_node_forgets_a_vetoed_purge_when_the_partition_moves_to_other_nod
     await net.one_pass()
     assert list(net.why()) == [0, 1]
     moved = rings_with(OWNERS | {"a": [(A2, A3, A4), *OWNERS["a"][1:]]})
-    net.first.rings.adopt(moved.layouts["a"])
+    net.first.rings.install_layout(moved.layouts["a"])
     await net.one_pass()
     assert list(net.why()) == [1]
 
@@ -362,17 +369,20 @@ async def test_purge_is_proposed_only_after_tombstone_retention_plus_the_allowed
     node = net.first
     await node.delete(0, 1, 1_005_500)
     await node.delete(0, 2, 1_006_500)
-    digest = node.replica.records.forest.digest_of_bucket(Bucket(Family.DELETED, 0, 1005))
+    digest = node.replica.records.forest.digest_of_bucket(TimeBucket(Family.DELETED, 0, 1005))
     voter = PurgeVoter(node.replica, node.rings)
     for now_ms, bucket in ((1_006_099, None), (1_007_099, 1006), (1_006_100, 1006)):
         node.clock.wall_ms = lambda now_ms=now_ms: now_ms
-        node.replica.clock_guard.confirm()
+        node.replica.clock_guard.accept_current_time()
         proposal = voter.propose(0)
         assert (proposal and proposal.purge_up_to_bucket) == bucket
-    assert (proposal.already_purged_up_to_bucket, proposal.newest_deleted_ms) == (0, DELETED_MS + 1)
+    assert (proposal.already_purged_up_to_bucket, proposal.newest_tombstone_time_ms) == (
+        0,
+        DELETED_MS + 1,
+    )
     assert proposal.tombstones_digest == digest
     assert voter.propose(1) is None
-    assert voter.promise(proposal) is None
+    assert voter.vote_on_proposal(proposal) is None
     assert node.replica.lifecycle.purge_state(0) == PurgeState(0, 1006, 0)
     voter.commit(proposal)
     assert node.replica.lifecycle.purge_state(0) == PurgeState(1006, 1006, DELETED_MS + 1)
@@ -409,4 +419,4 @@ async def test_purge_proposal_has_the_latest_delete_time_even_if_tombstones_span
     node = Net().first
     for number in range(5):
         await node.delete(0, number, deleted_ms=9000 if number == newest else 1000 + number)
-    assert PurgeVoter(node.replica, node.rings).propose(0).newest_deleted_ms == 9000
+    assert PurgeVoter(node.replica, node.rings).propose(0).newest_tombstone_time_ms == 9000

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from kvnode.errors import CorruptBlock
 from kvnode.record import Create
 from kvnode.replica import quarantine as module
-from kvnode.replica.conflicts import Conflicts
+from kvnode.replica.conflicts import IdempotencyConflictLog
 from kvnode.replica.quarantine import Quarantine, QuarantinedCopy, QuarantineState
 from kvnode.storage.keys import IDEMPOTENCY_CONFLICT_PREFIX, quarantine_key, scan_prefix
 from kvnode.topology.ids import DocumentId, uuid7
@@ -103,7 +103,7 @@ def test_conflict_log_keeps_the_newest_conflicts_without_duplicates(taken):
     def start():
         loop = HandCrankedLoop()
         engine = memory_engine(loop, disk)
-        conflicts = Conflicts(engine, residue_of(engine), wall, ROWS_MAX)
+        conflicts = IdempotencyConflictLog(engine, residue_of(engine), wall, ROWS_MAX)
         conflicts.restore()
         return loop, engine, conflicts
 

@@ -10,15 +10,15 @@ from hypothesis import strategies as st
 
 from kvnode.codec import encode
 from kvnode.coordinator.idempotency import election_verdict, hold_election
-from kvnode.coordinator.quorum import ReadTally, Verdict, WriteTally
-from kvnode.coordinator.regions import EachRegion
+from kvnode.coordinator.quorum import QuorumState, ReadTally, WriteTally
+from kvnode.coordinator.regions import EachQuorumCoordinator
 from kvnode.errors import Overloaded, Unavailable
 from kvnode.record import Create, Record
 from kvnode.rpc.connection import RpcFailure
 from kvnode.store import CoordinatorCounts
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
-from kvnode.topology.ring import MoveRoles, Ring
+from kvnode.topology.ring import MovingPartitionOwners, Ring
 from tests.support.rings import rings_with
 
 NODES = [NodeId(f"n{i}") for i in range(4)]
@@ -34,10 +34,10 @@ def write_verdict(required, asked, replies):
     """Reference implementation of rules 2 and 3, which recounts all responses."""
     nodes = {node for node, reply in replies if reply != "lost"}
     if len(nodes) >= required:
-        return Verdict.REACHED
+        return QuorumState.REACHED
     if len(nodes) + asked - len(replies) < required:
-        return Verdict.LOST
-    return Verdict.PENDING
+        return QuorumState.LOST
+    return QuorumState.PENDING
 
 
 def read_verdict(required, copies, queryable_count, replies, straggler_wait_expired):
@@ -47,22 +47,22 @@ def read_verdict(required, copies, queryable_count, replies, straggler_wait_expi
     answered = len(found) + absent
     still_open = queryable_count - len(replies)
     if found and answered >= required:
-        return Verdict.REACHED
+        return QuorumState.REACHED
     if (
         not found
         and absent >= required
         and absent > copies / 2
         and (straggler_wait_expired or not still_open)
     ):
-        return Verdict.REACHED
+        return QuorumState.REACHED
     if still_open == 0 or answered + still_open < required:
-        return Verdict.LOST
-    return Verdict.PENDING
+        return QuorumState.LOST
+    return QuorumState.PENDING
 
 
 def first_decision(verdicts):
     """Rule 1: the first verdict other than PENDING is final."""
-    return next((one for one in verdicts if one is not Verdict.PENDING), Verdict.PENDING)
+    return next((one for one in verdicts if one is not QuorumState.PENDING), QuorumState.PENDING)
 
 
 def feed(tally, node, reply):
@@ -125,7 +125,10 @@ def test_conflicting_creates_never_both_win_with_any_subset_of_votes(votes, data
     winners = set()
     for body in BODIES:
         seen = data.draw(st.lists(st.sampled_from(range(len(votes))), unique=True))
-        if election_verdict(body, [votes[voter] for voter in seen], len(votes)) is Verdict.REACHED:
+        if (
+            election_verdict(body, [votes[voter] for voter in seen], len(votes))
+            is QuorumState.REACHED
+        ):
             winners.add(body)
     assert len(winners) <= 1
 
@@ -137,20 +140,20 @@ def test_election_has_one_winner_once_all_votes_are_in_whatever_their_order(vote
     rng.shuffle(arrived)
     claims = [election_verdict(body, arrived, len(votes)) for body in BODIES]
     assert claims == [election_verdict(body, votes, len(votes)) for body in BODIES]
-    assert claims.count(Verdict.REACHED) == 1
-    assert claims.count(Verdict.PENDING) == 0
+    assert claims.count(QuorumState.REACHED) == 1
+    assert claims.count(QuorumState.PENDING) == 0
     # Nodes of other releases must pick the same winner.
     most = max(map(votes.count, votes))
-    assert claims.index(Verdict.REACHED) == [votes.count(body) for body in BODIES].index(most)
+    assert claims.index(QuorumState.REACHED) == [votes.count(body) for body in BODIES].index(most)
 
 
 @given(elections, st.sampled_from(BODIES))
 def test_election_result_does_not_change_with_later_votes(votes, body):
     """A coordinator may act on the first decision."""
     claims = [election_verdict(body, votes[:seen], len(votes)) for seen in range(len(votes) + 1)]
-    decided = [claim for claim in claims if claim is not Verdict.PENDING]
+    decided = [claim for claim in claims if claim is not QuorumState.PENDING]
     assert len(set(decided)) == 1
-    assert claims == [Verdict.PENDING] * (len(claims) - len(decided)) + decided
+    assert claims == [QuorumState.PENDING] * (len(claims) - len(decided)) + decided
 
 
 class Voters:
@@ -163,7 +166,7 @@ class Voters:
         self.node = NodeId("a1")
         self.clock = SystemClock()
         self.counts = CoordinatorCounts()
-        self.replica = SimpleNamespace(vote=self._vote)
+        self.replica = SimpleNamespace(vote_on_idempotency_key=self._vote)
         self.peers = SimpleNamespace(request=self.request, connected=lambda _: True)
         self.assume_voter_down_until_s = -1.0
         self.waiting = []
@@ -192,7 +195,7 @@ async def election(*, ring=RING, deadline_s=60.0, own_error=None):
     return answer, voters
 
 
-LOST = RpcFailure("unreachable", "", sent=False)
+LOST = RpcFailure("unreachable", "", may_have_executed=False)
 
 
 async def test_election_finishes_once_a_majority_agrees():
@@ -212,7 +215,7 @@ async def test_tied_vote_between_creates_gets_a_winner_only_if_the_partition_is_
     """Rule 3: a replica that takes over the partition later was not asked to vote."""
     monkeypatch.setattr("kvnode.coordinator.idempotency._request_first_vote", AsyncMock())
     for moved in (None, 1, 0):
-        moves = {} if moved is None else {moved: MoveRoles(OWNERS, ())}
+        moves = {} if moved is None else {moved: MovingPartitionOwners(OWNERS, ())}
         answer, voters = await election(ring=Ring(1, 2, 3, (OWNERS, OWNERS), moves))
         for body, vote in zip(BODIES, voters.waiting, strict=True):
             vote([body, None])
@@ -274,7 +277,9 @@ async def test_cross_region_election_visits_regions_in_order_and_skips_those_dec
     voters.replica.region_states = SimpleNamespace(is_gone=lambda region: region == "a")
     until_s = voters.clock.monotonic_s() + 60
     for held in (None, Record(Create(b"x", 1, 0, b"c" * 32, BODIES[0]))):
-        elected = asyncio.ensure_future(EachRegion(voters).elect(ID, BODIES[0], until_s))
+        elected = asyncio.ensure_future(
+            EachQuorumCoordinator(voters).elect_idempotency_key_winner(ID, BODIES[0], until_s)
+        )
         for region in ("b", "c")[: 1 if held else 2]:
             await asyncio.sleep(0)
             assert not elected.done(), f"{region} has yet to vote"

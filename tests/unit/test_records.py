@@ -15,9 +15,15 @@ import pytest
 from kvnode.codec import Family, encode, lifetime_of
 from kvnode.errors import CorruptRecord
 from kvnode.record import Create, Record, Tombstone
-from kvnode.replica.hashtree import Span, digest_of, tail_of
+from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
 from kvnode.replica.records import RecordStore
-from kvnode.storage.keys import RECORD_PREFIX, Bucket, document_id_of, leaf_change_key, record_key
+from kvnode.storage.keys import (
+    RECORD_PREFIX,
+    TimeBucket,
+    document_id_of,
+    merkle_leaf_change_key,
+    record_key,
+)
 from kvnode.topology.ids import DocumentId, partition_of, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
@@ -58,17 +64,20 @@ class Store:
 
     def put(self):
         document_id = self.random.choice(self.ids)
-        encoded, before = self.drawn(document_id), self.records.get_latest(document_id)
+        encoded, before = (
+            self.drawn(document_id),
+            self.records.get_including_uncommitted(document_id),
+        )
         assert before == self.held.get(document_id)
         self.records.put(document_id, encoded, lifetime_of(encoded), before)
         self.held[document_id] = encoded
-        assert self.records.get_latest(document_id) == encoded
+        assert self.records.get_including_uncommitted(document_id) == encoded
 
     def remove(self):
         if self.held:
             document_id = self.random.choice([*self.held])
             self.records.remove(document_id, self.held.pop(document_id))
-            assert self.records.get_latest(document_id) is None
+            assert self.records.get_including_uncommitted(document_id) is None
 
     def forget(self):
         """Remove records as if handed over to other nodes, whether or not they are stored here."""
@@ -104,14 +113,17 @@ class Store:
         """Correct the digests of all leaves and of all known buckets."""
         self.put()
         assert not self.records.correct_leaf_digest(0, 1), "a write is under way"
-        assert not self.records.correct_bucket_digest(Bucket(Family.DELETED, 0, 9), 1)
+        assert not self.records.correct_bucket_digest(TimeBucket(Family.DELETED, 0, 9), 1)
         self.loop.run_all()
         leaves, buckets = self.digests()
         for tail in TAILS:
-            digest, found = leaves.get(tail, 0), self.records.forest.digest_of_span(Span(tail, 1))
+            digest, found = (
+                leaves.get(tail, 0),
+                self.records.forest.digest_of_leaf_range(LeafRange(tail, 1)),
+            )
             assert self.records.correct_leaf_digest(tail, digest) == (found != digest)
             self.restart()
-            assert self.records.forest.digest_of_span(Span(tail, 1)) == digest
+            assert self.records.forest.digest_of_leaf_range(LeafRange(tail, 1)) == digest
         for bucket in self.records.forest.all_buckets():
             digest, found = buckets.get(bucket, 0), self.records.forest.digest_of_bucket(bucket)
             assert self.records.correct_bucket_digest(bucket, digest) == (found != digest)
@@ -130,7 +142,7 @@ class Store:
         for document_id, encoded in self.held.items():
             digest, bucket = digest_of(document_id, encoded), bucket_of(document_id, encoded)
             if bucket is None:
-                tail = tail_of(document_id)
+                tail = leaf_number_of(document_id)
                 leaves[tail] = leaves.get(tail, 0) ^ digest
             else:
                 buckets[bucket] = buckets.get(bucket, 0) ^ digest
@@ -142,22 +154,34 @@ class Store:
         assert (records.count, records.deleted_count) == (len(self.held), len(deleted))
         leaves, buckets = self.digests()
         assert {one: forest.digest_of_bucket(one) for one in forest.all_buckets()} == buckets
-        assert [forest.digest_of_span(Span(tail, 1)) for tail in TAILS] == [
+        assert [forest.digest_of_leaf_range(LeafRange(tail, 1)) for tail in TAILS] == [
             leaves.get(tail, 0) for tail in TAILS
         ]
         assert forest.total_digest == reduce(xor, [*leaves.values(), *buckets.values()], 0)
         for document_id in self.ids:
             encoded = self.held.get(document_id)
-            assert records.get_durable(document_id) == records.get_latest(document_id) == encoded
+            assert (
+                records.get_durable(document_id)
+                == records.get_including_uncommitted(document_id)
+                == encoded
+            )
             bucket = bucket_of(document_id, encoded) if encoded is not None else None
-            assert records.find_bucket_in_index(document_id) == bucket
+            assert records.find_bucket_in_expiry_index(document_id) == bucket
         in_order = sorted(self.held.items(), key=lambda one: record_key(one[0]))
-        for span in (Span(0, 1 << 16), forest.span_of(0), forest.span_of(1), Span(1, 1)):
+        for span in (
+            LeafRange(0, 1 << 16),
+            forest.leaf_range_of_partition(0),
+            forest.leaf_range_of_partition(1),
+            LeafRange(1, 1),
+        ):
             inside = [
-                one for one in in_order if span.first <= tail_of(one[0]) < span.first + span.width
+                one
+                for one in in_order
+                if span.first_leaf <= leaf_number_of(one[0]) < span.first_leaf + span.leaf_count
             ]
             assert (
-                in_pages(lambda after, span=span: records.records_in_span(span, after, 2)) == inside
+                in_pages(lambda after, span=span: records.records_in_leaf_range(span, after, 2))
+                == inside
             )
         for bucket in buckets:
             inside = [
@@ -166,7 +190,7 @@ class Store:
                 if bucket_of(document_id, encoded) == bucket
             ]
             assert (
-                in_pages(lambda after, one=bucket: records.entries_in_bucket(one, after, 2))
+                in_pages(lambda after, one=bucket: records.expiry_entries_in_bucket(one, after, 2))
                 == inside
             )
         self.check_sizes()
@@ -189,7 +213,7 @@ def bucket_of(document_id, encoded):
     if lifetime.family is Family.LASTING:
         return None
     partition = partition_of(document_id, PARTITIONS)
-    return Bucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // BUCKET_MS)
+    return TimeBucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // BUCKET_MS)
 
 
 def in_pages(read):
@@ -228,7 +252,7 @@ def test_creating_a_new_document_needs_no_disk_lookup(stored):
         store.records.put(document_id, encoded, lifetime_of(encoded), None)
     store.restart()
     new, old, keyed = uuid7(1000, bytes(10)), uuid7(0, b"\1" * 10), bytes(16)
-    looks = [store.records.get_durable, store.records.get_latest]
+    looks = [store.records.get_durable, store.records.get_including_uncommitted]
     store.disk.damaged = {record_key(new), record_key(old), record_key(keyed)}
     for look in looks:
         assert look(new) is None
@@ -236,10 +260,10 @@ def test_creating_a_new_document_needs_no_disk_lookup(stored):
             with pytest.raises(CorruptRecord):
                 look(unsure)
     pages = 1
-    while store.records.scan_next_id_page(2):
+    while store.records.load_next_page_into_id_filter(2):
         pages += 1
     assert pages == stored // 2 + 1
-    assert not store.records.scan_next_id_page(2)
+    assert not store.records.load_next_page_into_id_filter(2)
     for look in looks:
         assert look(keyed) is None
 
@@ -255,7 +279,7 @@ def test_tree_rebuild_skips_corrupt_records():
     for document_id in store.ids[:3]:
         damaged = store.held.pop(document_id)[:-1] + b"?"
         store.disk.apply({record_key(document_id): damaged})
-    store.disk.apply({leaf_change_key(0): b"\xff" * 18})
+    store.disk.apply({merkle_leaf_change_key(0): b"\xff" * 18})
     assert not store.records.restore(), "no batch has such a number"
     for _ in store.records.rebuild():
         assert len(store.engine._pending) <= 1, "it waits in time if the disk is slow"
@@ -284,4 +308,6 @@ def test_tombstone_restored_after_corruption_is_indexed_again():
     store.disk.apply({record_key(document_id): b"damaged"})
     store.records.replace_corrupt(document_id, live)
     store.records.put(document_id, deleted, lifetime_of(deleted), live)
-    assert store.records.find_bucket_in_index(document_id) == Bucket(Family.DELETED, 0, 2)
+    assert store.records.find_bucket_in_expiry_index(document_id) == TimeBucket(
+        Family.DELETED, 0, 2
+    )

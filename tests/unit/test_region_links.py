@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.errors import Refused
-from kvnode.replica.cluster_state import REGION_STATE_MAX, RegionStates
+from kvnode.errors import AdminRequestRefused
+from kvnode.replica.cluster_state import REGION_STATE_COUNTER_MAX, RegionStates
 from kvnode.rpc.operations import Op
-from kvnode.services.regions.links import RegionLinks
+from kvnode.services.regions.links import RegionStateSync
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -30,11 +30,11 @@ class Links:
             resume_region=lambda region: self.done.append(("back", region)),
         )
         transport = SimpleNamespace(
-            apply_communication_policy=lambda: self.done.append(("review",)),
+            apply_peer_bans=lambda: self.done.append(("review",)),
             broadcast=lambda op, fields, _, only: self.done.append((op, fields, only)),
             idle_peers=SimpleNamespace(reconnect_all=lambda: self.done.append(("link all",))),
         )
-        self.links = RegionLinks(
+        self.links = RegionStateSync(
             context_of(
                 A1,
                 replica=SimpleNamespace(region_states=self.states, outbox=outbox),
@@ -70,7 +70,7 @@ def test_region_states_determine_which_peers_may_communicate(seed):
     for _ in range(150):
         peer, deed = random.choice([A2, B1, B2, C1]), random.random()
         if deed < 0.2:
-            at.links.peer_linked(peer)
+            at.links.send_region_states_to_new_peer(peer)
             told.pop(peer, None)
             known = [[region, word] for region, word in sorted(words.items())]
             assert at.what_was_done() == ([(Op.STANDING, [known], peer)] if words else [])
@@ -91,10 +91,10 @@ def test_region_states_determine_which_peers_may_communicate(seed):
         else:
             region, gone = random.choice("bc"), random.random() < 0.5
             if gone and words.get("a", 0) % 2:
-                with pytest.raises(Refused, match="gone, because its own region"):
-                    at.links.declare(region, gone=gone)
+                with pytest.raises(AdminRequestRefused, match="gone, because its own region"):
+                    at.links.declare_region_gone_or_active(region, gone=gone)
                 continue
-            at.links.declare(region, gone=gone)
+            at.links.declare_region_gone_or_active(region, gone=gone)
             changes = gone != bool(words.get(region, 0) % 2)
             expected = _expected(words, {region: words.get(region, 0) + 1}) if changes else []
             assert at.what_was_done() == expected + [("review",)] * changes
@@ -103,23 +103,27 @@ def test_region_states_determine_which_peers_may_communicate(seed):
             regions = {"a", REGION_OF[one]}
             same = all(told.get(one, {}).get(it, 0) == words.get(it, 0) for it in regions)
             may_communicate = same and not any(words.get(it, 0) % 2 for it in regions)
-            assert at.links.may_communicate(one) == at.links.accepts_from(one) == may_communicate
-            assert at.links.knows_region_states(one) == (told.get(one, {}) == words)
+            assert (
+                at.links.may_communicate(one)
+                == at.links.accepts_requests_from(one)
+                == may_communicate
+            )
+            assert at.links.peer_agrees_on_region_states(one) == (told.get(one, {}) == words)
         taking_part = [one for one in (A2, B1, B2, C1) if not words.get(REGION_OF[one], 0) % 2]
         if words.get("a", 0) % 2:
             taking_part.insert(0, A2)
         unaware = [one for one in taking_part if told.get(one, {}) != words]
-        assert at.links.outdated_nodes == unaware
-        assert at.links.accepts_from("a client")
+        assert at.links.nodes_with_outdated_region_states == unaware
+        assert at.links.accepts_requests_from("a client")
 
 
 def test_only_other_known_regions_can_be_declared_gone():
     at = Links()
-    with pytest.raises(Refused, match="there is no region x; the regions are a, b, c"):
-        at.links.declare("x", gone=True)
-    with pytest.raises(Refused, match=r"a1 can't declare its own region \(a\) gone"):
-        at.links.declare("a", gone=True)
-    at.links.declare("a", gone=False)
+    with pytest.raises(AdminRequestRefused, match="there is no region x; the regions are a, b, c"):
+        at.links.declare_region_gone_or_active("x", gone=True)
+    with pytest.raises(AdminRequestRefused, match=r"a1 can't declare its own region \(a\) gone"):
+        at.links.declare_region_gone_or_active("a", gone=True)
+    at.links.declare_region_gone_or_active("a", gone=False)
     assert at.what_was_done() == []
 
 
@@ -130,15 +134,23 @@ def hear(at, peer, *rows):
 
 @pytest.mark.parametrize(
     "row",
-    [["", 1], [5, 1], ["x" * 33, 1], ["b", 0], ["b", -1], ["b", REGION_STATE_MAX + 1], ["b", "1"]],
+    [
+        ["", 1],
+        [5, 1],
+        ["x" * 33, 1],
+        ["b", 0],
+        ["b", -1],
+        ["b", REGION_STATE_COUNTER_MAX + 1],
+        ["b", "1"],
+    ],
 )
 def test_rejects_invalid_region_state(row):
     at = Links()
     with pytest.raises(ValueError, match="region"):
         hear(at, B1, ["c", 1], row)
     assert at.states.state_counters == {}
-    hear(at, B1, ["c", REGION_STATE_MAX])
-    assert at.states.state_counters == {"c": REGION_STATE_MAX}
+    hear(at, B1, ["c", REGION_STATE_COUNTER_MAX])
+    assert at.states.state_counters == {"c": REGION_STATE_COUNTER_MAX}
 
 
 def test_node_stores_the_gossiped_state_of_a_region_that_is_not_in_its_configuration():
@@ -150,7 +162,7 @@ def test_node_stores_the_gossiped_state_of_a_region_that_is_not_in_its_configura
     lost = "lost" * 8
     hear(at, A2, [lost, 1], ["c", 1])
     assert at.states.state_counters == {lost: 1, "c": 1}
-    assert at.links.knows_region_states(A2)
+    assert at.links.peer_agrees_on_region_states(A2)
     assert at.links.may_communicate(A2)
     assert at.states.gone_regions == ["c"]
     assert [one for one in at.what_was_done() if one[0] == "gone"] == [("gone", "c")]

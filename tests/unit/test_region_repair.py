@@ -14,10 +14,10 @@ from kvnode.rpc.operations import Op
 from kvnode.services.regions import repair as region_repair
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import OUTBOX_PREFIX, outbox_key
 from kvnode.topology.ids import DocumentId, NodeId
-from kvnode.topology.layout import Phase
+from kvnode.topology.layout import RebalancePhase
 from tests.support.context import context_of
 from tests.support.memory import MemoryDisk
 from tests.support.owners import LoopClock, virtually
@@ -32,7 +32,7 @@ OWNERS = {
     "c": [(C1,), (C1,), (C2,), (C2,)],
 }
 PARTITIONS = 4
-LOST = RpcFailure("unreachable", "it is gone", sent=False)
+LOST = RpcFailure("unreachable", "it is gone", may_have_executed=False)
 CREATE = Create(b"x" * 20, 1, 0, b"c" * 32, b"f" * 16)
 
 
@@ -56,7 +56,7 @@ class Regions:
             replica=self.replica,
             rings=self.rings,
             requester=SimpleNamespace(send=self.ask),
-            merges=SimpleNamespace(send=self.entrust),
+            merge_batcher=SimpleNamespace(send=self.entrust),
             transport=self,
             clock=self.clock,
             log=SimpleNamespace(warning=lambda event, **_: self.events.append(event)),
@@ -151,12 +151,12 @@ async def test_cross_region_repair_completes_once_every_pair_of_replicas_is_repa
                 for owner in OWNERS["a"][debt.partition]:
                     incarnation, known = (
                         regions.incarnations[owner],
-                        asked.get((debt.number, owner)),
+                        asked.get((debt.serial_number, owner)),
                     )
                     if owner in regions.down:
                         unpaid = True
                     elif known is None or known[1] != incarnation:
-                        asked[debt.number, owner] = step, incarnation
+                        asked[debt.serial_number, owner] = step, incarnation
                         unpaid = True
                     else:
                         unpaid |= any(
@@ -164,7 +164,7 @@ async def test_cross_region_repair_completes_once_every_pair_of_replicas_is_repa
                             for peer in OWNERS[debt.region][debt.partition]
                         )
                 left += [debt] * unpaid
-            assert await regions.service.run_once() is Work.IDLE
+            assert await regions.service.run_once() is RunOutcome.IDLE
             assert [
                 *regions.outbox.pending_repairs("b"),
                 *regions.outbox.pending_repairs("c"),
@@ -190,7 +190,7 @@ async def test_malformed_repair_status_response_leaves_the_cross_region_repair_p
 
     regions.service._requester.send = send
     while answers:
-        assert await regions.service.run_once() is Work.IDLE
+        assert await regions.service.run_once() is RunOutcome.IDLE
     assert len(regions.outbox.pending_repairs("c")) == 1
 
 
@@ -205,8 +205,8 @@ async def test_repair_tolerates_a_concurrent_layout_change():
     owners = (*layout.new[:1], (A2, A1), *layout.new[2:])
 
     def change(*question):
-        regions.rings.adopt(
-            type(layout)("a", 2, Phase.STABLE, 2, layout.members, owners, owners, owners)
+        regions.rings.install_layout(
+            type(layout)("a", 2, RebalancePhase.STABLE, 2, layout.members, owners, owners, owners)
         )
         return ask(*question)
 
@@ -235,7 +235,7 @@ async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
         written[document_id] = record
         if record is not None and number > 15 and random.random() < 0.1:
             regions.refused.add(document_id)
-    await regions.replica.durable()
+    await regions.replica.wait_until_durable()
     first = next((n for n, one in enumerate(written) if one in regions.refused), 60)
     while regions.outbox.exceeds_size_limit:
         before = regions.outbox.dropped_count
@@ -243,11 +243,11 @@ async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
         dropped = regions.outbox.dropped_count
         assert dropped <= first
         if dropped == before:
-            assert (work, dropped) == (Work.IDLE, first), "an owner must take the next one"
+            assert (work, dropped) == (RunOutcome.IDLE, first), "an owner must take the next one"
             regions.refused.clear()
             first = 60
             continue
-        assert work is Work.BUSY
+        assert work is RunOutcome.BUSY
         assert regions.replica._engine.is_all_durable()
         gone = list(written)[:dropped]
         taken = [one for _, one, _ in regions.entrusted]
@@ -271,14 +271,14 @@ async def test_acknowledged_writes_are_removed_from_the_outbox_in_chunks(monkeyp
     regions = Regions()
     for _ in range(9):
         regions.outbox.append(bytes(16), None)
-    await regions.replica.durable()
+    await regions.replica.wait_until_durable()
     newest = regions.outbox.oldest_entries(1 << 20)[-1]
     left = []
     for region in "bc":
         regions.outbox.acknowledge(region, newest)
     for _ in range(5):
         await regions.service.run_once()
-        await regions.replica.durable()
+        await regions.replica.wait_until_durable()
         left.append(sum(key.startswith(OUTBOX_PREFIX) for key in regions.disk.values))
     assert left == [5, 3, 1, 0, 0]
 

@@ -15,7 +15,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.repair import exchange, tree_reader
 from kvnode.services.repair.exchange import RepairAborted, RepairSession
-from kvnode.storage.keys import Bucket, expiry_index_key
+from kvnode.storage.keys import TimeBucket, expiry_index_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
 from tests.support.owners import LoopClock, Owner, Wire
@@ -68,16 +68,18 @@ class Two:
                     owner.join(document_id, record)
 
     async def compare(self, allowance=lambda: 1, spend=lambda _: None, first_expiring=0):
-        await asyncio.gather(self.here.replica.durable(), self.there.replica.durable())
+        await asyncio.gather(
+            self.here.replica.wait_until_durable(), self.there.replica.wait_until_durable()
+        )
         found = RepairSession(
             context_of(
                 HERE,
                 replica=self.here.replica,
                 requester=self.wire.asker(self.clock),
-                merges=self.wire.merges(),
+                merge_batcher=self.wire.merges(),
                 clock=self.clock,
-                budget=SimpleNamespace(
-                    spend=lambda _, size_bytes: spend(size_bytes),
+                background_throttle=SimpleNamespace(
+                    spend_bytes=lambda _, size_bytes: spend(size_bytes),
                     allowed_bytes=lambda *_: allowance(),
                 ),
             ),
@@ -143,7 +145,7 @@ async def test_live_documents_older_than_the_last_tombstone_purge_are_still_repa
     """Both nodes are replicas, so a record on either was not purged and is not a stale copy."""
     two = Two(drawn(Random(3), 200))
     for owner in (two.here, two.there):
-        owner.replica.set_purge_state(1, PurgeState(1, 1, newest_deleted_ms=10**7))
+        owner.replica.set_purge_state(1, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
     found = await two.compare()
     assert (two.wrong(), found.repaired_partitions) == ([], [0, 1])
     assert not any(two.there.replica.quarantine.counts.values())
@@ -209,7 +211,7 @@ async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
     two = Two({ID: (ending, None), bytes(15) + b"\x01": (deleted, deleted)})
     over = LATER_MS // two.here.replica.lifecycle.bucket_ms + 1
     # An index row may be all that is left of a record.
-    two.here.disk.apply({expiry_index_key(Bucket(Family.EXPIRING, 0, over - 1), ID): bytes(8)})
+    two.here.disk.apply({expiry_index_key(TimeBucket(Family.EXPIRING, 0, over - 1), ID): bytes(8)})
     assert (await two.compare(first_expiring=over)).repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
     found = await two.compare(first_expiring=over - 1)
@@ -223,9 +225,11 @@ async def test_records_held_only_by_a_fenced_replica_are_quarantined():
     new = Record(Create(b"", 10**8, 0, b"c" * 32, b"f" * 16))
     late, later = DocumentId(bytes(16)), DocumentId(b"\x01" * 16)
     two = Two({late: (ALONE, None), later: (new, None)})
-    await two.here.replica.durable()
-    two.here.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7, fenced=True))
-    two.there.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7))
+    await two.here.replica.wait_until_durable()
+    two.here.replica.set_purge_state(
+        0, PurgeState(1, 1, newest_purged_deletion_ms=10**7, fenced=True)
+    )
+    two.there.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
     found = await two.compare()
     assert (found.stats.quarantined, found.stats.pushed) == (1, 0)
     assert [two.here.stored(one) for one in (late, later)] == [None, new]
@@ -332,7 +336,7 @@ async def test_malformed_response_is_treated_as_a_lost_peer(op, seed):
             serve(asked, fields, alter)
         except (ValueError, TypeError) as error:
             refused.append(error)
-            on_outcome(RpcFailure("unreachable", "protocol error", sent=True))
+            on_outcome(RpcFailure("unreachable", "protocol error", may_have_executed=True))
 
     two.there.serve = serve_oddly
     with suppress(RepairAborted):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.repair.ledger import RepairAttempt, RepairLedger
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
@@ -121,7 +121,11 @@ def test_completed_repair_counts_only_for_repair_requests_made_before_it_started
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     for number in (1, 2, 3):
         comparison = ledger.start_attempt(A2)
-        assert (comparison.number, ledger.latest_attempt_number, ledger.repair_status("b", [])) == (
+        assert (
+            comparison.sequence_number,
+            ledger.latest_attempt_number,
+            ledger.repair_status("b", []),
+        ) == (
             number,
             number,
             [number, []],
@@ -148,7 +152,7 @@ def test_fenced_partition_is_served_again_once_it_is_repaired_against_enough_rep
     events = []
     log = SimpleNamespace(info=events.append)
     context = context_of(
-        A1, replica=replica, rings=rings, is_up=lambda node: node in {A1, *up}, log=log
+        A1, replica=replica, rings=rings, is_node_up=lambda node: node in {A1, *up}, log=log
     )
     ledger = RepairLedger(context)
     asked = {one: {} for one in range(8)}
@@ -199,7 +203,7 @@ def test_fenced_partition_is_served_again_once_it_is_repaired_against_enough_rep
                 del tried[peer][one]
             unit[peer] = []
         else:
-            number = ledger.start_attempt(peer).number - random.choice([0, 0, 0, 1, 5])
+            number = ledger.start_attempt(peer).sequence_number - random.choice([0, 0, 0, 1, 5])
             for one in unit[peer]:
                 compared = random.random() < 0.7
                 comparison = RepairAttempt(peer, number, {})
@@ -219,10 +223,10 @@ def test_operator_can_unfence_a_node_unless_its_region_is_gone(replica):
     states, trusted = replica.region_states, []
     replica.incarnations.mark_disk_verified = lambda: trusted.append(1)
     states.merge({states.own_region: 1})
-    with pytest.raises(Refused, match="is declared gone; run `stele region back`"):
+    with pytest.raises(AdminRequestRefused, match="is declared gone; run `stele region back`"):
         ledger.unfence_all()
     assert ledger.fenced_partitions() == [P]
     states.merge({states.own_region: 2})
     job = ledger.unfence_all()
-    assert (job.state, job.done, job.total) == (JobState.DONE, 1, 1)
+    assert (job.state, job.items_done, job.items_total) == (JobState.DONE, 1, 1)
     assert (ledger.fenced_partitions(), trusted) == ([], [1])

@@ -13,26 +13,33 @@ from kvnode.codec import Family, decode, encode, header_of, lifetime_of
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
-from kvnode.errors import CannotStart, CorruptRecord, Fenced, NotOwner, Overloaded, StoreError
+from kvnode.errors import (
+    CannotStart,
+    CorruptRecord,
+    NotOwner,
+    Overloaded,
+    ReplicaFenced,
+    StoreError,
+)
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.rpc.timers import DeadlineSweep
+from kvnode.rpc.timers import DeadlineTracker
 from kvnode.storage.commit import COMMIT_INTERVAL_S, DEFERRED_COMMIT_INTERVAL_S, PENDING_BYTES_MAX
 from kvnode.storage.keys import (
     HINT_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
-    Bucket,
+    TimeBucket,
     document_id_of,
     expiry_index_key,
     hint_key,
+    idempotency_vote_key,
     pending_repair_key,
     prefix_end_key,
     record_key,
-    vote_key,
 )
 from kvnode.store import EncodedRecords, WriteOptions, single_result_or_raise
 from kvnode.topology.ids import NodeId, partition_of, uuid7
@@ -107,7 +114,9 @@ class Life:
 
     def vote(self, document_id, body):
         calls = []
-        self.replica.vote(document_id, body, lambda voted, held: calls.append((voted, held)))
+        self.replica.vote_on_idempotency_key(
+            document_id, body, lambda voted, held: calls.append((voted, held))
+        )
         return calls
 
     def stored(self, document_id):
@@ -196,11 +205,11 @@ class ReplicaLife(RuleBasedStateMachine):
 
         def answered(voted, held):
             assert self.voted.setdefault(document_id, voted) == voted
-            assert self.life.disk.values[vote_key(document_id)] == voted, "not durable"
+            assert self.life.disk.values[idempotency_vote_key(document_id)] == voted, "not durable"
             if held is not None:
                 assert self.life.stored(document_id) is not None
 
-        self.life.replica.vote(document_id, body, answered)
+        self.life.replica.vote_on_idempotency_key(document_id, body, answered)
 
     @rule(steps=st.integers(1, 4))
     def run(self, steps):
@@ -231,7 +240,10 @@ class ReplicaLife(RuleBasedStateMachine):
             key: value
             for target in (A2, A3)
             for document_id in IDS
-            if (value := life.engine.latest(key := hint_key(target, document_id))) is not None
+            if (
+                value := life.engine.get_including_uncommitted(key := hint_key(target, document_id))
+            )
+            is not None
         }
         assert (book.stored_count, book.held_bytes) == (len(held), sum(map(len, held.values())))
         dropped = sum(book.dropped_counts.values())
@@ -420,7 +432,7 @@ def test_hint_of_a_possibly_purged_document_is_not_served(life):
     assert life.replica.fetch(ID, None)[0] is FetchResult.FOUND
     partition = partition_of(ID, life.replica.records.forest.partitions)
     life.replica.set_purge_state(
-        partition, PurgeState(1, 1, newest_deleted_ms=LIVE.create.created_at_ms)
+        partition, PurgeState(1, 1, newest_purged_deletion_ms=LIVE.create.created_at_ms)
     )
     assert life.replica.fetch(ID, None) == (FetchResult.ABSENT, None)
 
@@ -450,12 +462,12 @@ def test_replica_neither_serves_reads_nor_votes_while_it_is_fenced_or_has_no_lea
     elif doubt == "no owner":
         life.replica._owns_partition = lambda _: False
     sure = doubt == "none"
-    assert life.replica.serves(0) == sure
+    assert life.replica.serves_reads_for(0) == sure
     assert life.replica.is_readable(0) == (doubt in {"none", "no owner"})
     assert life.replica.fetch(ID, None)[0] is (FetchResult.FOUND if sure else FetchResult.UNKNOWN)
     encoded = encode(ID, DELETED)
     if doubt == "fenced":
-        with pytest.raises(Fenced):
+        with pytest.raises(ReplicaFenced):
             life.replica.merge_verified(ID, encoded)
         life.replica.merge_verified(ID, encoded, vouched=True)
     elif doubt == "no owner":
@@ -466,7 +478,7 @@ def test_replica_neither_serves_reads_nor_votes_while_it_is_fenced_or_has_no_lea
     if sure:
         life.vote(ID, BODIES[0])
     else:
-        with pytest.raises(NotOwner if doubt == "no owner" else Fenced):
+        with pytest.raises(NotOwner if doubt == "no owner" else ReplicaFenced):
             life.vote(ID, BODIES[0])
 
 
@@ -484,7 +496,7 @@ def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     replica = new_replica(engine, loop, lifecycle=LifecycleSettings(purge_bucket_s=0.001))
-    bucket = Bucket(listed, 0, 9)
+    bucket = TimeBucket(listed, 0, 9)
     engine.put(expiry_index_key(bucket, ID), bytes(8))
     lifetime = stored = None
     for record in written:
@@ -572,7 +584,7 @@ async def test_cancelled_durability_wait_does_not_affect_other_waiters():
 
     async def put_and_wait():
         engine.put(b"key", b"value")
-        await replica.durable()
+        await replica.wait_until_durable()
 
     waiting = loop.create_task(put_and_wait())
     await asyncio.sleep(0)
@@ -589,10 +601,10 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
     loop = asyncio.get_running_loop()
 
     class Unreadable(MemoryEngine):
-        def latest(self, key):
+        def get_including_uncommitted(self, key):
             if key.startswith(HINT_PREFIX):
                 raise CorruptRecord("a block fails its checksum")
-            return super().latest(key)
+            return super().get_including_uncommitted(key)
 
     clock = HandCrankedLoop()
     replica = new_replica(
@@ -601,7 +613,7 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
     context = SimpleNamespace(
         loop=loop,
         node=NodeId("a1"),
-        write_timers=DeadlineSweep(loop, clock, 1.0),
+        write_timers=DeadlineTracker(loop, clock, 1.0),
         copies=2,
         merges=SimpleNamespace(flush=lambda: None),
         replica=replica,

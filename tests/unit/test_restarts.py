@@ -66,7 +66,10 @@ def known_to(replica):
             (outbox.backlog_count(one), outbox.backlog_bytes(one)) for one in outbox.regions
         ],
         "owed": [
-            sorted((debt.partition, debt.since_ms) for debt in outbox.pending_repairs(one))
+            sorted(
+                (debt.partition, debt.writes_missing_since_ms)
+                for debt in outbox.pending_repairs(one)
+            )
             for one in REGIONS
         ],
         "purges": replica.purge_progress(),
@@ -138,7 +141,7 @@ class Deeds:
         self.replica.set_fenced(self.random.randrange(PARTITIONS), self.random.random() < 0.3)
 
     def purge(self):
-        self.replica.merge_peer_purge_mark(
+        self.replica.merge_peer_purge_progress(
             self.random.randrange(PARTITIONS), self.random.randrange(9), 1
         )
 
@@ -154,7 +157,7 @@ class Deeds:
 
     def overflow(self):
         if entries := self.replica.outbox.oldest_entries(100):
-            self.replica.outbox.drop(entries)
+            self.replica.outbox.drop_entries_and_schedule_repair(entries)
 
     def schedule_repair(self):
         partition, since_ms = self.random.randrange(PARTITIONS), self.random.randrange(99)
@@ -186,7 +189,7 @@ async def test_restart_restores_the_same_in_memory_state(seed):
         except StoreError:
             # The operation was rejected, so it must have changed nothing.
             assert deed == deeds.join
-        await replica.durable()
+        await replica.wait_until_durable()
         if step % 10:
             continue
         known = known_to(replica)
@@ -213,18 +216,18 @@ async def test_corrupt_records_can_be_removed_like_intact_ones(family):
     ids = [DocumentId(bytes([number]) * 16) for number in range(6)]
     for one in ids:
         replica.merge_verified(one, encode(one, Record(create, deleted)))
-    await replica.durable()
+    await replica.wait_until_durable()
     for one in ids[1:3]:
         disk.values[record_key(one)] = b"damaged"
     replica.records.remove_transferred_records(ids[:5])
-    await replica.durable()
+    await replica.wait_until_durable()
     left = [one for one in ids if record_key(one) in disk.values]
     assert left == ids[5:]
     assert replica.records.count == 1
     assert replica.records.deleted_count == (family is Family.DELETED)
     if family is not Family.LASTING:
-        assert replica.records.find_bucket_in_index(ids[5]) is not None
-        assert all(replica.records.find_bucket_in_index(one) is None for one in ids[:5])
+        assert replica.records.find_bucket_in_expiry_index(ids[5]) is not None
+        assert all(replica.records.find_bucket_in_expiry_index(one) is None for one in ids[:5])
 
 
 async def test_all_partitions_are_scheduled_for_repair_if_the_end_of_the_outbox_is_unreadable():
@@ -233,7 +236,7 @@ async def test_all_partitions_are_scheduled_for_repair_if_the_end_of_the_outbox_
     replica = started(disk, clock)
     for number in range(3):
         replica.outbox.append(bytes(15) + bytes([number]), None)
-    await replica.durable()
+    await replica.wait_until_durable()
     disk.damaged.add(outbox_key(1))
     for look in (lambda log: log.watermark_ms("b"), lambda log: log.read(0, 1)):
         look(log := started(deepcopy(disk), clock).outbox)

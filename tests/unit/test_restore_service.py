@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from kvnode.codec import encode
-from kvnode.errors import Malformed
+from kvnode.errors import MalformedAdminRequest
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
@@ -17,7 +17,12 @@ from kvnode.storage import commit
 from kvnode.storage.keys import RECORD_PREFIX, record_key
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.settings import HttpSettings
-from kvnode.views.backup import LINES_PER_BATCH_MAX, Line, RestoreBatch, RestoreResult
+from kvnode.views.backup import (
+    RECORDS_PER_RESTORE_BATCH_MAX,
+    BackupLine,
+    RestoreBatch,
+    RestoreResult,
+)
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
@@ -50,7 +55,7 @@ class Cluster:
                 A1,
                 replica=self.replica,
                 rings=rings_with({"a": [(A1, A2, A3)], "b": [(B1, B2)]}),
-                merges=self.wire.merges(),
+                merge_batcher=self.wire.merges(),
                 http=HttpSettings(request_timeout_ms=REQUEST_MS),
                 clock=clock,
             )
@@ -62,7 +67,7 @@ class Cluster:
             for number, record in enumerate(documents)
         ]
         lines = [record_to_line(*one) for one in records]
-        found = await self.restoring.handle(RestoreBatch(lines, complete_to_ms))
+        found = await self.restoring.restore_batch(RestoreBatch(lines, complete_to_ms))
         assert self.replica._engine.is_all_durable() or not self.wire.sent, (
             "what it has is on its disk"
         )
@@ -140,7 +145,7 @@ async def test_node_that_is_fenced_or_low_on_disk_space_accepts_no_restored_docu
     cluster.replica.set_fenced(0, True)
     why = "a1 is not a replica of these documents, or is still joining or fenced"
     assert await cluster.take(ALIVE, GONE) == RestoreResult(failed=2, reason=why)
-    cluster.replica.serves = [True, False].__getitem__
+    cluster.replica.serves_reads_for = [True, False].__getitem__
     assert cluster.restoring._unavailable_reason({0, 1}) == why, "it must be sure of all"
     cluster.replica.disk_low = True  # other nodes would send it the same documents
     full = RestoreResult(failed=1, reason="a1 is low on disk", is_disk_full=True)
@@ -182,7 +187,7 @@ async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
 @pytest.mark.parametrize(
     ("brought", "here", "spare_ms", "outcome"),
     [
-        (ALIVE, None, 0, "possibly_deleted"),
+        (ALIVE, None, 0, "skipped_as_possibly_deleted"),
         (ALIVE, None, 1, "restored"),
         (ALIVE, ALIVE, 0, "already_present"),
         (FORGOTTEN, None, 1, "expired"),
@@ -197,7 +202,7 @@ async def test_restore_skips_a_document_that_may_have_been_deleted_and_purged_si
     if here is not None:
         cluster.owners[A1].join(DOCUMENT, here)
     for owner in cluster.owners.values():
-        owner.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=EARLY_MS))
+        owner.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS))
     sure_ms = EARLY_MS + cluster.replica.lifecycle.clock_skew_max_ms + REQUEST_MS
     found = await cluster.take(brought, complete_to_ms=sure_ms + spare_ms)
     assert found == RestoreResult(**{outcome: 1})
@@ -212,7 +217,7 @@ async def test_replicas_quarantine_a_restored_document_that_predates_their_last_
     cluster = Cluster()
     for node in (A2, A3):
         cluster.owners[node].replica.set_purge_state(
-            0, PurgeState(1, 1, newest_deleted_ms=EARLY_MS)
+            0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS)
         )
     assert await cluster.take(ALIVE) == RestoreResult(restored=1)
     for node in (A2, A3):
@@ -245,7 +250,7 @@ async def test_restore_replaces_a_record_that_is_corrupt_on_all_replicas(how):
     cluster, key = Cluster(), record_key(DOCUMENT)
     for owner in cluster.owners.values():
         owner.join(DOCUMENT, ALIVE)
-        await owner.replica.durable()
+        await owner.replica.wait_until_durable()
         if how == "block":
             owner.disk.damaged.add(key)
         else:
@@ -267,13 +272,13 @@ async def test_restore_ignores_a_corrupt_record_in_the_response_of_a_replica():
 @virtually
 async def test_oversized_or_invalid_batch_is_rejected_entirely():
     cluster = Cluster()
-    line = Line(format_document_id(DOCUMENT), "text", EARLY_MS)
+    line = BackupLine(format_document_id(DOCUMENT), "text", EARLY_MS)
     for lines, why in (
-        ([line] * (LINES_PER_BATCH_MAX + 1), "too many"),
-        ([line, Line("x")], "invalid document id"),
+        ([line] * (RECORDS_PER_RESTORE_BATCH_MAX + 1), "too many"),
+        ([line, BackupLine("x")], "invalid document id"),
     ):
-        with pytest.raises(Malformed, match=why):
-            await cluster.restoring.handle(RestoreBatch(lines))
+        with pytest.raises(MalformedAdminRequest, match=why):
+            await cluster.restoring.restore_batch(RestoreBatch(lines))
     assert cluster.replica.records.count == 0
     # The batch is merged in pieces, so that client requests need not wait for all of it.
     merge_verified, loop, at_once = cluster.replica.merge_verified, asyncio.get_running_loop(), [0]
@@ -285,9 +290,9 @@ async def test_oversized_or_invalid_batch_is_rejected_entirely():
         return merge_verified(*record, **how)
 
     cluster.replica.merge_verified = counted
-    longest = RestoreBatch([line] * LINES_PER_BATCH_MAX)
-    assert await cluster.restoring.handle(longest) == RestoreResult(
-        restored=1, already_present=LINES_PER_BATCH_MAX - 1
+    longest = RestoreBatch([line] * RECORDS_PER_RESTORE_BATCH_MAX)
+    assert await cluster.restoring.restore_batch(longest) == RestoreResult(
+        restored=1, already_present=RECORDS_PER_RESTORE_BATCH_MAX - 1
     )
     assert max(at_once) <= 2 * restoring._RECORDS_PER_EVENT_LOOP_TURN
     assert loop.time() < 1.0

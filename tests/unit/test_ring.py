@@ -78,7 +78,7 @@ SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000
 
 def agrees_with_its_layouts(rings):
     layouts = rings.layouts.values()
-    assert rings.versions == [(one.region, one.epoch, one.digest()) for one in layouts]
+    assert rings.layout_versions == [(one.region, one.epoch, one.digest()) for one in layouts]
     assert rings.nodes == [node for one in layouts for node in one.ids]
     for layout in layouts:
         ring = layout.ring()
@@ -92,9 +92,9 @@ def agrees_with_its_layouts(rings):
     for partition in map(PartitionId, range(rings.partitions)):
         near, far = (rings.owners_in_region(region, partition) for region in "ab")
         assert rings.owners(partition) == [*near, *far]
-        readers = rings.by_region["a"].readers(partition)
+        readers = rings.by_region["a"].replicas_serving_reads(partition)
         others = [node for node in rings.nodes_of("a") if node not in readers]
-        assert rings.nodes_with_readers_first("a", partition) == [*readers, *others]
+        assert rings.nodes_with_read_replicas_first("a", partition) == [*readers, *others]
 
 
 def test_ring_lookups_follow_each_phase_of_a_layout_change():
@@ -109,11 +109,11 @@ def test_ring_lookups_follow_each_phase_of_a_layout_change():
     for layout in steps(
         start_layout_change(rings.layouts["a"], add=[joins], remove=[NodeId("a1")])
     ):
-        rings.adopt(layout)
+        rings.install_layout(layout)
         agrees_with_its_layouts(rings)
     assert rings.region_of[NodeId("a1")] == "a", "it may still be connected"
     assert NodeId("a9") not in before.region_of
-    assert before.versions == build_initial_rings(SETTINGS).versions
+    assert before.layout_versions == build_initial_rings(SETTINGS).layout_versions
 
 
 def digest_of(owners):

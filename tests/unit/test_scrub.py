@@ -8,8 +8,8 @@ from kvnode.codec import Family
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.repair.scrub import Scrub
-from kvnode.services.service import Work
-from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, expiry_index_key, record_key
+from kvnode.services.service import RunOutcome
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, expiry_index_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire
@@ -62,11 +62,11 @@ class Disks:
 
     async def one_pass(self):
         passes = self.scrub.completed_pass_count
-        while await self.scrub.run_once() is not Work.IDLE:
+        while await self.scrub.run_once() is not RunOutcome.IDLE:
             assert self.scrub.completed_pass_count == passes
             assert 0.0 <= self.scrub.progress <= 1.0
         assert self.scrub.completed_pass_count == passes + 1
-        await self.here.replica.durable()
+        await self.here.replica.wait_until_durable()
 
     def damage(self, document_id):
         values, key = self.here.disk.values, record_key(document_id)
@@ -80,8 +80,8 @@ class Disks:
 @pytest.fixture
 async def disks():
     made = Disks()
-    await made.here.replica.durable()
-    await made.there.replica.durable()
+    await made.here.replica.wait_until_durable()
+    await made.there.replica.wait_until_durable()
     return made
 
 
@@ -128,7 +128,7 @@ async def test_scrub_repairs_the_record_with_the_lowest_id_each_time_it_is_corru
     first = DocumentId(bytes(16))
     for owner in (disks.here, disks.there):
         owner.join(first, Record(Create(b"", 1, 0, b"c" * 32, b"f" * 16)))
-        await owner.replica.durable()
+        await owner.replica.wait_until_durable()
     for healed in (1, 2, 3):
         disks.damage(first)
         await disks.one_pass()
@@ -142,7 +142,7 @@ async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, 
     disks.damage(lone)
     damaged = disks.here.disk.values[record_key(lone)]
     disks.there.replica.records.remove_transferred_records([lone])
-    await disks.there.replica.durable()
+    await disks.there.replica.wait_until_durable()
     await disks.one_pass()
     assert disks.here.disk.values[record_key(lone)] == damaged
     assert (disks.scrub.corrupt_count, disks.scrub.healed_count) == (1, 0)
@@ -177,7 +177,7 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
     for name in ("a1", "a3", "a5", "a6"):
         for one in ids:
             nodes[NodeId(name)].join(one, Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16)))
-        await nodes[NodeId(name)].replica.durable()
+        await nodes[NodeId(name)].replica.wait_until_durable()
     for one in ids:
         for name in ("a1", "a3"):
             nodes[NodeId(name)].disk.values[record_key(one)] = b"damaged"
@@ -193,7 +193,7 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
 
     log = SimpleNamespace(warning=note)
     budget = SimpleNamespace(
-        allowed_bytes=lambda *_: 1, spend=lambda _, size_bytes: spent.append(size_bytes)
+        allowed_bytes=lambda *_: 1, spend_bytes=lambda _, size_bytes: spent.append(size_bytes)
     )
     scrub = Scrub(
         context_of(
@@ -201,18 +201,18 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
             replica=here.replica,
             rings=rings_with({"a": [tuple(nodes)]}),
             requester=wire.asker(clock),
-            budget=budget,
+            background_throttle=budget,
             clock=clock,
             log=log,
         )
     )
-    while await scrub.run_once() is not Work.IDLE:
+    while await scrub.run_once() is not RunOutcome.IDLE:
         pass
     assert found == [("record.healed", "a5", True)] * 2
     assert all(here.stored(one) for one in ids)
     assert sum(spent) == MERKLE_LEAF_COUNT + 2 * len(b"damaged")
     budget.allowed_bytes = lambda *_: 0
-    assert await scrub.run_once() is Work.THROTTLED
+    assert await scrub.run_once() is RunOutcome.THROTTLED
 
 
 async def test_scrub_discards_a_peers_copy_if_a_region_is_declared_gone_during_the_fetch(disks):
@@ -232,19 +232,19 @@ async def test_scrub_discards_a_peers_copy_if_a_region_is_declared_gone_during_t
 
 async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypatch):
     records, read = disks.here.replica.records, [0, 0]
-    in_span, in_bucket = records.records_in_span, records.entries_in_bucket
+    in_span, in_bucket = records.records_in_leaf_range, records.expiry_entries_in_bucket
 
     def counted(found, kind=0):
         read[kind] += len(found)
         return found
 
     spent = []
-    disks.scrub._budget.spend = lambda _, size_bytes: spent.append(size_bytes)
-    records.records_in_span = lambda *what: counted(in_span(*what))
-    records.entries_in_bucket = lambda *what: counted(in_bucket(*what), 1)
+    disks.scrub._budget.spend_bytes = lambda _, size_bytes: spent.append(size_bytes)
+    records.records_in_leaf_range = lambda *what: counted(in_span(*what))
+    records.expiry_entries_in_bucket = lambda *what: counted(in_bucket(*what), 1)
     units = []
-    work = Work.BUSY
-    while work is not Work.IDLE:
+    work = RunOutcome.BUSY
+    while work is not RunOutcome.IDLE:
         read[:] = 0, 0
         work = await disks.scrub.run_once()
         units.append(tuple(read))
@@ -260,6 +260,6 @@ async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypa
     assert sum(spent) == MERKLE_LEAF_COUNT + 2 * sum(sizes.values()) - sizes[Family.LASTING]
     # Reading an empty bucket has a cost too.
     monkeypatch.setattr("kvnode.services.repair.scrub._RECORDS_PER_RUN", 5)
-    disks.scrub._buckets_to_check = [Bucket(Family.DELETED, 0, number) for number in range(20)]
-    assert await disks.scrub.run_once() is Work.BUSY
+    disks.scrub._buckets_to_check = [TimeBucket(Family.DELETED, 0, number) for number in range(20)]
+    assert await disks.scrub.run_once() is RunOutcome.BUSY
     assert len(disks.scrub._buckets_to_check) == 15

@@ -11,19 +11,19 @@ from hypothesis import strategies as st
 
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.services import background
-from kvnode.services.background import BackgroundServices, create_budget
+from kvnode.services.background import BackgroundServices, create_background_rate_limiter
 from kvnode.services.budget import (
-    _CHARGED_RUN_DURATION_MAX_S,
+    _RUN_TIME_COUNTED_FOR_PAUSE_MAX_S,
+    BACKGROUND_SPEED_FRACTION_MIN,
     BURST_DURATION_S,
+    EVENT_LOOP_LAG_TARGET_S,
     EVENT_LOOP_TIME_SHARE,
-    SPEED_FACTOR_MIN,
-    WAKEUP_DELAY_TARGET_S,
-    Budget,
+    BackgroundThrottle,
 )
-from kvnode.services.indexing import Indexing
-from kvnode.services.regions.shipping import Shipping
+from kvnode.services.indexing import StoredIdIndexBuilder
+from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.runner import PeriodicService, Runner
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import AntiEntropySettings, ClusterSettings, HintSettings
 from tests.simulation.loop import SimLoop
@@ -44,15 +44,15 @@ def spend_all(budget, kind, now_s, item_bytes):
     left_bytes = allowed_bytes = budget.allowed_bytes(kind, now_s)
     while left_bytes > 0:
         left_bytes -= item_bytes
-    budget.spend(kind, allowed_bytes - left_bytes)
+    budget.spend_bytes(kind, allowed_bytes - left_bytes)
     return allowed_bytes - left_bytes
 
 
 def test_exhausted_bandwidth_budget_allows_no_bytes_until_it_refills():
-    budget = Budget({KIND: RATE})
+    budget = BackgroundThrottle({KIND: RATE})
     burst_bytes = int(RATE * BURST_DURATION_S)
     assert budget.allowed_bytes(KIND, 10.0) == burst_bytes
-    budget.spend(KIND, burst_bytes + 100)
+    budget.spend_bytes(KIND, burst_bytes + 100)
     left_bytes = [budget.allowed_bytes(KIND, 10.0 + after_s) for after_s in (0, 0.05, 0.1, 0.125)]
     assert left_bytes == [0, 0, 0, 25]
     assert budget.allowed_bytes(KIND, 99.0) == burst_bytes
@@ -60,10 +60,10 @@ def test_exhausted_bandwidth_budget_allows_no_bytes_until_it_refills():
 
 def test_background_work_rate_adapts_to_event_loop_lag():
     """The speed rises by 0.1 without lag, is steady at the target lag, and halves on a stall."""
-    budget = Budget({})
+    budget = BackgroundThrottle({})
     paces = []
     for late in (0.0, 1.5, 1.0, 99.0, 0.0, 0.5, 2.0, 99.0, 99.0, 99.0, 99.0):
-        budget.record_wakeup_delay(late * WAKEUP_DELAY_TARGET_S)
+        budget.adjust_speed_to_event_loop_lag(late * EVENT_LOOP_LAG_TARGET_S)
         paces.append(budget.speed_factor)
     expected = [
         1.0,
@@ -75,25 +75,25 @@ def test_background_work_rate_adapts_to_event_loop_lag():
         0.525,
         0.2625,
         0.13125,
-        SPEED_FACTOR_MIN,
-        SPEED_FACTOR_MIN,
+        BACKGROUND_SPEED_FRACTION_MIN,
+        BACKGROUND_SPEED_FRACTION_MIN,
     ]
     assert paces == pytest.approx(expected)
-    budget = Budget({})
-    budget.record_wakeup_delay(1.0)
-    budget.record_wakeup_delay(0.0)
+    budget = BackgroundThrottle({})
+    budget.adjust_speed_to_event_loop_lag(1.0)
+    budget.adjust_speed_to_event_loop_lag(0.0)
     assert budget.lag_s == pytest.approx(0.09)
 
 
 @given(st.lists(st.tuples(pauses_s, st.integers(1, ITEM_BYTES_MAX), lateness_s), min_size=1))
 def test_bytes_sent_in_any_interval_stay_within_the_rate_plus_the_burst_size(turns):
     """Rule 1, checked between every pair of steps, including after a long idle period."""
-    budget = Budget({KIND: RATE})
+    budget = BackgroundThrottle({KIND: RATE})
     now_s = 50.0
     sent = []
     for pause_s, item_bytes, late_s in turns:
         now_s += pause_s
-        budget.record_wakeup_delay(late_s)
+        budget.adjust_speed_to_event_loop_lag(late_s)
         sent.append((now_s, spend_all(budget, KIND, now_s, item_bytes)))
     for first, (began_s, _) in enumerate(sent):
         total_bytes = 0
@@ -107,18 +107,18 @@ def test_bytes_sent_in_any_interval_stay_within_the_rate_plus_the_burst_size(tur
 @given(st.integers(1, ITEM_BYTES_MAX), st.lists(lateness_s, min_size=1))
 def test_throttled_service_always_gets_a_minimum_bandwidth(item_bytes, late_s):
     """Rule 4: even at the lowest speed, a minimum share of the rate is available."""
-    budget = Budget({KIND: RATE})
+    budget = BackgroundThrottle({KIND: RATE})
     for_s = 100.0
     sent_bytes = 0
     for tick in range(int(for_s * 10)):
-        budget.record_wakeup_delay(late_s[tick % len(late_s)])
+        budget.adjust_speed_to_event_loop_lag(late_s[tick % len(late_s)])
         sent_bytes += spend_all(budget, KIND, tick / 10, item_bytes)
-    assert sent_bytes >= 0.99 * SPEED_FACTOR_MIN * RATE * for_s
+    assert sent_bytes >= 0.99 * BACKGROUND_SPEED_FRACTION_MIN * RATE * for_s
 
 
 def test_each_kind_of_background_work_has_its_own_bandwidth_limit():
     """A backlog of hints must not starve repair, or vice versa."""
-    budget = Budget({KIND: RATE, "antientropy": 3 * RATE})
+    budget = BackgroundThrottle({KIND: RATE, "antientropy": 3 * RATE})
     sent = {KIND: 0, "antientropy": 0}
     for tick in range(1000):
         for kind in sent:
@@ -130,7 +130,7 @@ def test_each_kind_of_background_work_has_its_own_bandwidth_limit():
 def test_unknown_kind_of_background_work_raises_key_error():
     """A kind without a configured rate is a bug in the node's wiring."""
     with pytest.raises(KeyError):
-        Budget({KIND: RATE}).allowed_bytes("scrub", 0.0)
+        BackgroundThrottle({KIND: RATE}).allowed_bytes("scrub", 0.0)
 
 
 def run_busily(budget, held_s, until_s):
@@ -150,7 +150,7 @@ def run_busily(budget, held_s, until_s):
     return used
 
 
-units_s = st.floats(0.001, _CHARGED_RUN_DURATION_MAX_S)
+units_s = st.floats(0.001, _RUN_TIME_COUNTED_FOR_PAUSE_MAX_S)
 services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 
 
@@ -158,9 +158,9 @@ services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 @given(services, lateness_s)
 def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
     """Rule 2: however many services there are, the remaining time is left for clients."""
-    budget = Budget({})
+    budget = BackgroundThrottle({})
     for _ in range(20):
-        budget.record_wakeup_delay(late_s)
+        budget.adjust_speed_to_event_loop_lag(late_s)
     for_s = 60.0
     used = run_busily(budget, held_s, for_s)
     together_s = sum(seconds for seconds, _ in used.values())
@@ -174,7 +174,7 @@ def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
 def test_busy_services_get_equal_loop_time_regardless_of_step_length(held_s):
     """Services with long steps run less often, so they get no more time."""
     for_s = 100.0
-    used = run_busily(Budget({}), held_s, for_s)
+    used = run_busily(BackgroundThrottle({}), held_s, for_s)
     fair_s = EVENT_LOOP_TIME_SHARE * for_s / len(held_s)
     for kind, (seconds, units) in used.items():
         assert units > 10, "starved"
@@ -184,7 +184,7 @@ def test_busy_services_get_equal_loop_time_regardless_of_step_length(held_s):
 
 def test_idle_service_leaves_its_time_share_to_the_others():
     """Scheduling is work-conserving: an idle scrub must not slow down a rebuild."""
-    budget = Budget({})
+    budget = BackgroundThrottle({})
     alone_s = budget.required_pause_s("a", 0.01, more=True)
     both_s = budget.required_pause_s("b", 0.01, more=True)
     assert both_s > 2 * alone_s
@@ -195,8 +195,8 @@ def test_idle_service_leaves_its_time_share_to_the_others():
 @given(st.floats(0, 1e6))
 def test_process_suspension_does_not_cause_a_long_backoff(held_s):
     """After a suspension a step may seem to have taken an hour, which must not count as work."""
-    budget = Budget({})
-    longest_s = budget.required_pause_s("a", _CHARGED_RUN_DURATION_MAX_S, more=True)
+    budget = BackgroundThrottle({})
+    longest_s = budget.required_pause_s("a", _RUN_TIME_COUNTED_FOR_PAUSE_MAX_S, more=True)
     assert budget.required_pause_s("a", held_s, more=True) <= longest_s
 
 
@@ -248,7 +248,7 @@ class Scripted:
         await asyncio.sleep(1.0)
         self._clock.worked_s += self._held_s / 2
         self.ended_s.append(asyncio.get_running_loop().time())
-        return next(self._finds, Work.IDLE)
+        return next(self._finds, RunOutcome.IDLE)
 
     def pauses_s(self):
         return [b - a for a, b in zip(self.ended_s, self.began_s[1:], strict=False)]
@@ -260,7 +260,7 @@ def run_for(seconds, services, budget=None, coalescing=None):
         runner = Runner(clock, Even(), coalescing)
         running = services(clock)
         loop.call_later(seconds, runner.stop)
-        await runner.run(running, budget or Budget({}))
+        await runner.run(running, budget or BackgroundThrottle({}))
         return running
 
     with closing(SimLoop(0)) as loop:
@@ -269,7 +269,7 @@ def run_for(seconds, services, budget=None, coalescing=None):
 
 def test_busy_service_reruns_at_once_and_idle_service_waits_for_its_interval():
     """A backlog is processed step by step, without waiting for the interval."""
-    finds = [Work.BUSY, Work.BUSY, Work.IDLE, Work.IDLE]
+    finds = [RunOutcome.BUSY, RunOutcome.BUSY, RunOutcome.IDLE, RunOutcome.IDLE]
     (service,) = run_for(8.5, lambda clock: [Scripted(clock, finds)])
     assert service.pauses_s() == pytest.approx([0.0, 0.0, INTERVAL_S, INTERVAL_S])
 
@@ -279,40 +279,42 @@ def test_idle_services_wake_up_together_on_shared_timer_ticks():
         running = [Scripted(clock, []) for _ in range(3)]
         for number, service in enumerate(running, 1):
             service.interval_s = 0.37 * number
-        return [*running, Scripted(clock, [Work.BUSY] * 99)]
+        return [*running, Scripted(clock, [RunOutcome.BUSY] * 99)]
 
     coalescing = TimerCoalescer(phase_s=0.03)
     budget = SimpleNamespace(
-        record_wakeup_delay=lambda _: None, required_pause_s=lambda *_, more: 0.27 * more
+        adjust_speed_to_event_loop_lag=lambda _: None, required_pause_s=lambda *_, more: 0.27 * more
     )
     *running, busy = run_for(30.0, services, budget, coalescing)
     assert busy.pauses_s() == pytest.approx([0.27] * len(busy.pauses_s()))
     began_s = [at_s for service in running for at_s in service.began_s]
     assert len(began_s) > 40
-    assert began_s == pytest.approx([coalescing.round_down(at_s + 1e-6) for at_s in began_s])
+    assert began_s == pytest.approx(
+        [coalescing.round_down_to_tick(at_s + 1e-6) for at_s in began_s]
+    )
 
 
 def test_throttled_service_retries_sooner_than_its_interval():
     """Otherwise the interval, and not the rate limit, would determine the throughput."""
-    (service,) = run_for(4.0, lambda clock: [Scripted(clock, [Work.THROTTLED] * 9)])
+    (service,) = run_for(4.0, lambda clock: [Scripted(clock, [RunOutcome.THROTTLED] * 9)])
     assert max(service.pauses_s()) < INTERVAL_S
     assert min(service.pauses_s()) > 0
 
 
 def test_pause_between_steps_is_proportional_to_event_loop_time_used():
     held_s = 0.04
-    (service,) = run_for(9.0, lambda clock: [Scripted(clock, [Work.BUSY] * 9, held_s=held_s)])
+    (service,) = run_for(9.0, lambda clock: [Scripted(clock, [RunOutcome.BUSY] * 9, held_s=held_s)])
     required_pause_s = held_s / EVENT_LOOP_TIME_SHARE - held_s
     assert service.pauses_s() == pytest.approx([required_pause_s] * (len(service.began_s) - 1))
 
 
 def test_event_loop_lag_slows_background_work():
-    budget = Budget({})
+    budget = BackgroundThrottle({})
 
     class Hog(Scripted):
         async def run_once(self):
             asyncio.get_running_loop().call_later(0.05, self._hold)
-            return Work.IDLE
+            return RunOutcome.IDLE
 
         def _hold(self):
             self._clock.worked_s += 10 * INTERVAL_S
@@ -324,7 +326,7 @@ def test_event_loop_lag_slows_background_work():
 def test_stop_waits_for_the_running_step_and_starts_no_new_one():
     """The resources that a step uses may be closed as soon as the services have returned."""
     idle, busy = run_for(
-        2.5, lambda clock: [Scripted(clock, []), Scripted(clock, [Work.BUSY] * 99)]
+        2.5, lambda clock: [Scripted(clock, []), Scripted(clock, [RunOutcome.BUSY] * 99)]
     )
     for service in (idle, busy):
         assert len(service.began_s) == len(service.ended_s)
@@ -336,10 +338,10 @@ def test_throttled_service_keeps_its_share_of_event_loop_time_while_it_waits():
     """Otherwise the other services would take its share, and leave none when it resumes."""
     told = []
     budget = SimpleNamespace(
-        record_wakeup_delay=lambda _: None,
+        adjust_speed_to_event_loop_lag=lambda _: None,
         required_pause_s=lambda *_, more: told.append(more) or 0.0,
     )
-    finds = [Work.BUSY, Work.THROTTLED, Work.IDLE, Work.FINISHED]
+    finds = [RunOutcome.BUSY, RunOutcome.THROTTLED, RunOutcome.IDLE, RunOutcome.FINISHED]
     (service,) = run_for(99.0, lambda clock: [Scripted(clock, finds)], budget)
     assert told == [True, True, False, False]
     assert len(service.began_s) == 4, "it is never called again"
@@ -369,7 +371,7 @@ async def test_pause_between_service_steps_ends_on_time_or_when_the_runner_is_st
 async def test_periodic_service_calls_its_function_on_every_run():
     called = []
     service = PeriodicService("periodic", 3.0, lambda: called.append(1))
-    assert [await service.run_once() for _ in range(2)] == [Work.IDLE] * 2
+    assert [await service.run_once() for _ in range(2)] == [RunOutcome.IDLE] * 2
     assert (called, service.interval_s) == ([1, 1], 3.0)
 
 
@@ -413,7 +415,7 @@ def test_exception_of_an_awaited_future_reaches_the_service():
                 await answer
             except ValueError as error:
                 heard.append(str(error))
-            return Work.IDLE
+            return RunOutcome.IDLE
 
     run_for(1.5, lambda clock: [Disappointed(clock, [])])
     assert heard == ["no"]
@@ -427,7 +429,7 @@ def shipping(node, here, there):
     rings = rings_with({"a": [tuple(region("a", here))], "b": [tuple(region("b", there))]})
     rings.region_of[NodeId("a9")] = "a"
     parts = SimpleNamespace(outbox=None, connected=lambda _: True)
-    return Shipping(context_of(node, rings=rings, replica=parts, transport=parts), "b")
+    return CrossRegionShipper(context_of(node, rings=rings, replica=parts, transport=parts), "b")
 
 
 @pytest.mark.parametrize("here", [1, 2, 3, 5])
@@ -449,7 +451,7 @@ def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
     """The scrub rereads all records continuously, and at the full rate would slow clients down."""
     hints, repair = HintSettings(rate_bytes_per_s=4000), AntiEntropySettings(rate_bytes_per_s=8000)
     settings = ClusterSettings(cluster_id="0" * 32, node=(), hints=hints, antientropy=repair)
-    budget = create_budget(settings)
+    budget = create_background_rate_limiter(settings)
     kinds = ("handoff", "anti-entropy", "reclaim", "scrub")
     *allowed, reading = [budget.allowed_bytes(kind, 0.0) / BURST_DURATION_S for kind in kinds]
     assert allowed == [4000, 8000, 8000]
@@ -500,7 +502,7 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
     node = SimpleNamespace(
         handoff=handing("itself"),
         _replica=SimpleNamespace(hints=SimpleNamespace(targets=lambda: hints)),
-        _transport=SimpleNamespace(new_client_transport=new_client_transport),
+        _transport=SimpleNamespace(new_document_service_transport=new_client_transport),
         _context=context_of(),
     )
     began_s = loop.time()
@@ -510,7 +512,13 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
 
 async def test_presence_filter_is_filled_in_the_background_after_startup():
     left = [False, True, True]
-    records = SimpleNamespace(scan_next_id_page=lambda _: left.pop())
+    records = SimpleNamespace(load_next_page_into_id_filter=lambda _: left.pop())
     guard = SimpleNamespace(wall_ms=int, tolerance_ms=0, is_reliable=False)
-    indexing = Indexing(context_of(replica=SimpleNamespace(records=records, clock_guard=guard)))
-    assert [await indexing.run_once() for _ in range(3)] == [Work.BUSY, Work.BUSY, Work.IDLE]
+    indexing = StoredIdIndexBuilder(
+        context_of(replica=SimpleNamespace(records=records, clock_guard=guard))
+    )
+    assert [await indexing.run_once() for _ in range(3)] == [
+        RunOutcome.BUSY,
+        RunOutcome.BUSY,
+        RunOutcome.IDLE,
+    ]

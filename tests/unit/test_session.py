@@ -11,11 +11,11 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from docservice.session import (
-    _ENTRY_ROW,
+    _ENTRY_STRUCT,
     ENTRIES_MAX,
+    HMAC_TAG_BYTES,
     MAGIC,
-    TAG_BYTES,
-    TOKENS_MAX,
+    TOKENS_PER_REQUEST_MAX,
     InvalidToken,
     Session,
     SessionEntry,
@@ -24,11 +24,11 @@ from docservice.session import (
     live_entry,
     merge_entries,
 )
-from kvnode.record import NEVER_MS, Create, Record, Tombstone, merge, region_tag
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, merge, region_name_hash
 
 SECRET = bytes(range(32))
 TOKENS = SessionTokenCodec(SECRET)
-REGION = region_tag("north")
+REGION = region_name_hash("north")
 RETENTION_MS = 100
 SKEW_MS = 30
 
@@ -39,7 +39,7 @@ creates = st.builds(
     lambda content, created, ttl: Create(
         content,
         created,
-        NEVER_MS if ttl is None else created + ttl,
+        NEVER_EXPIRES_MS if ttl is None else created + ttl,
         hashlib.sha256(content).digest(),
     ),
     st.sampled_from([b"one", b"two"]),
@@ -52,7 +52,7 @@ tombstones = st.builds(
 records = st.builds(Record, creates, st.none() | tombstones) | st.builds(
     lambda tombstone: Record(tombstone=tombstone), tombstones
 )
-regions = st.sampled_from(["north", "south"]).map(region_tag)
+regions = st.sampled_from(["north", "south"]).map(region_name_hash)
 knowns = st.builds(
     lambda region, seen_s, created_ms, lasts_ms, head: SessionEntry(
         False, region, seen_s, created_ms + lasts_ms, created_ms, head
@@ -89,7 +89,7 @@ def knowledge(record, now_ms=90):
 
 
 def created(content, created_ms):
-    return Create(content, created_ms, NEVER_MS, hashlib.sha256(content).digest())
+    return Create(content, created_ms, NEVER_EXPIRES_MS, hashlib.sha256(content).digest())
 
 
 @given(st.lists(records, min_size=1, max_size=4))
@@ -111,7 +111,7 @@ def test_record_is_stale_exactly_if_the_session_has_seen_a_newer_version(seen, h
     """A read must continue only in that case. An equal or newer version ends it."""
     known = knowledge(seen)
     if known.deleted:
-        assert held.create is None or known.must_hide(held.create)
+        assert held.create is None or known.shows_document_was_deleted(held.create)
         return
     assert known.is_newer_than(None)
     before = (seen.create.created_at_ms, seen.create.checksum)
@@ -139,7 +139,9 @@ def test_merged_session_entry_hides_a_deleted_document_if_either_entry_did(delet
         for at_ms, seen_s in deleted
     ]
     create = created(b"one", created_ms)
-    assert merge_entries(*known).must_hide(create) == any(each.must_hide(create) for each in known)
+    assert merge_entries(*known).shows_document_was_deleted(create) == any(
+        each.shows_document_was_deleted(create) for each in known
+    )
 
 
 @given(knowns, knowns)
@@ -168,7 +170,7 @@ def test_key_reused_after_a_purge_counts_as_a_new_document(created_ms, is_old):
     deletion = gone(Record(created(b"old", 10), Tombstone(20, 120)), now_ms=20)
     other = created(b"new", created_ms)
     seen = shown(other, now_ms=500)
-    assert deletion.must_hide(other) == is_old
+    assert deletion.shows_document_was_deleted(other) == is_old
     assert (
         merge_entries(deletion, seen)
         == merge_entries(seen, deletion)
@@ -186,7 +188,7 @@ def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms
     now_ms = create.created_at_ms + ahead_ms
     record = None if told else Record(tombstone=Tombstone(now_ms, now_ms + retention_ms))
     deletion = gone(record, now_ms=now_ms)
-    assert deletion.must_hide(create)
+    assert deletion.shows_document_was_deleted(create)
     lives = [
         shown(one, now_ms=0, retention_ms=retention_ms)
         for one in (create, created(b"other", now_ms))
@@ -198,14 +200,14 @@ def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms
 @given(creates, st.integers(-1, 2**43), st.integers(0, 10))
 def test_session_entry_round_trips_through_its_encoding(create, now_ms, retention_ms):
     known = shown(create, now_ms=now_ms, retention_ms=retention_ms)
-    assert Session(session_of([(bytes(16), known)]).rows).entry_for(bytes(16)) == known
+    assert Session(session_of([(bytes(16), known)]).packed_entries).entry_for(bytes(16)) == known
 
 
 @given(creates)
 def test_session_entry_expires_with_the_documents_ttl(create):
     """After expiry the document may have been removed, so its absence proves nothing."""
     purge_ms = create.created_at_ms + RETENTION_MS
-    assert shown(create).until_ms == min(purge_ms, create.expires_at_ms or purge_ms)
+    assert shown(create).id_reuse_cutoff_ms == min(purge_ms, create.expires_at_ms or purge_ms)
 
 
 @given(st.lists(st.tuples(ids, knowns)))
@@ -225,7 +227,7 @@ def test_session_keeps_the_most_recent_entries(numbers):
     latest = list(dict.fromkeys(reversed(numbers)))[:ENTRIES_MAX]
     for number in range(61):
         assert (session.entry_for(bytes([number] * 16)) is not None) == (number in latest)
-    assert len(session.rows) == len(latest) * _ENTRY_ROW.size, "each of them once"
+    assert len(session.packed_entries) == len(latest) * _ENTRY_STRUCT.size, "each of them once"
     assert len(TOKENS.write(session)) <= 1816
 
 
@@ -247,7 +249,7 @@ def test_merging_sessions_keeps_the_newest_entries():
     both = TOKENS.read(f"{TOKENS.write(old)},{TOKENS.write(new)}")
     assert all(both.entry_for(bytes([n] * 16)) for n in range(ENTRIES_MAX)), "while it is served"
     after = TOKENS.read(TOKENS.write(both))
-    assert len(after.rows) == len(old.rows)
+    assert len(after.packed_entries) == len(old.packed_entries)
     assert all(after.entry_for(bytes([n + 100] * 16)) for n in range(5))
 
 
@@ -265,7 +267,7 @@ def test_session_round_trips_through_its_token(notes):
     """The token is base64 without padding, so it fits into a header without quotes."""
     session = session_of(notes)
     token = TOKENS.write(session)
-    assert TOKENS.read(token).rows == session.rows
+    assert TOKENS.read(token).packed_entries == session.packed_entries
     assert "=" not in token
     assert "," not in token
 
@@ -275,7 +277,9 @@ def test_token_is_signed_with_a_derived_key(notes):
     """The signature matches the standard library's HMAC-SHA256, with a single-purpose key."""
     raw = a2b_base64(TOKENS.write(session_of(notes)))
     key = hmac.digest(SECRET, b"stele session token", "sha256")
-    assert raw[-TAG_BYTES:] == hmac.digest(key, raw[:-TAG_BYTES], "sha256")[:TAG_BYTES]
+    assert (
+        raw[-HMAC_TAG_BYTES:] == hmac.digest(key, raw[:-HMAC_TAG_BYTES], "sha256")[:HMAC_TAG_BYTES]
+    )
 
 
 @given(sessions, st.data())
@@ -313,9 +317,9 @@ def test_rejects_tokens_of_another_cluster_or_version():
 def test_number_of_session_tokens_per_request_is_limited():
     """Each token costs CPU time before the sender is authenticated."""
     token = TOKENS.write(Session())
-    TOKENS.read(",".join([token] * TOKENS_MAX))
+    TOKENS.read(",".join([token] * TOKENS_PER_REQUEST_MAX))
     with pytest.raises(InvalidToken):
-        TOKENS.read(",".join([token] * (TOKENS_MAX + 1)))
+        TOKENS.read(",".join([token] * (TOKENS_PER_REQUEST_MAX + 1)))
 
 
 KNOWN = SessionEntry(True, REGION, 1, 2)
@@ -337,4 +341,4 @@ def at(seen_s):
 def test_session_remembers_a_delete_until_no_replica_can_serve_the_document(record, until_ms):
     """It is remembered while the tombstone is kept, and at least for the allowed clock skew."""
     known = gone(record, now_ms=1000, clock_skew_ms=10)
-    assert (known.deleted, known.until_ms) == (True, until_ms)
+    assert (known.deleted, known.id_reuse_cutoff_ms) == (True, until_ms)

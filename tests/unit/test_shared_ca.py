@@ -28,7 +28,7 @@ def test_renewing_one_regions_certificates_leaves_other_regions_unchanged(
 ):
     root, contacted = tmp_path / "prod", []
     stele(capsys, "cluster", "new", str(root), *NODES)
-    monkeypatch.setattr(members, "update_files_from_nodes", lambda *_: False)
+    monkeypatch.setattr(members, "sync_config_files_from_nodes", lambda *_: False)
     monkeypatch.setattr(api, "post", lambda *_: lambda node, _: contacted.append(node.id))
     before = read_trust_bundle(root / "us1.stele")
     out, _ = stele(

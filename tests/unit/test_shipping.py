@@ -25,8 +25,8 @@ from kvnode.rpc.batches import (
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.regions import shipping
-from kvnode.services.regions.shipping import Shipping
-from kvnode.services.service import Work
+from kvnode.services.regions.shipping import CrossRegionShipper
+from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import RegionSettings
@@ -120,8 +120,8 @@ class Regions:
         self.noted = []
         self.told = []
         log = SimpleNamespace(info=lambda event, **fields: self.told.append((event, fields)))
-        tracer = SimpleNamespace(outbox_span_contexts=self.contexts, begin=self._begin)
-        self.shipping = Shipping(
+        tracer = SimpleNamespace(outbox_span_contexts=self.contexts, begin_span=self._begin)
+        self.shipping = CrossRegionShipper(
             context_of(
                 A1,
                 replica=self.replica,
@@ -137,7 +137,7 @@ class Regions:
         )
 
     def change_members(self, *nodes):
-        self.rings.adopt(rings_with({"b": [nodes] * PARTITIONS}).layouts["b"])
+        self.rings.install_layout(rings_with({"b": [nodes] * PARTITIONS}).layouts["b"])
         self.shipping.review()
 
     def _begin(self, name, kind, *, parent):
@@ -158,7 +158,9 @@ class Regions:
         answer = self._loop.create_future()
         if self.losing:
             self.losing -= 1
-            self._loop.call_later(0.01, answer.set_result, RpcFailure("timeout", "", sent=True))
+            self._loop.call_later(
+                0.01, answer.set_result, RpcFailure("timeout", "", may_have_executed=True)
+            )
         else:
             pairs = parse_record_pairs(unpack(*fields), RECORDS_MAX)
             self.sizes.append(len(pairs))
@@ -177,7 +179,7 @@ class Regions:
                 self.replica.merge_verified(document_id, encoded)
             self.outbox.append(document_id, None if here else encoded)
             written.append((document_id, encoded))
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
         return written
 
 
@@ -189,12 +191,12 @@ async def test_all_writes_arrive_in_order():
     while regions.outbox.backlog_count("b"):
         works.append(await regions.shipping.run_once())
     assert len(works) > 1
-    assert works == [Work.BUSY] * (len(works) - 1) + [Work.IDLE]
+    assert works == [RunOutcome.BUSY] * (len(works) - 1) + [RunOutcome.IDLE]
     assert regions.arrived == written
     assert regions.shipping.shipped_count == len(written)
     assert len({*regions.asked}) > 1, "some are sent ahead of the answers"
     assert max(regions.sizes) < 20
-    assert await regions.shipping.run_once() is Work.IDLE
+    assert await regions.shipping.run_once() is RunOutcome.IDLE
     assert {node for node, _ in regions.asked} == {B1}
 
 
@@ -205,7 +207,7 @@ async def test_shipping_prefers_the_record_in_the_outbox_entry_to_the_local_repl
     ((document_id, _),) = await regions.write(1)
     deleted = encode(document_id, Record(tombstone=Tombstone(2, 9)))
     regions.outbox.append(document_id, deleted)
-    await regions.replica.durable()
+    await regions.replica.wait_until_durable()
     await regions.shipping.run_once()
     assert regions.arrived[-1] == (document_id, deleted)
 
@@ -265,7 +267,7 @@ async def test_nothing_is_sent_while_no_remote_node_is_reachable():
     regions = Regions()
     await regions.write(1)
     regions.up.clear()
-    assert await regions.shipping.run_once() is Work.IDLE
+    assert await regions.shipping.run_once() is RunOutcome.IDLE
     assert regions.asked == []
     regions.up.add(B2)
     await regions.shipping.run_once()
@@ -279,7 +281,7 @@ async def test_shipping_skips_missing_records_and_schedules_a_repair_for_corrupt
     damaged, gone = written[1][0], written[3][0]
     regions.disk.values[record_key(damaged)] = b"damaged"
     regions.replica.records.remove_transferred_records([DocumentId(gone)])
-    await regions.replica.durable()
+    await regions.replica.wait_until_durable()
     await regions.shipping.run_once()
     assert regions.arrived == [written[0], written[2], written[4]]
     assert regions.outbox.backlog_count("b") == 0
@@ -322,7 +324,7 @@ async def test_shipping_is_logged_at_most_once_per_second():
         await regions.write(count)
         works.append(await regions.shipping.run_once())
         await asyncio.sleep(0.3)
-    assert works[1:4] == [Work.IDLE] * 3, "it comes back to tell the rest"
+    assert works[1:4] == [RunOutcome.IDLE] * 3, "it comes back to tell the rest"
     regions.outbox.read = None  # Nothing is left to be read.
     for _ in range(2):
         await asyncio.sleep(1.0)
@@ -341,13 +343,13 @@ async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch)
     written = await regions.write(12)
     began_s = regions.clock.monotonic_s()
     works = [await regions.shipping.run_once() for _ in range(3)]
-    assert works == [Work.BUSY, Work.BUSY, Work.IDLE]
+    assert works == [RunOutcome.BUSY, RunOutcome.BUSY, RunOutcome.IDLE]
     assert regions.sizes == [1] * 12
     # Four batches are sent at once and take 10 ms together. The others follow.
     assert regions.clock.monotonic_s() - began_s == pytest.approx(0.05)
     (last, _), asked = (await regions.write(1))[0], len(regions.asked)
     regions.replica.records.remove_transferred_records([DocumentId(last)])
-    await regions.replica.durable()
+    await regions.replica.wait_until_durable()
     await regions.shipping.run_once()
     assert (regions.outbox.backlog_count("b"), len(regions.asked)) == (0, asked)
     assert regions.arrived == written

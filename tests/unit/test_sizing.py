@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.sizing import COEFFICIENTS, Workload, node_usage, plan
+from cluster.sizing import RESOURCE_COST_COEFFICIENTS, Workload, node_usage, plan_capacity
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -33,23 +33,25 @@ demands = st.builds(
 @given(demands)
 def test_planned_cluster_size_is_sufficient_and_minimal(demand):
     """One node fewer is not enough, and neither is one cluster fewer at the maximum size."""
-    found = plan(demand)
-    part = demand.per_cluster(found.clusters)
-    assert found.usage == node_usage(part, found.nodes)
-    assert found.usage.is_within_limits
+    found = plan_capacity(demand)
+    part = demand.divided_among_clusters(found.clusters)
+    assert found.usage_per_node == node_usage(part, found.nodes)
+    assert found.usage_per_node.is_within_limits
     most = NODES_MAX // demand.regions
     assert demand.copies <= found.nodes <= most
     if found.nodes > demand.copies:
         assert not node_usage(part, found.nodes - 1).is_within_limits
     if found.clusters > 1:
-        assert not node_usage(demand.per_cluster(found.clusters - 1), most).is_within_limits
+        assert not node_usage(
+            demand.divided_among_clusters(found.clusters - 1), most
+        ).is_within_limits
 
 
 @given(demands, st.sampled_from(["reads_per_s", "writes_per_s", "documents"]))
 def test_higher_demand_never_needs_fewer_resources(demand, what):
     more = demand._replace(**{what: 2 * getattr(demand, what)})
     assert node_usage(more, 9).cores >= node_usage(demand, 9).cores
-    assert plan(more).clusters >= plan(demand).clusters
+    assert plan_capacity(more).clusters >= plan_capacity(demand).clusters
 
 
 def test_modelled_read_cost_on_three_nodes_matches_the_measurement():
@@ -59,13 +61,13 @@ def test_modelled_read_cost_on_three_nodes_matches_the_measurement():
         node_usage(Workload(reads_per_s, 0, 0, 1), 3).cores
         - node_usage(Workload(0, 0, 0, 1), 3).cores
     )
-    assert busy * 3 == pytest.approx(reads_per_s * COEFFICIENTS["read"] / 1e6)
+    assert busy * 3 == pytest.approx(reads_per_s * RESOURCE_COST_COEFFICIENTS["read"] / 1e6)
 
 
 @pytest.mark.parametrize(("name", "row"), [("read", "read, R=1"), ("create", "create, W=1")])
 def test_cpu_coefficients_match_the_benchmark_table(name, row):
     """This fails when the table is updated and the model needs to follow."""
-    assert COEFFICIENTS[name] == pytest.approx(_cpu_us(row), rel=LENIENCE)
+    assert RESOURCE_COST_COEFFICIENTS[name] == pytest.approx(_cpu_us(row), rel=LENIENCE)
 
 
 def _cpu_us(row):

@@ -10,18 +10,22 @@ from hypothesis import strategies as st
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import Family, Lifetime, decode, encode
-from kvnode.errors import CorruptRecord, Fenced, StaleCopy
+from kvnode.errors import CorruptRecord, ReplicaFenced, StaleCopy
 from kvnode.record import Create, Record, Tombstone
-from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState
+from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.services.context import Component
-from kvnode.services.delivery import confirms_no_record, deliver, record_from_response
+from kvnode.services.context import ServiceBase
+from kvnode.services.delivery import (
+    deliver_records_to_replicas,
+    record_from_response,
+    response_confirms_record_absent,
+)
 from kvnode.services.removal import stale_copies
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.repair.scrub import Scrub
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.ring import ReplicaTarget
@@ -35,11 +39,15 @@ from tests.support.rings import rings_with
 ID = DocumentId(bytes(16))
 CREATE = Create(b"x", 1000, 0, b"c" * 32)
 TOMBSTONE = Tombstone(2000, 5000)
-PURGED = PurgeState(purged_up_to=9, promised_up_to=9, newest_deleted_ms=2000)
-BEFORE = PurgeState(purged_up_to=3, promised_up_to=3, newest_deleted_ms=1500)
+PURGED = PurgeState(
+    purged_up_to_bucket=9, purge_agreed_up_to_bucket=9, newest_purged_deletion_ms=2000
+)
+BEFORE = PurgeState(
+    purged_up_to_bucket=3, purge_agreed_up_to_bucket=3, newest_purged_deletion_ms=1500
+)
 
 
-LOST = RpcFailure("timeout", "no answer in time", sent=True)
+LOST = RpcFailure("timeout", "no answer in time", may_have_executed=True)
 SAID = ["absent", "unknown", "lost", "live", "deleted", "damaged"]
 
 
@@ -76,7 +84,7 @@ class Owners:
 
 async def test_quarantined_copy_is_not_restored_if_a_purge_happens_while_replicas_are_queried():
     replica = _with_a_stale_copy(BEFORE)
-    await replica.durable()
+    await replica.wait_until_durable()
     owners = Owners({ID: ["live"]}, lambda: replica.set_purge_state(0, PURGED))
     await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
     assert replica.records.get_durable(ID) is None
@@ -86,7 +94,7 @@ async def test_quarantined_copy_is_not_restored_if_a_purge_happens_while_replica
 async def test_scrub_discards_a_peers_copy_if_the_document_is_purged_during_the_fetch():
     replica, disk = _replica(BEFORE)
     replica.merge_verified(ID, encode(ID, Record(CREATE)), vouched=True)
-    await replica.durable()
+    await replica.wait_until_durable()
     disk.apply({record_key(ID): disk.values[record_key(ID)][:-1] + b"?"})
 
     def delete():
@@ -96,7 +104,7 @@ async def test_scrub_discards_a_peers_copy_if_the_document_is_purged_during_the_
 
     scrub = Scrub(context_of(replica=replica, clock=HandCrankedLoop()))
     await Owners({ID: ["live"]}, delete).asked_by(scrub).run_once()
-    await replica.durable()
+    await replica.wait_until_durable()
     assert (scrub.corrupt_count, scrub.healed_count) == (1, 0)
     assert replica.records.get_durable(ID) is None
 
@@ -104,7 +112,7 @@ async def test_scrub_discards_a_peers_copy_if_the_document_is_purged_during_the_
 async def test_quarantined_copy_is_discarded_if_a_peer_is_about_to_purge_its_tombstone():
     """The peer's tombstone is already purged here, so the copy would become a live document."""
     replica = _with_a_stale_copy(PURGED)
-    await replica.durable()
+    await replica.wait_until_durable()
     await Owners({ID: ["over"]}).asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
     assert replica.records.get_durable(ID) is None
     assert not replica.quarantine.counts[QuarantineState.AWAITING_CHECK], "it is decided"
@@ -121,12 +129,12 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
     for one in said:
         with pytest.raises(StaleCopy):
             replica.merge_verified(one, encode(one, Record(CREATE)))
-    await replica.durable()
+    await replica.wait_until_durable()
     owners, events = Owners(said), []
     log = SimpleNamespace(warning=lambda _, orphans: events.append(orphans))
     service = owners.asked_by(StaleCopyResolver(context_of(replica=replica, log=log)))
     units = 1
-    while await service.run_once() is Work.BUSY:
+    while await service.run_once() is RunOutcome.BUSY:
         assert replica._engine.is_all_durable()
         units += 1
     # Pages are also limited in bytes, so only an empty one ends the round.
@@ -141,7 +149,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
             state = "orphan" if pair == ("absent", "absent") else "asked"
             assert (replica.quarantine.state_of(one), stored) == (state, None)
     owners.asked.clear()
-    while await service.run_once() is Work.BUSY:
+    while await service.run_once() is RunOutcome.BUSY:
         pass
     left = [one for one in said if replica.quarantine.state_of(one) == "asked"]
     assert sorted(owners.asked) == left
@@ -151,7 +159,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
 async def test_copy_stays_quarantined_if_a_region_is_declared_gone_while_replicas_are_queried():
     """The set of replicas to query may have changed. With no replicas, the copy stays too."""
     replica = _with_a_stale_copy(BEFORE)
-    await replica.durable()
+    await replica.wait_until_durable()
 
     def speak():
         replica.region_states.merge({"b": replica.region_states.state_counter_of("b") + 1})
@@ -205,17 +213,22 @@ def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
         purge_bucket_s=_BUCKET_MS / 1000,
         clock_skew_max_s=skew_ms / 1000,
     )
-    lifecycle = Lifecycle(ClockGuard(HandCrankedLoop(), settings), settings, 1)
+    lifecycle = ExpiryAndPurgePolicy(ClockGuard(HandCrankedLoop(), settings), settings, 1)
     delete_at_ms = _DELETED_MS + max(retention_ms, 1)
     bucket = delete_at_ms // _BUCKET_MS + 1
-    lifecycle.set_purge_state(0, PurgeState(purged_up_to=bucket, newest_deleted_ms=_DELETED_MS))
+    lifecycle.set_purge_state(
+        0, PurgeState(purged_up_to_bucket=bucket, newest_purged_deletion_ms=_DELETED_MS)
+    )
     # The earliest time at which any clock sees the bucket as over, and another clock's time then.
     purged_ms = bucket * _BUCKET_MS + skew_ms
     created_ms = purged_ms + later_ms - int(behind * skew_ms)
     new = Lifetime(Family.LASTING, 0, created_ms, 0)
-    assert lifecycle.admit(0, new, vouched=False) is Admission.STORE
+    assert lifecycle.classify_incoming_record(0, new, vouched=False) is IncomingRecordDecision.STORE
     old = Lifetime(Family.LASTING, 0, _DELETED_MS, 0)
-    assert lifecycle.admit(0, old, vouched=False) is Admission.MAYBE_PURGED
+    assert (
+        lifecycle.classify_incoming_record(0, old, vouched=False)
+        is IncomingRecordDecision.MAYBE_PURGED
+    )
 
 
 @given(vouched=st.booleans(), knows=st.booleans())
@@ -229,12 +242,12 @@ def test_removal_of_a_tombstone_is_postponed_only_if_a_replica_still_has_the_liv
     deletion = Tombstone(_DELETED_MS, _DELETED_MS)
     replica.merge_verified(_ID, encode(_ID, Record(create, deletion)))
     bucket = 1 + _DELETED_MS // replica.lifecycle.bucket_ms
-    replica.set_purge_state(0, PurgeState(bucket, bucket, newest_deleted_ms=_DELETED_MS))
+    replica.set_purge_state(0, PurgeState(bucket, bucket, newest_purged_deletion_ms=_DELETED_MS))
     theirs = encode(_ID, Record(create, deletion if knows else None))
     # Some senders have only the tombstone.
     for one in (theirs, encode(_ID, Record(None, deletion))):
         replica.merge_verified(_ID, one, vouched=vouched)
-    held = replica.records.get_latest(_ID)
+    held = replica.records.get_including_uncommitted(_ID)
     assert replica.lifecycle.is_tombstone_in_purged_bucket(0, decode(_ID, held)) is (
         knows or not vouched
     )
@@ -250,14 +263,15 @@ def test_fenced_replica_does_not_quarantine_a_record_whose_tombstone_has_just_ar
     replica.merge_verified(_ID, live, vouched=True)
     bucket = 1 + _DELETED_MS // replica.lifecycle.bucket_ms
     replica.set_purge_state(
-        0, PurgeState(purged_up_to=bucket, newest_deleted_ms=_DELETED_MS, fenced=True)
+        0,
+        PurgeState(purged_up_to_bucket=bucket, newest_purged_deletion_ms=_DELETED_MS, fenced=True),
     )
     if told_first:
         delete_at_ms = (bucket + 1) * replica.lifecycle.bucket_ms
         end = encode(_ID, Record(tombstone=Tombstone(_DELETED_MS, delete_at_ms)))
         replica.merge_verified(_ID, end, vouched=True)
     assert replica.quarantine_if_maybe_purged(_ID) is not told_first
-    assert (replica.records.get_latest(_ID) is not None) is told_first
+    assert (replica.records.get_including_uncommitted(_ID) is not None) is told_first
 
 
 @pytest.mark.parametrize(("bucket", "is_purged"), [(4, True), (5, False)])
@@ -271,7 +285,7 @@ def test_receiving_a_live_copy_extends_a_tombstones_retention_only_if_its_purge_
     replica.set_purge_state(0, PurgeState(5, 9))
     live = encode(_ID, Record(Create(b"x", 1, 0, b"c" * 32)))
     replica.merge_verified(_ID, live, vouched=True)
-    found = decode(_ID, replica.records.get_latest(_ID))
+    found = decode(_ID, replica.records.get_including_uncommitted(_ID))
     assert (found.tombstone.purge_at_ms > bucket) == is_purged
 
 
@@ -284,8 +298,8 @@ def test_quarantine_check_raises_on_a_corrupt_record():
         replica.quarantine_if_maybe_purged(_ID)
 
 
-LATE = RpcFailure(StaleCopy.code, "was quarantined", sent=False)
-UNTRUSTED = RpcFailure(Fenced.code, "it is being rebuilt", sent=False)
+LATE = RpcFailure(StaleCopy.code, "was quarantined", may_have_executed=False)
+UNTRUSTED = RpcFailure(ReplicaFenced.code, "it is being rebuilt", may_have_executed=False)
 
 
 class Recipients:
@@ -317,7 +331,7 @@ async def test_record_quarantined_by_its_recipient_counts_as_delivered_unless_it
     records = [
         (NodeId(f"a{n}"), DocumentId(bytes(15) + bytes([n])), one) for n, one in enumerate(answers)
     ]
-    outcomes = await deliver(owners, records, 1.0, sender_purged=sender_purged)
+    outcomes = await deliver_records_to_replicas(owners, records, 1.0, sender_purged=sender_purged)
     assert outcomes == [None, late, UNTRUSTED, b"more"]
     assert owners.asked == [(ReplicaTarget(owner), one) for owner, one, _ in records]
 
@@ -333,7 +347,10 @@ async def test_record_quarantined_by_its_recipient_counts_as_delivered_unless_it
 )
 def test_only_an_unfenced_replica_can_confirm_that_a_document_is_absent(answer, absent, record):
     """A replica that is unreachable or rebuilding may still have the document."""
-    assert (confirms_no_record(answer), record_from_response(answer)) == (absent, record)
+    assert (response_confirms_record_absent(answer), record_from_response(answer)) == (
+        absent,
+        record,
+    )
 
 
 def test_resolver_queries_all_other_replicas_except_in_regions_declared_gone():
@@ -344,6 +361,6 @@ def test_resolver_queries_all_other_replicas_except_in_regions_declared_gone():
     asker = SimpleNamespace(send=lambda *question: asked.append(question))
     states = SimpleNamespace(is_gone=lambda region: region == "b")
     replica = SimpleNamespace(region_states=states)
-    part = Component(context_of(a1, rings=rings, requester=asker, replica=replica))
+    part = ServiceBase(context_of(a1, rings=rings, requester=asker, replica=replica))
     assert list(part._fetch_from_replicas(bytes(16))) == [a2, c1]
     assert asked == [(a2, Op.FETCH, [bytes(16), None]), (c1, Op.FETCH, [bytes(16), None])]

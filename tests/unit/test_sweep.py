@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.codec import Family, encode
-from kvnode.record import NEVER_MS, Create, Record, Tombstone
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.removal import compaction, sweep
 from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.removal.verification import RemovalVerifier
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.settings import LifecycleSettings
@@ -73,12 +73,12 @@ class Disk:
     async def purge(self, *, fenced=False):
         for partition in range(PARTITIONS):
             self.replica.set_purge_state(partition, PurgeState(PURGED, PURGED, 2, fenced))
-        await self.replica.durable()
+        await self.replica.wait_until_durable()
 
     async def all_units(self):
         """Sweep until there is nothing to do, and return the number of steps."""
         units = 1
-        while await self.sweep.run_once() is not Work.IDLE:
+        while await self.sweep.run_once() is not RunOutcome.IDLE:
             units += 1
             assert units < 100
         return units
@@ -116,7 +116,7 @@ async def test_record_that_expires_before_its_commit_is_still_removed():
     disk.owner.join(one, Record(Create(b"x", 1, 2000, b"c" * 32, b"f" * 16)))
     disk.clock.began_ms = NOW_MS
     await disk.sweep.run_once()
-    await disk.replica.durable()
+    await disk.replica.wait_until_durable()
     assert disk.held([one]) == 1
     await disk.all_units()
     assert disk.held([one]) == 0
@@ -159,12 +159,12 @@ async def test_partitions_are_compacted_after_enough_removals():
     disk = Disk(0)
     compaction = Compaction(disk.context, disk.sweep)
     disk.sweep.removed_count_by_partition[0] = disk.replica.records.count // 3 - 1
-    assert await compaction.run_once() is Work.IDLE
+    assert await compaction.run_once() is RunOutcome.IDLE
     await disk.purge()
     disk.sweep.removed_count_by_partition[1] = disk.replica.records.count
-    assert await compaction.run_once() is Work.IDLE, "they are still being swept"
+    assert await compaction.run_once() is RunOutcome.IDLE, "they are still being swept"
     await disk.all_units()
-    assert [await compaction.run_once() for _ in range(2)] == [Work.BUSY, Work.IDLE]
+    assert [await compaction.run_once() for _ in range(2)] == [RunOutcome.BUSY, RunOutcome.IDLE]
     assert compaction.compacted_partition_count == PARTITIONS
     assert disk.sweep.removed_count_by_partition == {}
 
@@ -181,14 +181,15 @@ class Compacted:
             removed_count_by_partition=removed, has_removable_records=lambda _: False
         )
         budget = SimpleNamespace(
-            allowed_bytes=lambda *_: self.allowed_bytes, spend=lambda *what: self.spent.append(what)
+            allowed_bytes=lambda *_: self.allowed_bytes,
+            spend_bytes=lambda *what: self.spent.append(what),
         )
         self.service = Compaction(
             context_of(
                 A1,
                 replica=SimpleNamespace(records=SimpleNamespace(count=count, compact=self._note)),
                 rings=SimpleNamespace(region_of={}, partitions_of=lambda _: owned),
-                budget=budget,
+                background_throttle=budget,
                 clock=LoopClock(),
                 log=SimpleNamespace(debug=lambda _, removed, **__: self.told.append(removed)),
             ),
@@ -208,11 +209,11 @@ async def test_compaction_starts_once_a_quarter_of_the_records_were_removed(
 ):
     monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION_GROUP", 1)
     disk = Compacted(60, owned, {3: removed})
-    assert await disk.service.run_once() is (Work.BUSY if is_due else Work.IDLE)
+    assert await disk.service.run_once() is (RunOutcome.BUSY if is_due else RunOutcome.IDLE)
     assert disk.ranges == [(3, 3)] * is_due
     assert disk.spent == [("reclaim", 7)] * is_due
     disk.sweep.removed_count_by_partition, disk.allowed_bytes = {3: 99}, 0
-    assert await disk.service.run_once() is Work.THROTTLED
+    assert await disk.service.run_once() is RunOutcome.THROTTLED
     assert disk.sweep.removed_count_by_partition == {3: 99}
 
 
@@ -224,18 +225,18 @@ async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch,
     """LevelDB then rewrites their shared tables once, instead of once per partition."""
     monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION_GROUP", together)
     disk = Compacted(300, [1, 4, 9], {1: 90, 9: 40})
-    while await disk.service.run_once() is Work.BUSY:
+    while await disk.service.run_once() is RunOutcome.BUSY:
         pass
     assert disk.ranges == ranges
     assert (disk.sweep.removed_count_by_partition, sum(disk.told)) == ({}, 130)
-    assert await Compacted(0, [], {}).service.run_once() is Work.IDLE
-    assert await Compacted(0, [1], {1: 0}).service.run_once() is Work.IDLE
-    assert await Compacted(0, [1], {1: 9}).service.run_once() is Work.BUSY
+    assert await Compacted(0, [], {}).service.run_once() is RunOutcome.IDLE
+    assert await Compacted(0, [1], {1: 0}).service.run_once() is RunOutcome.IDLE
+    assert await Compacted(0, [1], {1: 9}).service.run_once() is RunOutcome.BUSY
     monkeypatch.setattr(compaction, "_RECORDS_PER_COMPACTION_GROUP", 300)
-    assert await Compacted(300, [1, 4, 9], {1: 60, 9: 39}).service.run_once() is Work.IDLE
+    assert await Compacted(300, [1, 4, 9], {1: 60, 9: 39}).service.run_once() is RunOutcome.IDLE
     disk = Compacted(300, [1, 4, 9], {1: 99, 9: 99})
     disk.sweep.has_removable_records = (4).__eq__
-    assert await disk.service.run_once() is Work.IDLE, "one of them is still being swept"
+    assert await disk.service.run_once() is RunOutcome.IDLE, "one of them is still being swept"
 
 
 async def test_each_sweep_step_removes_a_limited_number_of_records(monkeypatch):
@@ -243,23 +244,23 @@ async def test_each_sweep_step_removes_a_limited_number_of_records(monkeypatch):
     disk = Disk(1, 300)
     await disk.purge()
     records, limits = disk.replica.records, []
-    in_bucket = records.entries_in_bucket
+    in_bucket = records.expiry_entries_in_bucket
 
     def noted(bucket, after, limit):
         limits.append(limit)
         return in_bucket(bucket, after, limit)
 
-    monkeypatch.setattr(records, "entries_in_bucket", noted)
+    monkeypatch.setattr(records, "expiry_entries_in_bucket", noted)
     over = [*disk.over[Family.EXPIRING], *disk.over[Family.DELETED]]
-    left, work = disk.held(over), Work.BUSY
+    left, work = disk.held(over), RunOutcome.BUSY
     while left:
         work = await disk.sweep.run_once()
         now_left = disk.held(over)
         assert left - now_left == min(10, left)
-        assert work is Work.BUSY
+        assert work is RunOutcome.BUSY
         left = now_left
     assert len(disk.events) == 0
-    assert await disk.sweep.run_once() is Work.IDLE
+    assert await disk.sweep.run_once() is RunOutcome.IDLE
     assert min(limits) > 0, "clients wait while it looks at what it has no time for"
 
 
@@ -268,7 +269,7 @@ BEFORE_MS = NOW_MS - 5_000
 CREATED_MS = NOW_MS - BUCKET_MS
 
 
-def held(created_at_ms, expires_at_ms=NEVER_MS, *, deleted=False):
+def held(created_at_ms, expires_at_ms=NEVER_EXPIRES_MS, *, deleted=False):
     tombstone = Tombstone(NOW_MS, NOW_MS) if deleted else None
     record = Record(Create(b"x", created_at_ms, expires_at_ms, bytes(32)), tombstone)
     return lambda document_id: [FetchResult.FOUND, encode(document_id, record)]
@@ -290,7 +291,7 @@ class Removed:
 
     def remove(self, family, ids):
         for one in ids:
-            self.sweep.sample_removed_id(family, one, BEFORE_MS)
+            self.sweep.sample_id_for_removal_check(family, one, BEFORE_MS)
 
     def _ask(self, document_id):
         outcome = asyncio.get_running_loop().create_future()
@@ -343,11 +344,11 @@ async def test_verification_reports_a_removed_document_that_a_replica_still_serv
 async def test_each_sampled_removal_is_verified_once_against_peers_and_the_local_replica():
     """A copy that this node would serve itself is detected like any other."""
     node, ids = Removed(), IDS[:40]
-    record = Record(Create(b"x", CREATED_MS, NEVER_MS, bytes(32)))
+    record = Record(Create(b"x", CREATED_MS, NEVER_EXPIRES_MS, bytes(32)))
     node.replica.merge_verified(ids[7], encode(ids[7], record))
     node.remove(Family.DELETED, ids[1::2])
     node.remove(Family.EXPIRING, ids[::2])
-    await node.replica.durable()
+    await node.replica.wait_until_durable()
     counts = []
     for _ in range(3):
         await node.verify.run_once()

@@ -25,7 +25,7 @@ from kvnode.config.template import render_cluster_file
 from kvnode.topology.rings import build_initial_rings
 from kvnode.views import tables
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, node_view_from_status
-from kvnode.views.findings import describe, make_finding
+from kvnode.views.findings import describe_finding, make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.layout import LayoutView, to_region_layout
 from kvnode.views.nodes import HintsView, PendingHints, RegionLinkView, RingSummary
@@ -83,11 +83,11 @@ def test_findings_wrap_between_words_but_commands_stay_on_one_line(width):
     In a pipe, each finding is exactly two lines, so that scripts can match it.
     """
     down = make_finding("down", "a2")
-    said, screen, pipe = describe(down, VAR), io.StringIO(), io.StringIO()
+    said, screen, pipe = describe_finding(down, VAR), io.StringIO(), io.StringIO()
     terminal = Console(file=screen, width=width, force_terminal=True, no_color=True)
     print_findings([down], VAR, terminal)
     lines = screen.getvalue().splitlines()
-    assert any(f"`{said.command}`" in line for line in lines)
+    assert any(f"`{said.suggested_command}`" in line for line in lines)
     assert max(len(line) for line in lines if "\x1b" not in line) <= width
     assert f"a2: {said.symptom} {said.advice}" in " ".join(screen.getvalue().split())
     print_findings([down], VAR, Console(file=pipe, width=width))
@@ -202,8 +202,8 @@ def test_the_traffic_of_many_nodes_is_shown_by_zone():
     for polled in poller.nodes.values():
         snapshot = snapshot_of(known_of(SMALL, polled.node))
         if polled.node.id != "a1":
-            polled.record(snapshot, 1.0)
-        polled.record(msgspec.structs.replace(snapshot, traffic=now), 3.0)
+            polled.record_snapshot(snapshot, 1.0)
+        polled.record_snapshot(msgspec.structs.replace(snapshot, traffic=now), 3.0)
     by_zone, by_node = (
         printed(top._rates_table(poller, show_all=every), width=200).splitlines()
         for every in (False, True)

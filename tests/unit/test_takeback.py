@@ -20,15 +20,15 @@ from kvnode.replica.takeback import merge_databases
 from kvnode.storage.identity import Identity, decode_identity
 from kvnode.storage.keys import (
     IDENTITY_KEY,
-    REPLACEMENT_MARKER_KEY,
+    REPLACED_DATABASE_MARKER_KEY,
     hint_key,
+    idempotency_vote_key,
     layout_key,
-    leaf_change_key,
+    merkle_leaf_change_key,
     record_key,
-    vote_key,
 )
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Layout, Phase
+from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.settings import ClusterSettings, NodeSettings, ReplicationSettings
 from tests.support.owners import LoopClock, Owner, virtually
 from tests.support.records import document_ids, records
@@ -57,11 +57,11 @@ async def taken_back(before, since, check):
         engine.put(IDENTITY_KEY, Identity("0" * 32, "a1", 1, 9 - number).encode())
         one.replica.incarnations.record_own_incarnation(Incarnation(9 - number, bytes(8)))
         one.replica.outbox.restore(is_new=True)
-        engine.put(leaf_change_key(0), b"damaged")  # so the hash trees must be rebuilt
+        engine.put(merkle_leaf_change_key(0), b"damaged")  # so the hash trees must be rebuilt
         if not number:
             engine.put(record_key(b"\xff" * 16), b"damaged")  # which must be ignored
         change(one.replica)
-        await one.replica.durable()
+        await one.replica.wait_until_durable()
     old, new = (one.replica._engine for one in databases)
     layout = new.get(layout_key("a")) or old.get(layout_key("a"))
     for _ in range(2):
@@ -70,7 +70,7 @@ async def taken_back(before, since, check):
     assert replica.restore()
     assert new.get(layout_key("a")) == layout
     assert new.get(layout_key("b")) is None, "it follows from the cluster file"
-    assert new.get(REPLACEMENT_MARKER_KEY) is None
+    assert new.get(REPLACED_DATABASE_MARKER_KEY) is None
     assert decode_identity(new.get(IDENTITY_KEY)).incarnation == 9
     assert replica.incarnations.has_own_incarnation(Incarnation(9, bytes(8)))
     replica.outbox.restore(is_new=False)
@@ -114,7 +114,7 @@ PURGED = PurgeState(9, 9, 60_000)
     ("before", "since", "is_held"),
     [
         (PurgeState(), PURGED, False),
-        (PurgeState(), replace(PURGED, newest_deleted_ms=40_000), True),
+        (PurgeState(), replace(PURGED, newest_purged_deletion_ms=40_000), True),
         (PurgeState(0, 9, 0), PURGED, True),
         (replace(PURGED, fenced=True), PURGED, False),
     ],
@@ -159,7 +159,7 @@ def _fence(replica):
 
 
 def _begin_empty(replica):
-    replica._engine.put(REPLACEMENT_MARKER_KEY, b"")
+    replica._engine.put(REPLACED_DATABASE_MARKER_KEY, b"")
 
 
 def _give_up(region, replica):
@@ -170,7 +170,7 @@ def _give_up(region, replica):
 def _change_owners(member, replica):
     _fence(replica)
     owners = ((member.node_id,),)
-    replica.put_layout(Layout("a", 2, Phase.STABLE, 1, (A1, A2), owners, owners, owners))
+    replica.put_layout(Layout("a", 2, RebalancePhase.STABLE, 1, (A1, A2), owners, owners, owners))
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,7 @@ def test_recovered_partition_is_served_if_either_database_served_it_under_the_sa
 def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_databases():
     def told(vote, name, replica):
         engine = replica._engine
-        engine.put(vote_key(DOCUMENT), vote)
+        engine.put(idempotency_vote_key(DOCUMENT), vote)
         book = AccessRegistry(engine)
         book.revoke(name, 5, 0)
         book.revoke("both", 5 if vote == b"old" else 7, 0)
@@ -212,7 +212,7 @@ def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_d
 
     def check(replica):
         engine, book = replica._engine, AccessRegistry(replica._engine)
-        assert engine.get(vote_key(DOCUMENT)) == b"old"
+        assert engine.get(idempotency_vote_key(DOCUMENT)) == b"old"
         book.restore(0)
         assert book.revocation_cutoffs_s == {"before": 5, "since": 5, "both": 7}
         hints = [engine.get(hint_key(TARGET, one)) for one in (b"old".ljust(16), DOCUMENT)]

@@ -16,7 +16,7 @@ from kvnode import tracing
 from kvnode.admin import otlp
 from kvnode.admin.otlp import OtlpExporter, export_spans
 from kvnode.admin.traces import TraceEndpoints
-from kvnode.errors import CannotStart, Malformed
+from kvnode.errors import CannotStart, MalformedAdminRequest
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.topology.ids import NodeId, format_document_id
@@ -133,20 +133,20 @@ def test_trace_rate_and_number_of_incoming_trace_contexts_are_limited():
 def test_span_times_are_unaffected_by_wall_clock_steps():
     """Durations use the monotonic clock, and a child span starts after its parent."""
     tracer, clocks, _ = new_tracer()
-    whole = tracer.begin("whole", "server")
+    whole = tracer.begin_span("whole", "server")
     clocks.advance(0.0004)
     clocks.wall -= 3_600_000
-    part = whole.child("part", peer="a2")
+    part = whole.start_child("part", peer="a2")
     clocks.monotonic += 0.002
     part.end("timeout")
     part.end()
     whole.end()
-    first, second = tracer.store.trace(whole.trace_id)
+    first, second = tracer.store.spans_of_trace(whole.trace_id)
     assert (first.name, first.error, first.parent_id) == ("part", "timeout", second.span_id)
     assert first.attributes == (("peer", "a2"),)
     assert first.started_us - second.started_us == 400
     assert (first.duration_us, second.duration_us) == (2000, 2400)
-    assert tracer.begin("next", "server").wall_clock_offset_us < whole.wall_clock_offset_us
+    assert tracer.begin_span("next", "server").wall_clock_offset_us < whole.wall_clock_offset_us
 
 
 _spans = st.lists(st.tuples(st.integers(1, 12), st.booleans()), max_size=120)
@@ -155,7 +155,7 @@ _spans = st.lists(st.tuples(st.integers(1, 12), st.booleans()), max_size=120)
 @given(_spans)
 def test_trace_store_is_bounded_and_evicts_the_oldest_first(added):
     """Both tiers of the store and each trace are bounded, and no span is stored twice."""
-    with patch.multiple(tracing, BUFFER_SPANS_MAX=7, TRACE_SPANS_MAX=3):
+    with patch.multiple(tracing, SPANS_PER_BUFFER_MAX=7, TRACE_SPANS_MAX=3):
         store = TraceStore()
         for number, (trace, keep) in enumerate(added):
             store.add(span(trace, number), keep=keep)
@@ -163,24 +163,28 @@ def test_trace_store_is_bounded_and_evicts_the_oldest_first(added):
             assert len(held) == len(store) <= 14
             assert len({one.span_id for one in held}) == len(held)
             assert all(len(spans) <= 3 for spans in store.traces())
-            assert all(store.trace(spans[0].trace_id) == spans for spans in store.traces())
+            assert all(store.spans_of_trace(spans[0].trace_id) == spans for spans in store.traces())
 
 
 def test_failed_and_slow_traces_are_retained_longer(monkeypatch):
     """Operators need these most, so ordinary traces evict only each other."""
-    monkeypatch.setattr(tracing, "BUFFER_SPANS_MAX", 5)
+    monkeypatch.setattr(tracing, "SPANS_PER_BUFFER_MAX", 5)
     tracer, clocks, _ = new_tracer(slow_ms=100)
-    slow, failed = tracer.begin("slow", "server"), tracer.begin("failed", "server")
+    slow, failed = tracer.begin_span("slow", "server"), tracer.begin_span("failed", "server")
     clocks.advance(0.1)
     slow.end()
     failed.end("unavailable")
     for _ in range(50):
-        tracer.begin("ordinary", "server").end()
-    assert len(tracer.store.trace(slow.trace_id)) == len(tracer.store.trace(failed.trace_id)) == 1
+        tracer.begin_span("ordinary", "server").end()
+    assert (
+        len(tracer.store.spans_of_trace(slow.trace_id))
+        == len(tracer.store.spans_of_trace(failed.trace_id))
+        == 1
+    )
     assert len(tracer.store) <= 10
     for _ in range(50):
-        tracer.begin("other", "server").end("unavailable")
-    assert tracer.store.trace(slow.trace_id) == []
+        tracer.begin_span("other", "server").end("unavailable")
+    assert tracer.store.spans_of_trace(slow.trace_id) == []
 
 
 class OtherNodes:
@@ -196,7 +200,7 @@ class OtherNodes:
     def _answer(self, node, fields):
         tracer = self.tracers[node]
         if tracer is None:
-            return RpcFailure("timeout", "", sent=True)
+            return RpcFailure("timeout", "", may_have_executed=True)
         return spans_to_wire(find_requested_spans(tracer, fields))
 
 
@@ -224,8 +228,8 @@ def test_spans_of_a_document_are_collected_from_all_responding_nodes():
         ("b1", trace.spans[0].span_id),
     ]
     assert (trace.nodes, trace.documents) == (["a2", "b1"], [DOCUMENT_ID])
-    assert shown(asyncio.run(view.trace(trace.trace_id))).traces[0].spans == trace.spans
-    assert shown(asyncio.run(view.trace("0" * 31 + "9"))).traces == []
+    assert shown(asyncio.run(view.get_trace(trace.trace_id))).traces[0].spans == trace.spans
+    assert shown(asyncio.run(view.get_trace("0" * 31 + "9"))).traces == []
 
 
 def test_trace_list_is_ordered_by_start_time_or_by_duration_as_requested():
@@ -253,9 +257,9 @@ def test_rejects_invalid_query_parameters_and_trace_ids():
     view = views(new_tracer()[0])
     one_of = [("limit", "0"), ("limit", "²"), ("limit", "501"), ("order", "x"), ("a", "")]
     asked = [view.list_traces({name: text}) for name, text in [*one_of, ("document", "x")]]
-    asked += [view.trace(text) for text in ("x" * 32, "A" * 32, "a" * 31, "a" * 33, "a " * 16)]
+    asked += [view.get_trace(text) for text in ("x" * 32, "A" * 32, "a" * 31, "a" * 33, "a " * 16)]
     for answer in asked:
-        with pytest.raises(Malformed):
+        with pytest.raises(MalformedAdminRequest):
             asyncio.run(answer)
 
 
@@ -287,7 +291,7 @@ def test_trace_is_reassembled_from_spans_on_several_nodes(known):
         for one in dict.fromkeys(ids):
             name = "POST /documents" if one == 1 else "rpc.merge"
             tracer.store.add(span(5, one, name=name, started_us=one), keep=False)
-        answers.append(shown(asyncio.run(views(tracer).trace(span(5, 1).trace_id.hex()))))
+        answers.append(shown(asyncio.run(views(tracer).get_trace(span(5, 1).trace_id.hex()))))
     expected = sorted({one for ids in known for one in ids})
     traces = merge_traces(answers)
     assert [one.span_count for one in traces] == ([len(expected)] if expected else [])

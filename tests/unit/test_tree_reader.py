@@ -8,12 +8,12 @@ import pytest
 
 from kvnode.codec import Family, encode
 from kvnode.record import Create, Record, Tombstone
-from kvnode.replica.hashtree import Span, digests_from_bytes, tail_of
+from kvnode.replica.hashtree import LeafRange, digests_from_bytes, leaf_number_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import tree_reader
-from kvnode.services.repair.tree_reader import TreeReader, segment_to_wire, span_from_wire
-from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, record_key
+from kvnode.services.repair.tree_reader import TreeReader, leaf_range_from_wire, segment_to_wire
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, record_key
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner
 
@@ -37,7 +37,7 @@ async def _filled(seed):
         )
         owner.join(document_id, record)
         sound[document_id] = encode(document_id, record)
-    await owner.replica.durable()
+    await owner.replica.wait_until_durable()
     for document_id in random.sample([*sound], 6):
         owner.disk.values[record_key(document_id)] = b"damaged"
         del sound[document_id]
@@ -54,16 +54,23 @@ async def test_paginated_listing_for_anti_entropy_returns_intact_records_in_key_
     reader, random = TreeReader(owner.replica), Random(seed)
     forest = owner.replica.records.forest
     found = {}
-    for place in [Span(0, 1), Span(1, 1), Span(MERKLE_LEAF_COUNT - 1, 1), *forest.all_buckets()]:
+    for place in [
+        LeafRange(0, 1),
+        LeafRange(1, 1),
+        LeafRange(MERKLE_LEAF_COUNT - 1, 1),
+        *forest.all_buckets(),
+    ]:
         entries, after = {}, b""
-        while some := reader.list_page(place, after, None)[0]:
+        while some := reader.read_record_page(place, after, None)[0]:
             assert len(some) <= page
             entries |= some
             after = list(some)[-1]
         ids = list(entries)
         assert ids == sorted(ids, key=record_key)
         assert entries == {one: sound[one] for one in ids}
-        assert not isinstance(place, Span) or {place.first}.issuperset(map(tail_of, ids))
+        assert not isinstance(place, LeafRange) or {place.first_leaf}.issuperset(
+            map(leaf_number_of, ids)
+        )
         assert not found.keys() & set(ids)
         found |= dict.fromkeys(ids)
         bounds = sorted(random.choices([b"", *ids], k=2), key=record_key)
@@ -75,7 +82,7 @@ async def test_paginated_listing_for_anti_entropy_returns_intact_records_in_key_
                 if (not first or record_key(one) > record_key(first))
                 and (upto is None or record_key(one) <= record_key(upto))
             ]
-            within, stopped_at = reader.list_page(place, first, upto)
+            within, stopped_at = reader.read_record_page(place, first, upto)
             assert list(within.items()) == [(one, sound[one]) for one in expected[:page]]
             assert stopped_at == (expected[page - 1] if len(expected) >= page else None)
     assert found.keys() == sound.keys()
@@ -84,8 +91,8 @@ async def test_paginated_listing_for_anti_entropy_returns_intact_records_in_key_
 async def _ask(owner, op, *fields):
     heard = []
     owner.serve(op, list(fields), heard.append)
-    await owner.replica.durable()
-    await owner.replica.durable()
+    await owner.replica.wait_until_durable()
+    await owner.replica.wait_until_durable()
     (answer,) = heard
     return answer
 
@@ -98,7 +105,12 @@ async def test_merkle_root_comparison_reports_the_partitions_that_differ_or_are_
     def rows(first=0):
         purges = [replica.lifecycle.purge_state(one) for one in range(PARTITIONS)]
         return [
-            [one, state.purged_up_to, state.newest_deleted_ms, reader.root_digest(one, first)]
+            [
+                one,
+                state.purged_up_to_bucket,
+                state.newest_purged_deletion_ms,
+                reader.root_digest(one, first),
+            ]
             for one, state in enumerate(purges)
         ]
 
@@ -121,17 +133,21 @@ async def test_merkle_root_comparison_reports_the_partitions_that_differ_or_are_
     answer = (await _ask(owner, Op.COMPARE, 0, asked[:3]))[0]
     assert [*rows()[2], False] in answer
     state = replica.lifecycle.purge_state(1)
-    assert (state.purged_up_to, state.newest_deleted_ms, state.fenced) == (6, 77, True)
+    assert (state.purged_up_to_bucket, state.newest_purged_deletion_ms, state.fenced) == (
+        6,
+        77,
+        True,
+    )
 
 
 async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets():
     owner, _ = await _filled(2)
     forest = owner.replica.records.forest
-    span = forest.span_of(0)
-    (packed,) = await _ask(owner, Op.TREE, [[span.first, span.width]])
-    digests = [forest.digest_of_span(child) for child in span.children()]
+    span = forest.leaf_range_of_partition(0)
+    (packed,) = await _ask(owner, Op.TREE, [[span.first_leaf, span.leaf_count]])
+    digests = [forest.digest_of_leaf_range(child) for child in span.children()]
     assert list(digests_from_bytes(packed[0])) == digests
-    most = [[0, 1]] * tree_reader.SPANS_PER_REQUEST_MAX
+    most = [[0, 1]] * tree_reader.TREE_NODES_PER_REQUEST_MAX
     assert len((await _ask(owner, Op.TREE, most))[0]) == len(most)
     with pytest.raises(ValueError, match="Merkle tree ranges, but the limit is"):
         await _ask(owner, Op.TREE, [*most, [0, 1]])
@@ -140,7 +156,7 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
         for first in (5, 6, 7):
             (rows,) = await _ask(owner, Op.BUCKETS, partition, first)
             firsts = {Family.EXPIRING: first, Family.DELETED: partition + 4}
-            assert {Bucket(Family(row[0]), partition, row[1]): row[2] for row in rows} == {
+            assert {TimeBucket(Family(row[0]), partition, row[1]): row[2] for row in rows} == {
                 one: forest.digest_of_bucket(one)
                 for one in forest.all_buckets()
                 if one.partition == partition and one.number >= firsts[one.family]
@@ -175,11 +191,11 @@ async def test_rejects_a_leaf_range_that_is_not_a_merkle_subtree():
     for raw in [*map(list, product(parts, repeat=2)), [], [1], [0, 1, 1], "12"]:
         is_one = isinstance(raw, list) and len(raw) == 2 and all(type(part) is int for part in raw)
         if is_one and raw[1] in widths and raw[0] in range(0, MERKLE_LEAF_COUNT, raw[1]):
-            assert segment_to_wire(span_from_wire(raw)) == [0, *raw]
+            assert segment_to_wire(leaf_range_from_wire(raw)) == [0, *raw]
         else:
             with pytest.raises(ValueError, match=r"."):
-                span_from_wire(raw)
+                leaf_range_from_wire(raw)
     reader = TreeReader(Owner(LoopClock(), PARTITIONS).replica)
-    last = Bucket(Family.DELETED, PARTITIONS - 1, (1 << 48) - 1)
-    for bucket in (last, Bucket(Family.EXPIRING, 0, 0)):
+    last = TimeBucket(Family.DELETED, PARTITIONS - 1, (1 << 48) - 1)
+    for bucket in (last, TimeBucket(Family.EXPIRING, 0, 0)):
         assert reader.segment_from_wire(segment_to_wire(bucket)) == bucket

@@ -3,11 +3,11 @@
 import crc32c
 import pytest
 
-from kvnode.codec import VERSION, Family, encode
+from kvnode.codec import NEWEST_RECORD_VERSION, Family, encode
 from kvnode.errors import UnsupportedFormat
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner, virtually
@@ -25,13 +25,13 @@ DELETED = Record(LIVE.create, Tombstone(2, 10**9))
 
 
 def later(document_id, record=DELETED):
-    body = bytes([VERSION + 1]) + encode(document_id, record)[5:]
+    body = bytes([NEWEST_RECORD_VERSION + 1]) + encode(document_id, record)[5:]
     return crc32c.crc32c(body, crc32c.crc32c(document_id)).to_bytes(4, "big") + body
 
 
 async def plant(owner, document_id):
     """Replace a stored record by one of a later release. Returns a check that it is still there."""
-    await owner.replica.durable()
+    await owner.replica.wait_until_durable()
     owner.disk.apply({record_key(document_id): later(document_id)})
     return lambda: owner.disk.values.get(record_key(document_id)) == later(document_id)
 
@@ -48,8 +48,8 @@ async def test_replica_does_not_merge_serve_or_remove_an_unsupported_record():
     (bucket,) = replica.records.forest.all_buckets()
     assert not replica.remove_obsolete(ID, bucket, expiring=1 << 40, deleted=1 << 40)
     replica.records.remove_transferred_records([ID])
-    await replica.durable()
-    assert replica.records.entries_in_bucket(bucket, b"", 9) == [], (
+    await replica.wait_until_durable()
+    assert replica.records.expiry_entries_in_bucket(bucket, b"", 9) == [], (
         "or the sweep would never get past it"
     )
     await replica.rebuild_trees()
@@ -97,11 +97,13 @@ async def test_unsupported_outbox_record_is_quarantined_and_the_others_are_shipp
     regions.shipping._log.warning = regions.shipping._log.info
     regions.outbox.append(ID, later(ID))
     regions.outbox.append(other, encode(other, LIVE))
-    await regions.replica.durable()
+    await regions.replica.wait_until_durable()
     (batch,) = regions.shipping._build_batches()
-    await regions.replica.durable()
+    await regions.replica.wait_until_durable()
     assert [one for one, _ in batch.records] == [other]
-    assert [copy.encoded for copy in regions.replica.quarantine.copies(b"", 9)] == [later(ID)]
+    assert [copy.encoded_record for copy in regions.replica.quarantine.copies(b"", 9)] == [
+        later(ID)
+    ]
     assert regions.outbox.pending_repairs("b")
 
 
@@ -113,6 +115,6 @@ async def test_handover_skips_an_unsupported_record(monkeypatch):
     ids = [leaver.put(partition, number) for number in range(3)]
     is_kept = await plant(leaver.owner, ids[0])
     works = [await leaver.transfer._hand_over_batch(partition) for _ in range(4)]
-    assert works[-1] is Work.FINISHED
+    assert works[-1] is RunOutcome.FINISHED
     assert is_kept()
     assert leaver.left(ids) == ids[:1]

@@ -16,7 +16,7 @@ from kvnode.rpc.operations import Op
 from kvnode.services.regions.reachability import Reachability
 from kvnode.services.regions.watermark_tree import (
     TREE_CHILDREN_MAX,
-    MinWatermark,
+    SlowestNodeWatermark,
     WatermarkReport,
     WatermarkTree,
     parent_in_watermark_tree,
@@ -101,10 +101,12 @@ class Cluster:
             assert node not in self.undurable, "it is never taken back"
             if op is Op.WATERMARK:
                 self.known[peer].update_node(node, *fields)
-                on_answer([7] if reached(peer) else RpcFailure("unreachable", "", sent=False))
+                on_answer(
+                    [7] if reached(peer) else RpcFailure("unreachable", "", may_have_executed=False)
+                )
                 return
             if not reached(peer):
-                on_answer(RpcFailure("unreachable", "", sent=False))
+                on_answer(RpcFailure("unreachable", "", may_have_executed=False))
                 return
             self.heard[peer] += 1
             self._serve(peer, op, [node, *fields], on_answer)
@@ -121,7 +123,7 @@ class Cluster:
         return WatermarkTree(
             context_of(
                 node,
-                replica=SimpleNamespace(outbox=outbox, durable=durable),
+                replica=SimpleNamespace(outbox=outbox, wait_until_durable=durable),
                 rings=rings,
                 regions=RegionSettings(ship_interval_s=INTERVAL_S / 10),
                 transport=SimpleNamespace(
@@ -242,8 +244,8 @@ async def test_watermark_report_from_a_non_member_is_not_counted():
     outside = cluster.watermark_tree[NodeId("a019")]
     outside._node = NodeId("a999")
     assert outside._combine_subtree_watermarks(
-        (MinWatermark("b", 5, outside._node),)
-    ).member_bitmap == bytes(3)
+        (SlowestNodeWatermark("b", 5, outside._node),)
+    ).covered_nodes_bitmap == bytes(3)
 
 
 async def test_node_with_an_unverified_disk_reports_no_watermark():
@@ -264,7 +266,7 @@ async def test_watermarks_from_an_older_layout_are_ignored():
     await cluster.run(8)
     knowing = NodeId("b002")
     layout = cluster.rings[knowing].layouts["a"]
-    cluster.rings[knowing].adopt(replace(layout, epoch=layout.epoch + 1))
+    cluster.rings[knowing].install_layout(replace(layout, epoch=layout.epoch + 1))
     cluster.until_ms = dict.fromkeys(cluster.nodes, 200)
     await cluster.run(8)
     assert {node: cluster.known[node].region_watermark_ms("a") for node in named(4, "b")} == {
@@ -273,10 +275,10 @@ async def test_watermarks_from_an_older_layout_are_ignored():
     for epoch, until_ms in ((layout.epoch, 200), (layout.epoch + 1, 0)):
         unheard = WatermarkReport(epoch, bytes(3), ())
         told = cluster.watermark_tree[cluster.nodes[0]]._compute_region_watermark("b", unheard)
-        assert (told.until_ms, told.slowest_node) == (until_ms, "a000")
+        assert (told.replicated_until_ms, told.slowest_node) == (until_ms, "a000")
     for node in cluster.nodes:
         if cluster.rings[node].layouts["a"].epoch == layout.epoch:
-            cluster.rings[node].adopt(replace(layout, epoch=layout.epoch + 1))
+            cluster.rings[node].install_layout(replace(layout, epoch=layout.epoch + 1))
     await cluster.run(8)
     assert cluster.seen("a", "b") == {200}
 
@@ -341,7 +343,7 @@ def test_replication_watermark_of_a_new_member_starts_at_that_of_its_region():
     rings.region_of[b3] = "b"
     watermarks.update_node(b3, 90)
     assert watermarks.node_watermark_ms(b3) == 0, "it is no member yet"
-    rings.adopt(replace(later, epoch=2))
+    rings.install_layout(replace(later, epoch=2))
     watermarks.update_members()
     assert (
         watermarks.node_watermark_ms(b1),
@@ -377,5 +379,5 @@ def test_region_is_unreachable_from_the_time_its_last_connection_closed(changes)
 
         told = reachability.connection_changed(peer, is_connected, now_ms)
 
-        assert reachability.cut_off_since_ms("b") == since_ms
+        assert reachability.region_unreachable_since_ms("b") == since_ms
         assert told == ("b" if (since_ms is None) != (before is None) else None)

@@ -64,9 +64,9 @@ class Body:
         """Append the last bytes, and pass the complete body to a waiting callback at once."""
         self._buffer += rest
         self.finish()
-        self.deliver_if_awaited()
+        self.deliver_to_waiting_reader()
 
-    def deliver_if_awaited(self) -> None:
+    def deliver_to_waiting_reader(self) -> None:
         """If a ``read`` is waiting for the body, pass the complete body to its callback.
 
         This must not be called from inside a parser callback.

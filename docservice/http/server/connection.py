@@ -47,12 +47,12 @@ from docservice.http.server.messages import (
 )
 from docservice.http.server.parser import HEADER_BYTES_MAX, ParsedHead, Parser
 from kvnode.capacity.capacity import MemoryReservation
-from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, Admission
+from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, ConnectionAdmission
 from kvnode.work import SuspendedCoroutine, start
 
 PIPELINED_REQUESTS_MAX: Final = 32
 #: How long the server discards input after a half-close, before it closes the socket completely.
-LINGER_S: Final = 1.0
+LINGERING_CLOSE_S: Final = 1.0
 #: The memory that is reserved for each queued request.
 _BYTES_PER_QUEUED_REQUEST: Final = 16 * 1024
 #: The most memory that input can use while reading is paused: one socket read and one body.
@@ -81,7 +81,7 @@ _IDLE, _READING_HEADERS, _SERVING, _WRITING, _LINGERING = Phase
 
 
 class Connection(FlowControl):
-    """One HTTP connection from a client. It implements the ``Exchange`` interface."""
+    """One HTTP connection from a client. It implements the ``HttpExchange`` interface."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         super().__init__(loop)
@@ -119,16 +119,16 @@ class Connection(FlowControl):
         super().connection_made(transport)
         listener = self._listener
         admission = (
-            Admission.CLOSED_WITHOUT_RESPONSE
+            ConnectionAdmission.CLOSED_WITHOUT_RESPONSE
             if listener.draining
             else listener.connection_limit.admit(self, listener.now_s)
         )
-        if admission is Admission.CLOSED_WITHOUT_RESPONSE:
+        if admission is ConnectionAdmission.CLOSED_WITHOUT_RESPONSE:
             self._is_closing = True
             self._abort()
             return
         listener.connections[self] = None
-        if admission is Admission.REFUSED:
+        if admission is ConnectionAdmission.REFUSED:
             self._reject(RequestRefused("too-many-connections"))
 
     def data_received(self, data: bytes) -> None:
@@ -160,7 +160,7 @@ class Connection(FlowControl):
             and not self._request_queue
         ):
             body, self._arriving_body = self._arriving_body, None
-            parser.end_body()
+            parser.reset_after_body()
             body.finish_with_last_bytes(data)
             return
         self._parse_and_enqueue(data, parsed)
@@ -183,7 +183,7 @@ class Connection(FlowControl):
         elif self._body_buffer_is_full or len(queue) > 1:
             self._reserve_input_memory()
         if arriving is not None and arriving.is_complete:
-            arriving.deliver_if_awaited()
+            arriving.deliver_to_waiting_reader()
         self._serve_next_request()
 
     def eof_received(self) -> bool:
@@ -226,7 +226,7 @@ class Connection(FlowControl):
                 self._abort()
         elif self._phase is _LINGERING and self.transport is not None:
             unsent = self._uses_tls or self.transport.get_write_buffer_size() > 0
-            if waited_s > (http.body_timeout_s if unsent else LINGER_S):
+            if waited_s > (http.body_timeout_s if unsent else LINGERING_CLOSE_S):
                 self._abort()
         if (
             self._arriving_body is not None
@@ -252,9 +252,9 @@ class Connection(FlowControl):
         if self._phase in {_IDLE, _READING_HEADERS} and not self._request_queue:
             self._close_idle()
 
-    # Methods that the application calls; ``Exchange`` describes them.
+    # Methods that the application calls; ``HttpExchange`` describes them.
 
-    def address(self) -> str:
+    def client_address(self) -> str:
         peer = self.transport.get_extra_info("peername") if self.transport is not None else None
         return str(peer[0]) if peer else ""
 
@@ -296,7 +296,7 @@ class Connection(FlowControl):
         elif self._rejection is not None:
             response = listener.app.reject(self._rejection, self._parser.headers, "")
             self._write(response.head + listener.close_header_suffix, response.body)
-            listener.app.observe(None, response, listener.monotonic_s())
+            listener.app.record_response_metrics(None, response, listener.monotonic_s())
             self._close_gracefully()
         elif self._is_closing or listener.draining:
             self._close_gracefully()
@@ -311,7 +311,7 @@ class Connection(FlowControl):
         listener = self._listener
         outcome: HandlerResult[Response]
         if listener.closes_after_response:
-            listener.record_lingering_client(self.address())
+            listener.record_client_during_drain(self.client_address())
             header_suffix = b""
         elif is_buffered or request.should_close or request.version != "1.1":
             header_suffix = b""
@@ -376,7 +376,7 @@ class Connection(FlowControl):
         self._write(
             response.head + header_suffix, b"" if request.method == "HEAD" else response.body
         )
-        listener.app.observe(request, response, self._request_started_s)
+        listener.app.record_response_metrics(request, response, self._request_started_s)
         self._phase_started_s = listener.now_s
         if self.writing_paused:
             self._wait_for_client_to_read(self.transport)

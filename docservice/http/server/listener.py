@@ -30,14 +30,14 @@ class Listener(ClientListener):
     ) -> None:
         super().__init__(http, capacity, clock, log)
         self.app = app
-        self.parser_config = ParserConfig(app.header_names)
+        self.parser_config = ParserConfig(app.used_header_names)
         #: The last lines of a response's headers, in three variants: Date, a Connection header if
         #: one is needed, and the blank line.
         self.keep_alive_header_suffix = b""
         self.http10_keep_alive_header_suffix = b""
         self.close_header_suffix = b""
 
-    def tick(self) -> None:
+    def run_periodic_checks(self) -> None:
         """Refresh the cached Date header, and then check the connections for timeouts.
 
         The order matters, because a timeout may send a response.
@@ -47,4 +47,4 @@ class Listener(ClientListener):
         self.keep_alive_header_suffix = line + b"\r\n"
         self.http10_keep_alive_header_suffix = line + b"Connection: keep-alive\r\n\r\n"
         self.close_header_suffix = line + b"Connection: close\r\n\r\n"
-        super().tick()
+        super().run_periodic_checks()

@@ -33,7 +33,7 @@ class ClientGone(Exception):
 OnBody = Callable[[bytes | Exception], None]
 
 
-class ArrivingBody(Protocol):
+class StreamingRequestBody(Protocol):
     """The interface of a request body that is still being received after the headers."""
 
     #: The Content-Length, or None if the body uses chunked encoding.
@@ -57,9 +57,9 @@ class Request(msgspec.Struct):
     headers: Headers
     #: Whether the client wants the connection closed after the response.
     should_close: bool
-    #: The body as bytes if it arrived together with the headers, or else an ``ArrivingBody``.
-    #: ``Exchange.read_body`` handles both cases.
-    body: bytes | ArrivingBody
+    #: The body as bytes if it arrived together with the headers, or else an
+    #: ``StreamingRequestBody``. ``HttpExchange.read_body`` handles both cases.
+    body: bytes | StreamingRequestBody
 
 
 class Response(msgspec.Struct, gc=False):
@@ -71,12 +71,12 @@ class Response(msgspec.Struct, gc=False):
     body: bytes = b""
 
 
-class Exchange(Protocol):
+class HttpExchange(Protocol):
     """The interface through which the application accesses one request and its connection."""
 
     request: Request
 
-    def address(self) -> str:
+    def client_address(self) -> str:
         """Return the peer's IP address, or an empty string if it has disconnected."""
 
     def read_body(
@@ -108,14 +108,14 @@ class Application(Protocol[R]):
     """The interface through which the server passes requests to its application."""
 
     #: The lower-case names of all header fields that the application reads.
-    header_names: tuple[str, ...]
+    used_header_names: tuple[str, ...]
 
-    def respond(self, exchange: Exchange, header_suffix: bytes) -> HandlerResult[R]:
+    def respond(self, exchange: HttpExchange, header_suffix: bytes) -> HandlerResult[R]:
         """Serve a request, and return its response in one of three forms.
 
         The fast path returns the complete response as bytes. Otherwise the result is a coroutine,
-        or a function that passes the response to a callback. The server does not call ``observe``
-        for fast-path responses.
+        or a function that passes the response to a callback. The server does not call
+        ``record_response_metrics`` for fast-path responses.
 
         Args:
             header_suffix: The server's own header lines and the blank line, which the fast path
@@ -133,5 +133,7 @@ class Application(Protocol[R]):
             target: The request's path and query, or an empty string if parsing failed.
         """
 
-    def observe(self, request: Request | None, response: R, started_s: float) -> None:
+    def record_response_metrics(
+        self, request: Request | None, response: R, started_s: float
+    ) -> None:
         """Record a response that was sent. ``request`` is None if it could not be parsed."""

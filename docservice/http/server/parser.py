@@ -47,7 +47,7 @@ from docservice.http.server.messages import (
 from kvnode import native
 
 #: The length limit of the request target, which is the path and the query.
-TARGET_BYTES_MAX: Final = 2 * 1024
+REQUEST_TARGET_BYTES_MAX: Final = 2 * 1024
 #: The length limit of one header line. It fits a bearer token of ``TOKEN_LENGTH_MAX``.
 HEADER_LINE_BYTES_MAX: Final = 16 * 1024
 HEADER_LINES_MAX: Final = 64
@@ -73,7 +73,7 @@ _NON_REPEATABLE_HEADERS: Final = (
 _HEADERS_USED_BY_PARSER: Final = frozenset({*_NON_REPEATABLE_HEADERS, "expect"})
 _METHODS: Final = frozenset(method.value.encode() for method in HTTPMethod)
 #: Extracts the method, known or not, from the start of a request.
-_METHOD_TOKEN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})(?: |$)")
+_HTTP_METHOD_PATTERN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})(?: |$)")
 
 #: A request that the native core has parsed, the number of input bytes after it, and the number of
 #: body bytes that have not arrived yet.
@@ -93,7 +93,7 @@ class ParserConfig:
         #: returns None if httptools must parse the request instead.
         self.parse_head: Callable[[bytes, int], ParsedHead | None] = lambda _data, _at: None
         if native.core is not None:
-            limits = TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
+            limits = REQUEST_TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
             parser = native.core.HeadParser(Request, header_names, _NON_REPEATABLE_HEADERS, *limits)
             self.parse_head = parser.parse
 
@@ -168,7 +168,7 @@ class Parser:
         self.missing_body_bytes, self.is_between_requests = length, False
         return body
 
-    def end_body(self) -> None:
+    def reset_after_body(self) -> None:
         """Reset the parser for the next request, after the caller has consumed the body itself."""
         self.body, self.missing_body_bytes, self.is_between_requests = None, 0, True
 
@@ -232,7 +232,7 @@ class Parser:
 
     def on_url(self, part: bytes) -> None:
         self._target += part
-        if len(self._target) > TARGET_BYTES_MAX:
+        if len(self._target) > REQUEST_TARGET_BYTES_MAX:
             self._defer_rejection("target-too-long")
 
     def on_header(self, name: bytes, value: bytes) -> None:
@@ -362,7 +362,7 @@ def _unsupported_feature_error(method: str, version: str, fields: Headers) -> Se
 def _rejection_for_error(error: HttpParserError, received: bytes) -> RequestRefused:
     """Choose the rejection for an error that llhttp has found in ``received``."""
     if isinstance(error, HttpParserInvalidMethodError):
-        token = _METHOD_TOKEN.match(received)
+        token = _HTTP_METHOD_PATTERN.match(received)
         if token and token[1] not in _METHODS:
             return RequestRefused("not-implemented")
     elif error.args == ("Invalid HTTP version",):

@@ -24,15 +24,15 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
-from kvnode.admin.console.history import ClusterHistory, aggregate_plot_point
-from kvnode.admin.console.overview import Overview, build_overview, console_origin
+from kvnode.admin.console.history import ClusterTrafficHistory, aggregate_plot_point
+from kvnode.admin.console.overview import Overview, build_overview, console_base_url
 from kvnode.ports import Clock
-from kvnode.security.contexts import NodeContexts
+from kvnode.security.contexts import NodeTlsContexts
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.catalog import Code
+from kvnode.views.catalog import FindingCode
 from kvnode.views.findings import make_finding
-from kvnode.views.nodes import LogLine, Snapshot
+from kvnode.views.nodes import LogLine, NodeStatusSnapshot
 from kvnode.views.poller import PolledNode, Poller
 
 POLL_INTERVAL_S: Final = 1.0
@@ -40,11 +40,11 @@ POLL_TIMEOUT_S: Final = 0.8
 STOP_POLLING_AFTER_IDLE_S: Final = 15.0
 EVENTS_KEPT: Final = 2_000
 #: The pause after a round is this multiple of the time that it took to combine the responses.
-_PAUSE_TO_WORK_RATIO: Final = 20
-_PAUSE_MAX_S: Final = 2.0
+_POLL_PAUSE_TO_CPU_TIME_RATIO: Final = 20
+_PAUSE_BETWEEN_POLLS_MAX_S: Final = 2.0
 
 
-class Event(NamedTuple):
+class ParsedLogEvent(NamedTuple):
     """A parsed line of a node's log."""
 
     timestamp: str
@@ -67,7 +67,7 @@ class ClusterMonitor:
         settings: ClusterSettings,
         rings: Rings,
         clock: Clock,
-        contexts: NodeContexts | None = None,
+        contexts: NodeTlsContexts | None = None,
         locate: Callable[[NodeSettings], NodeSettings] = lambda node: node,
     ) -> None:
         self._resolve_current_address = locate
@@ -76,33 +76,35 @@ class ClusterMonitor:
         self._rings = rings
         self._clock = clock
         self._poller = Poller(self._members_with_addresses())
-        self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
+        self._events: deque[ParsedLogEvent] = deque(maxlen=EVENTS_KEPT)
         self._subscriber_count = 0
         self._last_unsubscribed_at_s = 0.0
         self._polling_task: asyncio.Task[None] | None = None
         self._poll_round_done = asyncio.Event()
         #: Whether the process is shutting down.
         self.is_stopped = False
-        self.history = ClusterHistory()
+        self.history = ClusterTrafficHistory()
         self.overview: Overview | None = None
 
     @property
-    def events(self) -> list[Event]:
+    def events(self) -> list[ParsedLogEvent]:
         """The latest events of all nodes, oldest first."""
         return sorted(self._events, key=lambda event: event.timestamp)
 
     @property
-    def failover_origins(self) -> list[str]:
+    def failover_console_urls(self) -> list[str]:
         """The base URLs of other nodes' consoles. A page switches to one if this node fails.
 
         The page may connect only to URLs that its Content-Security-Policy header lists. That header
         cannot express IPv6 addresses, so nodes with such an address are omitted.
         """
         sampled = (
-            polled.node for polled in self._poller.nodes.values() if polled.is_in_cluster_sample
+            polled.node
+            for polled in self._poller.nodes.values()
+            if polled.is_sampled_for_traffic_history
         )
         tls = self._tls_contexts is not None
-        return [console_origin(node, tls=tls) for node in sampled if ":" not in node.host]
+        return [console_base_url(node, tls=tls) for node in sampled if ":" not in node.host]
 
     @property
     def now_s(self) -> float:
@@ -157,7 +159,7 @@ class ClusterMonitor:
         monotonic_s = self._clock.monotonic_s
         # Snapshots from before the pause are stale, and would give rates over the whole pause.
         for polled in self._poller.nodes.values():
-            polled.clear()
+            polled.discard_snapshot()
         timeout = aiohttp.ClientTimeout(total=POLL_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as client:
             while (
@@ -170,21 +172,26 @@ class ClusterMonitor:
                 polled_s = monotonic_s()
                 self._update_overview()
                 work_s = monotonic_s() - polled_s
-                await self.history.update_points(self.now_s, len(self._poller.nodes))
+                await self.history.update_plot_points(self.now_s, len(self._poller.nodes))
                 self._wake_subscribers()
                 left_s = POLL_INTERVAL_S - (monotonic_s() - started_s)
-                await asyncio.sleep(max(left_s, min(_PAUSE_MAX_S, _PAUSE_TO_WORK_RATIO * work_s)))
+                await asyncio.sleep(
+                    max(
+                        left_s,
+                        min(_PAUSE_BETWEEN_POLLS_MAX_S, _POLL_PAUSE_TO_CPU_TIME_RATIO * work_s),
+                    )
+                )
 
     async def _poll_node(self, client: aiohttp.ClientSession, polled: PolledNode) -> None:
-        code: Code = "silent"
+        code: FindingCode = "silent"
         why = f"timed out after {POLL_TIMEOUT_S:g} s"
-        origin = console_origin(polled.node, tls=self._tls_contexts is not None)
+        origin = console_base_url(polled.node, tls=self._tls_contexts is not None)
         url = origin + self._poller.request_path(polled, with_history=True)
         try:
             tls = self._tls_contexts.rpc_client_context if self._tls_contexts else True
             async with client.get(url, ssl=tls) as response:
                 self._record_snapshot(
-                    polled, msgspec.json.decode(await response.read(), type=Snapshot)
+                    polled, msgspec.json.decode(await response.read(), type=NodeStatusSnapshot)
                 )
                 return
         except aiohttp.ClientConnectorError:
@@ -194,16 +201,16 @@ class ClusterMonitor:
         except (aiohttp.ClientError, ValueError) as error:
             # The response or the node's address may be invalid.
             why = str(error)
-        polled.clear(make_finding(code, polled.node.id, why=why))
+        polled.discard_snapshot(make_finding(code, polled.node.id, why=why))
 
-    def _record_snapshot(self, polled: PolledNode, snapshot: Snapshot) -> None:
+    def _record_snapshot(self, polled: PolledNode, snapshot: NodeStatusSnapshot) -> None:
         """Store a node's response to a poll, including its log events and traffic history.
 
         If an event is malformed, this raises ValueError and stores nothing.
         """
         self._events += [_parse_event(line, polled.node.id) for line in snapshot.events]
-        polled.record(snapshot, self._clock.monotonic_s())
-        self.history.add_steps(polled.node, snapshot.steps)
+        polled.record_snapshot(snapshot, self._clock.monotonic_s())
+        self.history.add_node_intervals(polled.node, snapshot.steps)
 
     def _update_overview(self) -> None:
         """Rebuild the overview after a round of polling, and add a point to the plots."""
@@ -211,17 +218,19 @@ class ClusterMonitor:
         poller.set_nodes(self._members_with_addresses())
         self.overview = build_overview(self._settings, self._rings, poller, now_s, tls=tls)
         parts = [
-            (polled.interval_traffic, polled.interval_s)
+            (polled.traffic_between_responses, polled.time_between_responses_s)
             for polled in poller.nodes.values()
-            if polled.interval_traffic is not None
+            if polled.traffic_between_responses is not None
         ]
-        lags_s = [pair.lag_s for pair in self.overview.region_pairs if pair.lag_s is not None]
-        self.history.add_live_point(
+        lags_s = [
+            pair.lag_s for pair in self.overview.cross_region_replication if pair.lag_s is not None
+        ]
+        self.history.add_point_from_latest_poll(
             aggregate_plot_point(self.now_s, parts, lags_s, len(poller.nodes))
         )
 
 
-def _parse_event(line: LogLine, default_node: str) -> Event:
+def _parse_event(line: LogLine, default_node: str) -> ParsedLogEvent:
     fields = msgspec.json.decode(line.line, type=dict[str, Any])
     timestamp, level, name = (str(fields.pop(key, "")) for key in ("timestamp", "level", "event"))
-    return Event(timestamp, str(fields.pop("node", default_node)), level, name, fields)
+    return ParsedLogEvent(timestamp, str(fields.pop("node", default_node)), level, name, fields)

@@ -7,10 +7,15 @@ import msgspec
 
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
-from kvnode.views.cluster import NodeState, NodeView, RegionPair, region_pairs
+from kvnode.views.cluster import (
+    NodeState,
+    NodeView,
+    RegionReplicationState,
+    region_replication_states,
+)
 from kvnode.views.doctor import diagnose
-from kvnode.views.findings import Finding, Severity, describe
-from kvnode.views.nodes import Snapshot
+from kvnode.views.findings import Finding, Severity, describe_finding
+from kvnode.views.nodes import NodeStatusSnapshot
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Rates
 
@@ -18,31 +23,31 @@ from kvnode.views.rates import Rates
 class NodeSummary(msgspec.Struct, frozen=True):
     """Everything that the console shows about one node."""
 
-    view: NodeView
-    snapshot: Snapshot | None
-    rates: Rates | None
+    state_and_status: NodeView
+    status_snapshot: NodeStatusSnapshot | None
+    traffic_rates: Rates | None
     #: The URL of the node's console, without a path.
-    origin: str
+    console_url: str
     #: Whether a page may fail over to this node.
-    is_failover_target: bool
+    is_console_failover_target: bool
 
     @property
     def problem(self) -> str:
         """The reason why the node is not ready, or else its warnings. Empty if it is healthy."""
-        if self.view.problem:
-            return describe(self.view.problem).symptom
-        return ", ".join(self.snapshot.status.warnings) if self.snapshot else ""
+        if self.state_and_status.problem:
+            return describe_finding(self.state_and_status.problem).symptom
+        return ", ".join(self.status_snapshot.status.warnings) if self.status_snapshot else ""
 
 
 class Overview(msgspec.Struct, frozen=True):
     """The state of the whole cluster after one round of polling."""
 
-    regions: dict[str, list[NodeSummary]]
+    nodes_by_region: dict[str, list[NodeSummary]]
     #: For each partition of a region, how many of its replicas are up.
-    replicas_up: dict[str, list[int]]
+    live_replica_counts_by_region: dict[str, list[int]]
     #: The replication factor.
-    copies: int
-    region_pairs: list[RegionPair]
+    replication_factor: int
+    cross_region_replication: list[RegionReplicationState]
     findings: list[Finding]
 
     @property
@@ -55,13 +60,17 @@ class Overview(msgspec.Struct, frozen=True):
         ]
 
     @property
-    def snapshots(self) -> dict[str, Snapshot]:
+    def status_snapshots_by_node(self) -> dict[str, NodeStatusSnapshot]:
         """The snapshot of each responding node, by node id."""
-        summaries = (summary for region in self.regions.values() for summary in region)
-        return {summary.view.node.id: summary.snapshot for summary in summaries if summary.snapshot}
+        summaries = (summary for region in self.nodes_by_region.values() for summary in region)
+        return {
+            summary.state_and_status.node.id: summary.status_snapshot
+            for summary in summaries
+            if summary.status_snapshot
+        }
 
 
-def console_origin(node: NodeSettings, *, tls: bool) -> str:
+def console_base_url(node: NodeSettings, *, tls: bool) -> str:
     """Return the URL of a node's operations port, without a path."""
     return f"{'https' if tls else 'http'}://{host_and_port(node.host, node.ops_port)}"
 
@@ -73,14 +82,14 @@ def build_overview(
 
     ``poller`` must include every node in ``rings``.
     """
-    views = poller.views(now_s)
+    views = poller.node_views(now_s)
     summaries = {
         view.node.id: NodeSummary(
             view,
             polled.snapshot,
             polled.rates,
-            console_origin(view.node, tls=tls),
-            polled.is_in_cluster_sample,
+            console_base_url(view.node, tls=tls),
+            polled.is_sampled_for_traffic_history,
         )
         for view, polled in zip(views, poller.nodes.values(), strict=True)
     }
@@ -88,12 +97,14 @@ def build_overview(
     up = {view.node.node_id for view in views if view.state not in unresponsive}
     owners = {region: ring.owners for region, ring in rings.by_region.items()}
     return Overview(
-        regions={region: [summaries[name] for name in rings.nodes_of(region)] for region in owners},
-        replicas_up={
+        nodes_by_region={
+            region: [summaries[name] for name in rings.nodes_of(region)] for region in owners
+        },
+        live_replica_counts_by_region={
             region: [len(up.intersection(replicas)) for replicas in partitions]
             for region, partitions in owners.items()
         },
-        copies=next(iter(rings.by_region.values())).copies,
-        region_pairs=region_pairs(views),
+        replication_factor=next(iter(rings.by_region.values())).copies,
+        cross_region_replication=region_replication_states(views),
         findings=diagnose(settings, views, owners),
     )

@@ -26,12 +26,12 @@ import msgspec
 from aiohttp import web
 
 from kvnode.admin import reports
-from kvnode.admin.console.history import HISTORY_STEP_S, NodeHistory
+from kvnode.admin.console.history import HISTORY_INTERVAL_S, NodeTrafficHistory
 from kvnode.admin.console.monitor import ClusterMonitor
 from kvnode.admin.console.overview import Overview
 from kvnode.admin.console.sections import render_document_details, render_sections
 from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRing, SseEndpoint
-from kvnode.admin.listener import OPERATOR_REQUEST_KEY
+from kvnode.admin.listener import AUTHENTICATED_OPERATOR_KEY
 from kvnode.admin.operators import (
     SESSION_COOKIE_NAME,
     SIGN_IN_PATH,
@@ -43,23 +43,23 @@ from kvnode.node import Node
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import host_and_port
 from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX
-from kvnode.views.pasting import CommandStyle
-from kvnode.views.poller import SNAPSHOT_PATH
+from kvnode.views.pasting import CommandRewriter
+from kvnode.views.poller import STATUS_SNAPSHOT_URL_PATH
 from kvnode.views.rates import Traffic
 
-OPEN_PAGES_MAX: Final = 16
+OPEN_BROWSER_TABS_MAX: Final = 16
 #: This many digits of a cluster's id are enough to tell clusters apart.
 _SHORT_CLUSTER_ID_DIGITS: Final = 8
 #: If the history timer fires at most this long before an interval ends, that interval counts as
 #: complete. The timer's clock can run slightly faster than the wall clock.
-_EARLY_WAKE_TOLERANCE_S: Final = 0.5
-_HISTORY_STEP_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,15}")
+_HISTORY_TIMER_TOLERANCE_S: Final = 0.5
+_HISTORY_INTERVAL_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,15}")
 #: The timeout of a request to the node's HTTP API, whose own deadline is shorter.
 _DOCUMENT_REQUEST_TIMEOUT_S: Final = 15.0
 #: The most bytes that one byte of content can take in a JSON body, as in the escape ``\u0000``.
-_JSON_ESCAPE_BYTES_MAX: Final = 6
+_JSON_ESCAPE_EXPANSION_MAX: Final = 6
 #: The bytes allowed in a create request's body for all fields other than the content.
-_CREATE_OVERHEAD_BYTES: Final = 4_096
+_CREATE_BODY_OVERHEAD_BYTES: Final = 4_096
 #: The URLs of other nodes' consoles are appended to ``connect-src``, so that the page can fail over
 #: to them (rule 1).
 _CONTENT_SECURITY_POLICY: Final = (
@@ -77,7 +77,7 @@ _RESPONSE_HEADERS: Final = {
 _CSP_ALLOWING_FORMS: Final = _CONTENT_SECURITY_POLICY.replace(
     "form-action 'none'", "form-action 'self'"
 )
-_HEADERS_ALLOWING_FORMS: Final = {
+_CSP_HEADERS_FOR_FORM_PAGES: Final = {
     **_RESPONSE_HEADERS,
     "Content-Security-Policy": _CSP_ALLOWING_FORMS,
 }
@@ -99,7 +99,7 @@ _CONTENT_TYPE_BY_STATIC_FILE: Final = {
     "icon.svg": "image/svg+xml",
 }
 #: A snapshot has this many of the newest traces, and as many of the slowest.
-_TRACES_PER_RANKING_MAX: Final = 8
+_NEWEST_OR_SLOWEST_TRACES_MAX: Final = 8
 
 
 class SignInPage:
@@ -118,7 +118,7 @@ class SignInPage:
     async def _show_form(self, _: web.Request, error: str = "", status: int = 200) -> web.Response:
         text = self._page_template.replace("<!-- refusal -->", escape(error))
         return web.Response(
-            text=text, status=status, content_type="text/html", headers=_HEADERS_ALLOWING_FORMS
+            text=text, status=status, content_type="text/html", headers=_CSP_HEADERS_FOR_FORM_PAGES
         )
 
     async def _sign_in(self, request: web.Request) -> web.Response:
@@ -158,7 +158,7 @@ class Console:
         traffic: Callable[[], Traffic],
         events: EventRing,
         traces: TraceEndpoints,
-        style: CommandStyle | None = None,
+        style: CommandRewriter | None = None,
         operators: OperatorAuthenticator | None = None,
     ) -> None:
         self._node = node
@@ -168,10 +168,10 @@ class Console:
         self._command_style = style
         self._authenticator = operators
         self._short_cluster_id = node.settings.cluster_id[:_SHORT_CLUSTER_ID_DIGITS]
-        self._history = NodeHistory()
+        self._history = NodeTrafficHistory()
         contexts = node.certificates.contexts if node.certificates else None
         self._monitor = ClusterMonitor(
-            node.settings, node.rings, node.clock, contexts, node.access.with_current_address
+            node.settings, node.rings, node.clock, contexts, node.access.node_with_current_address
         )
         #: The latest overview, and its rendered sections. All open pages share them.
         self._rendered_sections_cache: tuple[Overview | None, dict[str, str]] = None, {}
@@ -184,7 +184,7 @@ class Console:
 
     def add_routes(self, app: web.Application) -> None:
         async def record_history_while_running(_: web.Application) -> AsyncIterator[None]:
-            task = asyncio.create_task(self._record_history(), name="console history")
+            task = asyncio.create_task(self._record_traffic_history(), name="console history")
             yield
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
@@ -195,9 +195,10 @@ class Console:
         router.add_get("/", self._redirect_to_console)
         router.add_get("/ui", self._show_page)
         router.add_get(
-            "/ui/live", SseEndpoint(self._stream_updates, OPEN_PAGES_MAX, _RESPONSE_HEADERS).serve
+            "/ui/live",
+            SseEndpoint(self._stream_updates, OPEN_BROWSER_TABS_MAX, _RESPONSE_HEADERS).serve,
         )
-        router.add_get(SNAPSHOT_PATH, self._send_snapshot)
+        router.add_get(STATUS_SNAPSHOT_URL_PATH, self._send_status_snapshot)
         router.add_get("/ui/inspect/{id}", self._send_document_details)
         router.add_post("/ui/documents", self._proxy_document_request)
         router.add_get("/ui/documents/{id}", self._proxy_document_request)
@@ -206,18 +207,18 @@ class Console:
             SignInPage(self._authenticator, self._node.own_settings.id).add_routes(app)
         router.add_get("/ui/{file}", self._send_static_file)
 
-    async def _record_history(self) -> None:
-        """Record this node's traffic and replication lag every HISTORY_STEP_S seconds."""
+    async def _record_traffic_history(self) -> None:
+        """Record this node's traffic and replication lag every HISTORY_INTERVAL_S seconds."""
         while True:
             wall_ms, now_s = self._node.clock.wall_ms(), self._node.clock.monotonic_s()
             regions = reports.report_regions(self._node).regions
             lags = {name: view.lag_s for name, view in regions.items() if view.lag_s is not None}
-            self._history.end_step(wall_ms, now_s, self._get_traffic_totals(), lags)
-            left_s = HISTORY_STEP_S - wall_ms / 1000 % HISTORY_STEP_S
+            self._history.record_interval(wall_ms, now_s, self._get_traffic_totals(), lags)
+            left_s = HISTORY_INTERVAL_S - wall_ms / 1000 % HISTORY_INTERVAL_S
             # The timer's clock may be faster than the wall clock. If it fired a little early, the
             # step counts as over, and the next sleep covers the rest of it too.
             await asyncio.sleep(
-                left_s if left_s > _EARLY_WAKE_TOLERANCE_S else left_s + HISTORY_STEP_S
+                left_s if left_s > _HISTORY_TIMER_TOLERANCE_S else left_s + HISTORY_INTERVAL_S
             )
 
     async def _redirect_to_console(self, _: web.Request) -> web.Response:
@@ -245,7 +246,7 @@ class Console:
         page = page.replace("<!-- session -->", _SIGN_OUT_FORM if has_session else "")
         page = page.replace("<!-- tenant -->", _TENANT_INPUT_HTML if self._authenticator else "")
         policy = _CSP_ALLOWING_FORMS if has_session else _CONTENT_SECURITY_POLICY
-        policy = " ".join([policy, *self._monitor.failover_origins])
+        policy = " ".join([policy, *self._monitor.failover_console_urls])
         headers = {**_RESPONSE_HEADERS, "Content-Security-Policy": policy}
         return web.Response(text=page, content_type="text/html", headers=headers)
 
@@ -259,13 +260,13 @@ class Console:
             headers=_RESPONSE_HEADERS,
         )
 
-    async def _send_snapshot(self, request: web.Request) -> web.Response:
+    async def _send_status_snapshot(self, request: web.Request) -> web.Response:
         after, brief = request.query.get("after"), "brief" in request.query
-        fields = build_snapshot(
+        fields = build_status_snapshot(
             self._node, self._get_traffic_totals(), self._events, after, brief=brief
         )
-        if match := _HISTORY_STEP_NUMBER_PATTERN.fullmatch(request.query.get("step", "")):
-            fields["steps"] = self._history.steps_after(int(match[0]))
+        if match := _HISTORY_INTERVAL_NUMBER_PATTERN.fullmatch(request.query.get("step", "")):
+            fields["steps"] = self._history.intervals_after(int(match[0]))
         body = msgspec.json.encode(fields)
         return web.Response(body=body, content_type="application/json", headers=_RESPONSE_HEADERS)
 
@@ -316,17 +317,21 @@ class Console:
         if self._authenticator is not None:
             tenant = request.query.get("tenant", "")
             try:
-                token = self._authenticator.token_for_documents(
-                    request[OPERATOR_REQUEST_KEY], tenant
+                token = self._authenticator.issue_document_api_token(
+                    request[AUTHENTICATED_OPERATOR_KEY], tenant
                 )
             except ValueError as error:
                 raise web.HTTPBadRequest(text=f"{error}\n") from error
             headers["Authorization"] = f"Bearer {token}"
         # The HTTP API may have a certificate from a CA that this node does not know, so pin it.
-        tls = aiohttp.Fingerprint(certificates.fingerprint) if certificates else True
+        tls = (
+            aiohttp.Fingerprint(certificates.http_certificate_fingerprint) if certificates else True
+        )
         timeout = aiohttp.ClientTimeout(total=_DOCUMENT_REQUEST_TIMEOUT_S)
         content_bytes_max = self._node.settings.documents.content_bytes_max
-        body_bytes_max = _JSON_ESCAPE_BYTES_MAX * content_bytes_max + _CREATE_OVERHEAD_BYTES
+        body_bytes_max = (
+            _JSON_ESCAPE_EXPANSION_MAX * content_bytes_max + _CREATE_BODY_OVERHEAD_BYTES
+        )
         body = await request.clone(client_max_size=body_bytes_max).read()
         try:
             async with (
@@ -346,7 +351,7 @@ class Console:
             ) from error
 
 
-def build_snapshot(
+def build_status_snapshot(
     node: Node, traffic: Traffic, events: EventRing, after: str | None, *, brief: bool = False
 ) -> dict[str, Any]:
     """Build this node's status snapshot, which consoles poll at ``/ui/glance``.
@@ -354,25 +359,27 @@ def build_snapshot(
     ``after`` is the id of the last log event that the console has received. The snapshot includes
     only newer events.
 
-    The result has more fields than the ``Snapshot`` type, because the consoles of older releases
-    need them.
+    The result has more fields than the ``NodeStatusSnapshot`` type, because the consoles of older
+    releases need them.
     """
     # Traces are ranked by the span that ended last, which usually covers the whole request.
     stored, (position, _) = node.tracer.store.traces(), events.resume_position(after)
-    chosen = nlargest(_TRACES_PER_RANKING_MAX, stored, key=lambda spans: spans[-1].started_us)
-    chosen += nlargest(_TRACES_PER_RANKING_MAX, stored, key=lambda spans: spans[-1].duration_us)
+    chosen = nlargest(_NEWEST_OR_SLOWEST_TRACES_MAX, stored, key=lambda spans: spans[-1].started_us)
+    chosen += nlargest(
+        _NEWEST_OR_SLOWEST_TRACES_MAX, stored, key=lambda spans: spans[-1].duration_us
+    )
     return {
         "status": reports.report_status(node, brief=brief),
         "hints": reports.report_hints(node),
-        "lifecycle": reports.report_lifecycle(node),
+        "lifecycle": reports.report_expiry_purge_and_repair(node),
         "quarantine": reports.report_quarantine(node),
         "members": reports.report_members(node, brief=brief),
         "conflicts": reports.report_key_conflicts(node),
         "traffic": traffic,
-        "joining": len(node.checkin.joining_partitions),
+        "joining": len(node.checkin.partitions_without_lease),
         "traces": list(map(trace_view, {spans[0].trace_id: spans for spans in chosen}.values())),
         "events": [
-            {"id": events.id_of(event), "line": event.line}
+            {"id": events.id_of(event), "line": event.json_line}
             for event in events.events_after(position, EVENTS_PER_RESPONSE_MAX)
         ],
     }

@@ -9,13 +9,13 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from kvnode.admin.console.history import HISTORY_STEP_S, PlotPoint
+from kvnode.admin.console.history import HISTORY_INTERVAL_S, PlotPoint
 from kvnode.views.rates import Rates
 
 MISSING_VALUE_TEXT: Final = "—"
 _SVG_HEIGHT: Final = 100
 #: If two consecutive points are further apart than this, the plot leaves a gap between them.
-_LINE_GAP_MAX_S: Final = 2.5 * HISTORY_STEP_S
+_CONNECTED_POINTS_GAP_MAX_S: Final = 2.5 * HISTORY_INTERVAL_S
 #: The time ranges that a plot can cover. The shortest one that shows all values is used, so that
 #: the few values of a new cluster fill the plot.
 _TIME_RANGES_S: Final = (180, 600, 1800, 3600)
@@ -28,7 +28,10 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
 
     def curve(value: Callable[[Rates], float | None]) -> Curve:
         """Build a curve from the rate or percentile that ``value`` selects at each point."""
-        return [(point.at_s, value(point.rates) if point.rates else None) for point in points]
+        return [
+            (point.timestamp_s, value(point.traffic_rates) if point.traffic_rates else None)
+            for point in points
+        ]
 
     throughput = {
         "creates": curve(lambda rates: rates.creates_per_s),
@@ -40,7 +43,7 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
         "p50": curve(lambda rates: rates.p50_s and 1000 * rates.p50_s),
         "p99": curve(lambda rates: rates.p99_s and 1000 * rates.p99_s),
     }
-    lag = {"lag": [(point.at_s, point.lag_s) for point in points]}
+    lag = {"lag": [(point.timestamp_s, point.replication_lag_s) for point in points]}
     return {
         "throughput": _render_plot("Requests per second", throughput, now_s, 10, ",.0f"),
         "errors": _render_plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
@@ -88,7 +91,9 @@ def render_svg(curves: Mapping[str, Curve], *, now_s: float, span_s: float, top:
             x = span_s - (now_s - at_s)
             if value is not None and x >= 0:
                 # The first point after a gap is drawn as a dot, because a line needs two points.
-                pen, dot = ("L", "") if at_s - previous_s <= _LINE_GAP_MAX_S else ("M", "h.1")
+                pen, dot = (
+                    ("L", "") if at_s - previous_s <= _CONNECTED_POINTS_GAP_MAX_S else ("M", "h.1")
+                )
                 path += f"{pen}{x:.1f} {_SVG_HEIGHT * (1 - min(value / top, 1)):.1f}{dot}"
                 previous_s = at_s
         paths.append(f'<path class="line {name}" d="{path}"/>')

@@ -12,20 +12,20 @@ from itertools import compress, groupby
 from operator import itemgetter
 from typing import Final
 
-from kvnode.admin.console.monitor import ClusterMonitor, Event
+from kvnode.admin.console.monitor import ClusterMonitor, ParsedLogEvent
 from kvnode.admin.console.overview import NodeSummary, Overview
 from kvnode.admin.console.plots import MISSING_VALUE_TEXT, render_plots
 from kvnode.views import tables
 from kvnode.views.cluster import NodeState
-from kvnode.views.findings import Finding, describe, group_findings
+from kvnode.views.findings import Finding, describe_finding, group_findings
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
     format_count,
     format_duration,
     format_size,
 )
-from kvnode.views.nodes import OwnersView
-from kvnode.views.pasting import CommandStyle
+from kvnode.views.nodes import DocumentReplicasView
+from kvnode.views.pasting import CommandRewriter
 from kvnode.views.tables import ROWS_MAX, Table
 from kvnode.views.traces import TracesView, TraceView, merge_traces
 
@@ -34,45 +34,56 @@ _EMPTY_CELL_CLASS: Final = ' class="none"'
 EVENTS_SHOWN: Final = 25
 TRACES_SHOWN: Final = 6
 #: These events are not listed, because they would crowd out all others.
-_DOCUMENT_EVENTS: Final = ("document.created", "document.deleted", "document.replicated")
+_HIDDEN_DOCUMENT_EVENT_NAMES: Final = (
+    "document.created",
+    "document.deleted",
+    "document.replicated",
+)
 
 
-def render_sections(monitor: ClusterMonitor, style: CommandStyle | None = None) -> dict[str, str]:
+def render_sections(
+    monitor: ClusterMonitor, style: CommandRewriter | None = None
+) -> dict[str, str]:
     """Render all page sections, and return their HTML keyed by the id of the element to fill."""
     overview = monitor.overview
     if overview is None:
         return {}
     hints = tables.hints_table(
-        {name: snapshot.hints for name, snapshot in overview.snapshots.items()}
+        {name: snapshot.hints for name, snapshot in overview.status_snapshots_by_node.items()}
     )
     return {
-        "verdict": render_headline(overview),
+        "verdict": render_health_headline(overview),
         "spoken": render_screen_reader_status(overview),
         "findings": render_findings(overview.findings, style),
         "nodes": render_nodes(overview),
         **render_plots(
-            monitor.history.points, monitor.now_s, shows_lag=bool(overview.region_pairs)
+            monitor.history.plot_points,
+            monitor.now_s,
+            shows_lag=bool(overview.cross_region_replication),
         ),
         "partitions": render_partitions(overview),
         "regions": _render_table(
-            tables.replication_lag_table(overview.region_pairs), "The cluster has only one region."
+            tables.replication_lag_table(overview.cross_region_replication),
+            "The cluster has only one region.",
         ),
         "hints": _render_table(hints, "No hints are pending."),
         "comparisons": render_antientropy(overview),
-        "lifecycle": render_lifecycle(overview),
+        "lifecycle": render_tombstones_and_expiry(overview),
         "traces": render_traces(overview),
         "events": render_events(monitor.events),
     }
 
 
-def render_headline(overview: Overview) -> str:
+def render_health_headline(overview: Overview) -> str:
     """Render the page's headline: the most severe problem, or that all nodes are healthy."""
     problems = group_findings(overview.problems)
     if not problems:
         return f'<span class="dot well"></span>{_all_healthy_text(overview)}'
     more = f"; {len(problems) - 1} more" if len(problems) > 1 else ""
     severity = problems[0].severity.value
-    return f'<span class="dot {severity}"></span>{escape(describe(problems[0]).summary)}{more}'
+    return (
+        f'<span class="dot {severity}"></span>{escape(describe_finding(problems[0]).summary)}{more}'
+    )
 
 
 def render_screen_reader_status(overview: Overview) -> str:
@@ -81,28 +92,33 @@ def render_screen_reader_status(overview: Overview) -> str:
     A screen reader announces this text whenever it changes, so it omits numbers that keep changing.
     """
     problems = group_findings(overview.problems)
-    texts = (f"{finding.severity.value}: {describe(finding).subject}" for finding in problems)
+    texts = (
+        f"{finding.severity.value}: {describe_finding(finding).affected_nodes_text}"
+        for finding in problems
+    )
     return escape("; ".join(texts)) or _all_healthy_text(overview)
 
 
 def _all_healthy_text(overview: Overview) -> str:
     changes = [
-        describe(finding).summary for finding in overview.findings if finding.code == "layout"
+        describe_finding(finding).summary
+        for finding in overview.findings
+        if finding.code == "layout"
     ]
-    node_count = sum(map(len, overview.regions.values()))
+    node_count = sum(map(len, overview.nodes_by_region.values()))
     summary = "The node is healthy" if node_count == 1 else f"All {node_count} nodes are healthy"
     return escape("; ".join([summary, *changes]))
 
 
-def render_findings(findings: Sequence[Finding], style: CommandStyle | None = None) -> str:
+def render_findings(findings: Sequence[Finding], style: CommandRewriter | None = None) -> str:
     """Render each finding with its severity, symptom and advice."""
     rows = (
         f'<li class="{finding.severity.value}"><span class="badge">{finding.severity.value}</span>'
-        f"<p><strong>{escape(message.subject)}</strong> {escape(message.symptom)}."
+        f"<p><strong>{escape(message.affected_nodes_text)}</strong> {escape(message.symptom)}."
         ' <span class="do">'
         f"{_backquotes_to_html(message.advice[:1].upper() + message.advice[1:])}.</span></p></li>"
         for finding in group_findings(findings)
-        for message in [describe(finding, style)]
+        for message in [describe_finding(finding, style)]
     )
     return f'<ul class="findings">{"".join(rows)}</ul>' if findings else ""
 
@@ -113,21 +129,25 @@ def render_nodes(overview: Overview) -> str:
     In a large cluster, only unhealthy nodes get a tile, up to ROWS_MAX per region. All nodes are
     then shown in a compact list, grouped by zone.
     """
-    is_large, html = sum(map(len, overview.regions.values())) > LARGE_CLUSTER_THRESHOLD, ""
-    for region, nodes in overview.regions.items():
-        ready = sum(node.view.state is NodeState.READY for node in nodes)
+    is_large, html = sum(map(len, overview.nodes_by_region.values())) > LARGE_CLUSTER_THRESHOLD, ""
+    for region, nodes in overview.nodes_by_region.items():
+        ready = sum(node.state_and_status.state is NodeState.READY for node in nodes)
         tally = f'<span class="aside">{ready} of {len(nodes)} ready</span>'
         html += f'<section class="region"><h3>Region {escape(region)} {tally}</h3>'
         unhealthy = [
-            node for node in nodes if node.problem or node.view.state is not NodeState.READY
+            node
+            for node in nodes
+            if node.problem or node.state_and_status.state is not NodeState.READY
         ]
         if tiled := unhealthy[:ROWS_MAX] if is_large else nodes:
             html += f'<ul class="tiles">{"".join(map(_render_node_tile, tiled))}</ul>'
         if is_large:
             html += '<ul class="crowd">'
-            for zone in dict.fromkeys(node.view.node.zone for node in nodes):
+            for zone in dict.fromkeys(node.state_and_status.node.zone for node in nodes):
                 items = [
-                    _render_compact_node_item(node) for node in nodes if node.view.node.zone == zone
+                    _render_compact_node_item(node)
+                    for node in nodes
+                    if node.state_and_status.node.zone == zone
                 ]
                 html += f'<li class="zone">{escape(zone)}</li>{"".join(items)}'
             html += "</ul>"
@@ -136,27 +156,38 @@ def render_nodes(overview: Overview) -> str:
 
 
 def _render_compact_node_item(summary: NodeSummary) -> str:
-    state = "" if summary.view.state is NodeState.READY else f" {summary.view.state.value}"
+    state = (
+        ""
+        if summary.state_and_status.state is NodeState.READY
+        else f" {summary.state_and_status.state.value}"
+    )
     return f'<li class="node {_state_css_classes(summary)}">{_console_link(summary)}{state}</li>'
 
 
 def _state_css_classes(summary: NodeSummary) -> str:
     """Return the CSS classes for a node's state."""
-    warned = " warned" if summary.view.state is NodeState.READY and summary.problem else ""
-    return summary.view.state.value.replace(" ", "-") + warned
+    warned = (
+        " warned" if summary.state_and_status.state is NodeState.READY and summary.problem else ""
+    )
+    return summary.state_and_status.state.value.replace(" ", "-") + warned
 
 
 def _console_link(summary: NodeSummary) -> str:
-    failover = " data-failover" if summary.is_failover_target else ""
-    return f'<a href="{escape(summary.origin)}/ui"{failover}>{escape(summary.view.node.id)}</a>'
+    failover = " data-failover" if summary.is_console_failover_target else ""
+    node_id = summary.state_and_status.node.id
+    return f'<a href="{escape(summary.console_url)}/ui"{failover}>{escape(node_id)}</a>'
 
 
 def _render_node_tile(summary: NodeSummary) -> str:
-    node, snapshot, rates = summary.view.node, summary.snapshot, summary.rates
+    node, snapshot, rates = (
+        summary.state_and_status.node,
+        summary.status_snapshot,
+        summary.traffic_rates,
+    )
     facts = [("zone", node.zone)]
     if snapshot is not None:
         layout = snapshot.status.layout
-        for member in layout.own_layout.members if layout else ():
+        for member in layout.own_region_layout.members if layout else ():
             if member.id == node.id and member.joining:
                 facts.append(("joining with", f"{member.partitions_after} partitions"))
             elif member.id == node.id and member.leaving:
@@ -173,14 +204,14 @@ def _render_node_tile(summary: NodeSummary) -> str:
     return (
         f'<li class="node {_state_css_classes(summary)}" data-node="{escape(node.id)}">'
         f'<h4>{_console_link(summary)}<span class="state"><span class="dot"></span>'
-        f"{summary.view.state.value}</span></h4>{problem}{_render_definition_list(facts)}</li>"
+        f"{summary.state_and_status.state.value}</span></h4>{problem}{_render_definition_list(facts)}</li>"
     )
 
 
 def render_partitions(overview: Overview) -> str:
     """Render each region's partitions as a strip, coloured by how many replicas are up."""
-    copies, html = overview.copies, ""
-    for region, replicas_up in overview.replicas_up.items():
+    copies, html = overview.replication_factor, ""
+    for region, replicas_up in overview.live_replica_counts_by_region.items():
         strip, start = "", 0
         for up, run in groupby(replicas_up):
             length = len(list(run))
@@ -208,11 +239,13 @@ def render_antientropy(overview: Overview) -> str:
     Each row shows the peer with which that node has gone longest without completing a repair.
     """
     rows = []
-    for name, snapshot in overview.snapshots.items():
+    for name, snapshot in overview.status_snapshots_by_node.items():
         repairs = snapshot.lifecycle.repair_progress_by_peer
         ages_s = [
             (
-                math.inf if repair.since_last_complete_s is None else repair.since_last_complete_s,
+                math.inf
+                if repair.since_last_completed_round_s is None
+                else repair.since_last_completed_round_s,
                 peer,
             )
             for peer, repair in repairs.items()
@@ -226,19 +259,20 @@ def render_antientropy(overview: Overview) -> str:
     return _render_table(tables.table_of_top_rows(head, rows))
 
 
-def render_lifecycle(overview: Overview) -> str:
+def render_tombstones_and_expiry(overview: Overview) -> str:
     """Render the counts of tombstones and of purged, expired and quarantined records.
 
     A table below them lists the nodes that keep tombstones from being purged.
     """
-    views = [snapshot.lifecycle for snapshot in overview.snapshots.values()]
+    views = [snapshot.lifecycle for snapshot in overview.status_snapshots_by_node.values()]
     totals = {
         "tombstones": sum(view.tombstones for view in views),
         "purged": sum(view.purged for view in views),
         "expired": sum(view.expired for view in views),
-        "purges verified": sum(view.verified_removals for view in views),
+        "purges verified": sum(view.removals_verified_on_replicas for view in views),
         "quarantined": sum(
-            snapshot.quarantine.orphan_count for snapshot in overview.snapshots.values()
+            snapshot.quarantine.orphan_count
+            for snapshot in overview.status_snapshots_by_node.values()
         ),
     }
     blocked_s: dict[tuple[str, str], list[float]] = {}
@@ -254,7 +288,7 @@ def render_lifecycle(overview: Overview) -> str:
 
 
 def render_document_details(
-    document: OwnersView, traces: Sequence[TraceView], events: Sequence[Event]
+    document: DocumentReplicasView, traces: Sequence[TraceView], events: Sequence[ParsedLogEvent]
 ) -> str:
     """Render a document's replicas, its traces, and the events that mention it."""
     ids = {document.id, document.stored_id}
@@ -275,7 +309,10 @@ def render_document_details(
 
 def render_traces(overview: Overview) -> str:
     """Render the latest and the slowest traces of client requests."""
-    parts = (TracesView(name, snapshot.traces) for name, snapshot in overview.snapshots.items())
+    parts = (
+        TracesView(name, snapshot.traces)
+        for name, snapshot in overview.status_snapshots_by_node.items()
+    )
     traces = [trace for trace in merge_traces(parts) if not trace.name.startswith("rpc.")]
     newest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.started_us)
     slowest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.duration_us)
@@ -286,17 +323,19 @@ def render_traces(overview: Overview) -> str:
     ) or _render_placeholder("No traces yet. Only a sample of requests is traced.")
 
 
-def render_events(events: Iterable[Event]) -> str:
+def render_events(events: Iterable[ParsedLogEvent]) -> str:
     """Render the latest events, newest first, without the events about single documents."""
-    shown = [event for event in events if event.name not in _DOCUMENT_EVENTS][-EVENTS_SHOWN:]
+    shown = [event for event in events if event.name not in _HIDDEN_DOCUMENT_EVENT_NAMES][
+        -EVENTS_SHOWN:
+    ]
     return _render_event_list(shown[::-1]) or _render_placeholder("No events yet.")
 
 
-def _render_event_list(events: Sequence[Event]) -> str:
+def _render_event_list(events: Sequence[ParsedLogEvent]) -> str:
     return f'<ol class="events">{"".join(map(render_event, events))}</ol>' if events else ""
 
 
-def render_event(event: Event) -> str:
+def render_event(event: ParsedLogEvent) -> str:
     """Render one log event as a list item."""
     fields = " ".join(f"{name}={value}" for name, value in event.fields.items())
     return (

@@ -25,8 +25,8 @@ class HistogramBuckets(NamedTuple):
     """The cumulative bucket counts and the sum of one Prometheus histogram series."""
 
     #: Each upper bound, formatted for Prometheus, with the number of observations up to it.
-    cumulative: Sequence[tuple[str, float]]
-    total_s: float
+    cumulative_counts: Sequence[tuple[str, float]]
+    duration_sum_s: float
 
 
 class MetricCollector(Collector):
@@ -99,7 +99,7 @@ def histogram(
     """Build a histogram with one label."""
     family = core.HistogramMetricFamily(name, help_text, labels=(by,))
     for labels, buckets in _label_tuples_and_values(value):
-        family.add_metric(labels, buckets.cumulative, buckets.total_s)
+        family.add_metric(labels, buckets.cumulative_counts, buckets.duration_sum_s)
     return family
 
 

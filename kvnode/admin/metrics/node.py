@@ -60,12 +60,12 @@ def _request_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_idempotent_replays",
         "Keyed creates that returned the existing document for their key.",
-        counts.key_replays,
+        counts.idempotency_key_replays,
     )
     yield counter(
         "stele_idempotency_conflicts",
         "Keyed creates whose key was already used with different content.",
-        counts.key_conflicts + node.replica.conflicts.detected_count,
+        counts.idempotency_key_conflicts + node.replica.conflicts.detected_count,
     )
     yield counter(
         "stele_reads_elsewhere",
@@ -127,7 +127,10 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
 
 def _hint_metrics(node: Node) -> Iterator[Metric]:
     hints = node.replica.hints
-    counts, sizes_bytes = dict.fromkeys(node.peers, 0), dict.fromkeys(node.peers, 0)
+    counts, sizes_bytes = (
+        dict.fromkeys(node.peers_in_region, 0),
+        dict.fromkeys(node.peers_in_region, 0),
+    )
     for peer, held in hints.targets():
         if peer in counts:
             counts[peer], sizes_bytes[peer] = held.count, held.size_bytes
@@ -317,7 +320,10 @@ def _layout_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_layout_moves_left",
         "Replicas that rebalancing has yet to move (0 = no layout change is in progress).",
-        {region: 0 if layout.is_stable else layout.moves_left() for region, layout in layouts},
+        {
+            region: 0 if layout.is_stable else layout.replica_moves_left()
+            for region, layout in layouts
+        },
         by="region",
     )
     yield gauge(
@@ -326,7 +332,7 @@ def _layout_metrics(node: Node) -> Iterator[Metric]:
         {region: layout.phase for region, layout in layouts},
         by="region",
     )
-    done, total = node.background.transfer.progress()
+    done, total = node.background.transfer.moved_and_total_partition_counts()
     yield gauge(
         "stele_layout_partitions_left",
         "Partitions that this node has yet to finish in the current phase of a layout change.",
@@ -335,7 +341,7 @@ def _layout_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_layout_still_seconds",
         "Time for which this node, or a node that is down, has blocked a layout change.",
-        node.layout_changes.stalled_s,
+        node.layout_changes.time_without_progress_s,
     )
 
 
@@ -367,7 +373,7 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
         {(result.name, result.severity.value): bool(result.problem) for result in run_checks(node)},
         by=("check", "weight"),
     )
-    ahead_s = {peer: skew.ahead_s for peer, skew in node.replica.clock_guard.skews.items()}
+    ahead_s = {peer: skew.peer_ahead_s for peer, skew in node.replica.clock_guard.skews.items()}
     yield gauge(
         "stele_clock_skew_seconds",
         "How far a peer's clock is ahead of this node's clock (negative = behind).",
@@ -419,5 +425,5 @@ def rpc_durations(
         for op, responses in operations.items():
             labels = op.name.lower(), peer_label
             count, total_s = totals.get(labels, (0, 0.0))
-            totals[labels] = count + responses.count, total_s + responses.total_s
+            totals[labels] = count + responses.count, total_s + responses.total_latency_s
     return totals

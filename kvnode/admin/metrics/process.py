@@ -37,11 +37,11 @@ def process_metrics(
     yield counter("stele_trace_spans", "Trace spans recorded.", tracer.span_count)
     yield gauge("stele_trace_spans_held", "Trace spans in memory.", len(tracer.store))
     if exporter is not None:
-        yield from _exporter_metrics(exporter)
+        yield from _otlp_exporter_metrics(exporter)
 
 
 def _capacity_metrics(capacity: Capacity) -> Iterator[Metric]:
-    view = capacity.view()
+    view = capacity.usage_report()
     yield gauge("stele_http_connections", "Open client connections.", view.connections)
     yield gauge("stele_http_connections_max", "Limit on client connections.", view.connections_max)
     yield gauge("stele_held_bytes", "Memory used for requests and responses.", view.buffered_bytes)
@@ -67,7 +67,7 @@ def _capacity_metrics(capacity: Capacity) -> Iterator[Metric]:
     )
 
 
-def _exporter_metrics(exporter: OtlpExporter) -> Iterator[Metric]:
+def _otlp_exporter_metrics(exporter: OtlpExporter) -> Iterator[Metric]:
     yield counter(
         "stele_trace_spans_exported",
         "Spans that the OpenTelemetry collector accepted.",

@@ -34,7 +34,7 @@ REQUEST_BUCKET_BOUNDS_S: Final = (*BUCKET_BOUNDS_S, 10.0)
 _HTTP_DURATION_METRIC: Final = "http_server_request_duration_seconds"
 _UNBUCKETED_DURATIONS_MAX: Final = 256
 #: The consistency label of calls that need a quorum in every region.
-_EACH_QUORUM: Final = "each_quorum"
+_EACH_QUORUM_LABEL: Final = "each_quorum"
 _DOCUMENT_ROUTE_PREFIXES: Final = ("/documents", "/objects")
 #: These statuses count as errors of the node: it was overloaded, or it failed.
 _ERROR_STATUS_PREFIXES: Final = ("429", "5")
@@ -77,7 +77,7 @@ class DurationHistogram:
         self.add(duration_s)
 
     @property
-    def counts(self) -> list[int]:
+    def bucket_counts(self) -> list[int]:
         """The number of requests in each bucket. The last bucket has no upper bound."""
         self._move_durations_into_buckets()
         return self._bucket_counts
@@ -92,7 +92,7 @@ class DurationHistogram:
     def count_by_outcome(self) -> dict[str, int]:
         """The number of requests by error code. Successful requests are under ``ok``."""
         return {
-            "ok": sum(self.counts) - sum(self._failure_count_by_code.values()),
+            "ok": sum(self.bucket_counts) - sum(self._failure_count_by_code.values()),
             **self._failure_count_by_code,
         }
 
@@ -110,7 +110,9 @@ class DurationHistogram:
 
 def merge_histograms(parts: Collection[DurationHistogram]) -> HistogramBuckets:
     """Add up histograms that have the same bounds, and return their cumulative buckets."""
-    counts = [float(sum(bucket)) for bucket in zip(*(part.counts for part in parts), strict=True)]
+    counts = [
+        float(sum(bucket)) for bucket in zip(*(part.bucket_counts for part in parts), strict=True)
+    ]
     bounds = [*map(str, next(iter(parts)).bounds_s), "+Inf"]
     cumulative = list(zip(bounds, accumulate(counts), strict=True))
     return HistogramBuckets(cumulative, sum(part.total_s for part in parts))
@@ -146,7 +148,7 @@ class HttpMetrics(Collector):
         series = self._series[labels] = DurationHistogram(REQUEST_BUCKET_BOUNDS_S), self._wall_ms()
         return series
 
-    def traffic(self) -> Traffic:
+    def document_request_totals(self) -> Traffic:
         """Return the totals of all document requests since the process started."""
         histograms = {
             labels: durations
@@ -155,7 +157,7 @@ class HttpMetrics(Collector):
         }
         if not histograms:
             return Traffic()
-        counts = {labels: sum(durations.counts) for labels, durations in histograms.items()}
+        counts = {labels: sum(durations.bucket_counts) for labels, durations in histograms.items()}
 
         def count_requests_with_methods(*methods: str) -> int:
             return sum(
@@ -171,7 +173,7 @@ class HttpMetrics(Collector):
             reads=count_requests_with_methods("GET"),
             deletes=count_requests_with_methods("DELETE"),
             errors=sum(counts[labels] for labels in failed),
-            buckets=dict(merge_histograms(histograms.values()).cumulative),
+            buckets=dict(merge_histograms(histograms.values()).cumulative_counts),
         )
 
     def collect(self) -> Iterator[Metric]:
@@ -191,7 +193,7 @@ class HttpMetrics(Collector):
         yield counter(
             "stele_document_requests",
             "Document requests, by whether the native core or Python read or built the documents.",
-            {"native": native, "python": self.traffic().requests - native},
+            {"native": native, "python": self.document_request_totals().requests - native},
             by="path",
         )
 
@@ -202,7 +204,7 @@ class CoordinatorMetrics(Collector):
     def __init__(self, copies: int) -> None:
         level_names = {quorum: str(quorum) for quorum in range(1, copies + 1)}
         level_names |= {copies: "all", copies // 2 + 1: "quorum", 1: "one"}
-        levels = [*level_names.values(), _EACH_QUORUM]
+        levels = [*level_names.values(), _EACH_QUORUM_LABEL]
         #: By operation and consistency level.
         self.histograms = {
             operation: {level: DurationHistogram() for level in levels}
@@ -213,10 +215,11 @@ class CoordinatorMetrics(Collector):
             operation: {quorum: by_level[level] for quorum, level in level_names.items()}
             for operation, by_level in self.histograms.items()
         }
-        self.histograms["take"] = {_EACH_QUORUM: DurationHistogram()}
+        self.histograms["take"] = {_EACH_QUORUM_LABEL: DurationHistogram()}
         #: By operation: calls that need a quorum in each region, as every take does.
         self.each_quorum_histograms = {
-            operation: by_level[_EACH_QUORUM] for operation, by_level in self.histograms.items()
+            operation: by_level[_EACH_QUORUM_LABEL]
+            for operation, by_level in self.histograms.items()
         }
 
     def collect(self) -> Iterator[Metric]:

@@ -14,19 +14,19 @@ from kvnode.record import (
 )
 from kvnode.rpc.batches import check_time
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
-from kvnode.views.backup import Line
+from kvnode.views.backup import BackupLine
 
-_NO_FINGERPRINT = bytes(FINGERPRINT_BYTES)
+_ALL_ZERO_FINGERPRINT = bytes(FINGERPRINT_BYTES)
 
 
-def record_to_line(document_id: bytes, encoded: bytes) -> Line:
+def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:
     """Return the backup line for an encoded record. Raises CorruptRecord."""
     record = decode(document_id, encoded)
     create, tombstone = record.create, record.tombstone
     text = format_document_id(document_id)
     if create is None:
         assert tombstone is not None
-        return Line(
+        return BackupLine(
             text,
             deleted_at_ms=tombstone.deleted_at_ms,
             delete_at_ms=tombstone.purge_at_ms,
@@ -37,12 +37,12 @@ def record_to_line(document_id: bytes, encoded: bytes) -> Line:
     except UnicodeDecodeError:
         content = None
     is_sha256 = hashlib.sha256(create.content).digest() == create.checksum
-    line = Line(
+    line = BackupLine(
         text,
         content,
         create.created_at_ms,
         create.expires_at_ms,
-        "" if create.fingerprint == _NO_FINGERPRINT else create.fingerprint.hex(),
+        "" if create.fingerprint == _ALL_ZERO_FINGERPRINT else create.fingerprint.hex(),
         "" if is_sha256 else create.checksum.hex(),
         tombstone.deleted_at_ms if tombstone else None,
         tombstone.purge_at_ms if tombstone else 0,
@@ -51,7 +51,7 @@ def record_to_line(document_id: bytes, encoded: bytes) -> Line:
     return line.with_base64_content(create.content) if content is None else line
 
 
-def line_to_record(line: Line) -> tuple[DocumentId, bytes]:
+def line_to_record(line: BackupLine) -> tuple[DocumentId, bytes]:
     """Return the id and the encoded record for a backup line. Raises ValueError if invalid."""
     document_id = parse_document_id(line.id)
     if document_id is None:
@@ -66,7 +66,7 @@ def line_to_record(line: Line) -> tuple[DocumentId, bytes]:
             line.created_at_ms,
             line.expires_at_ms,
             _parse_hex(line.checksum, CHECKSUM_BYTES) or hashlib.sha256(content).digest(),
-            _parse_hex(line.fingerprint, FINGERPRINT_BYTES) or _NO_FINGERPRINT,
+            _parse_hex(line.fingerprint, FINGERPRINT_BYTES) or _ALL_ZERO_FINGERPRINT,
             line.attributes,
         )
     if line.deleted_at_ms is not None:
@@ -77,9 +77,9 @@ def line_to_record(line: Line) -> tuple[DocumentId, bytes]:
     return document_id, encode(document_id, Record(create, tombstone))
 
 
-def _validated_content(line: Line) -> bytes:
+def _validated_content(line: BackupLine) -> bytes:
     """Return the content in a backup line. Raises ValueError if a record can't store it."""
-    content = line.data
+    content = line.content_bytes
     if line.erased:
         raise ValueError(f"document {line.id} is marked as erased, but has content")
     if len(content) > CONTENT_BYTES_MAX or len(line.attributes) > ATTRIBUTES_BYTES_MAX:

@@ -19,31 +19,31 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.codec import VERSION, Family, decode, encode, lifetime_of
-from kvnode.errors import CorruptRecord, Malformed, Refused
+from kvnode.codec import NEWEST_RECORD_VERSION, Family, decode, encode, lifetime_of
+from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest
 from kvnode.record import merge
-from kvnode.replica.hashtree import Span, digest_of, tail_of
-from kvnode.rpc.batches import check_bucket, check_id, check_partition
+from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
+from kvnode.rpc.batches import check_id, check_partition, check_time_bucket_number
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.backup.lines import record_to_line
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import confirms_no_record, record_from_response
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.delivery import record_from_response, response_confirms_record_absent
 from kvnode.services.repair.tree_reader import TreeReader
-from kvnode.storage.keys import Bucket
+from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.views.backup import (
     LASTING,
+    BackupLine,
+    BackupPage,
+    BackupPageRequest,
     BackupRequest,
+    BackupRow,
     HintedWritesRequest,
-    Line,
-    PageRequest,
+    MerkleTreeDigests,
+    MerkleTreeRange,
+    MerkleTreesRequest,
+    MerkleTreesResponse,
     RecordsRequest,
-    Row,
-    Rows,
-    Tree,
-    TreeRange,
-    Trees,
-    TreesRequest,
 )
 
 #: Records read for one page, which takes a few milliseconds.
@@ -53,7 +53,7 @@ PAGE_BYTES: Final = 2 * 1024 * 1024
 _Response = TypeVar("_Response")
 
 
-class BackupReader(Component):
+class BackupReader(ServiceBase):
     """Returns Merkle trees, pages of records, and hints to the ``stele backup`` command."""
 
     name = "backup"
@@ -64,7 +64,7 @@ class BackupReader(Component):
         #: Only one page is read at a time, however many backups are running.
         self._page_lock = asyncio.Lock()
 
-    async def handle(self, body: bytes) -> bytes:
+    async def handle_encoded_request(self, body: bytes) -> bytes:
         """Serve a msgpack request from ``stele backup``, and return the msgpack response.
 
         Raises Malformed if the request is invalid, or Refused if the command is too old to store
@@ -72,23 +72,30 @@ class BackupReader(Component):
         """
         try:
             request = msgspec.msgpack.decode(body, type=BackupRequest)
-            response = await self.query(request)
-            if isinstance(request, PageRequest | RecordsRequest) and isinstance(response, Rows):
+            response = await self.handle_decoded_request(request)
+            if isinstance(request, BackupPageRequest | RecordsRequest) and isinstance(
+                response, BackupPage
+            ):
                 _check_record_version(response, request.record_version)
             return msgspec.msgpack.encode(response)
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
-            raise Malformed(f"invalid backup request: {error}") from error
+            raise MalformedAdminRequest(f"invalid backup request: {error}") from error
 
-    async def query(self, request: BackupRequest) -> Trees | Rows:
+    async def handle_decoded_request(
+        self, request: BackupRequest
+    ) -> MerkleTreesResponse | BackupPage:
         """Serve a decoded backup request. Raises ValueError if its arguments are invalid."""
         match request:
-            case TreesRequest(partitions, leaves):
+            case MerkleTreesRequest(partitions, leaves):
                 return await self._read_throttled(
-                    lambda: Trees(
-                        [self._partition_tree(partition, leaves=leaves) for partition in partitions]
+                    lambda: MerkleTreesResponse(
+                        [
+                            self._partition_merkle_tree(partition, leaves=leaves)
+                            for partition in partitions
+                        ]
                     )
                 )
-            case PageRequest():
+            case BackupPageRequest():
                 return await self._read_throttled(lambda: self._read_records_page(request))
             case HintedWritesRequest():
                 return await self._read_throttled(lambda: self._read_hints_page(request))
@@ -108,7 +115,7 @@ class BackupReader(Component):
             self._budget.required_pause_s(self.name, 0.0, more=False)
         return response
 
-    def _partition_tree(self, partition: int, *, leaves: bool) -> Tree:
+    def _partition_merkle_tree(self, partition: int, *, leaves: bool) -> MerkleTreeDigests:
         """Return a partition's status and digests, including Merkle tree leaves if requested."""
         check_partition(partition, self._tree_reader.partition_count)
         replica, forest = self._replica, self._replica.records.forest
@@ -116,39 +123,43 @@ class BackupReader(Component):
             replica.is_readable(partition),
             replica.hints.has_hints_in_partition(partition),
         )
-        if not replica.serves(partition):
+        if not replica.serves_reads_for(partition):
             fenced = not is_readable and (hinted or replica.owns(partition))
-            return Tree(
+            return MerkleTreeDigests(
                 partition, is_serving=False, is_fenced=fenced, has_hints=is_readable and hinted
             )
         first_unexpired_bucket = replica.lifecycle.first_unexpired_ttl_bucket()
-        span = forest.span_of(partition)
+        span = forest.leaf_range_of_partition(partition)
         buckets = self._tree_reader.bucket_digests(partition, first_unexpired_bucket)
-        return Tree(
+        return MerkleTreeDigests(
             partition,
             is_serving=True,
             is_fenced=False,
             has_hints=hinted,
-            leaf_digests=forest.pack_leaves(span.first, span.width) if leaves else b"",
-            buckets=[(bucket.family, bucket.number, digest) for bucket, digest in buckets.items()],
+            leaf_digests=forest.pack_leaves(span.first_leaf, span.leaf_count) if leaves else b"",
+            time_bucket_digests=[
+                (bucket.family, bucket.number, digest) for bucket, digest in buckets.items()
+            ],
             first_unexpired_ttl_bucket=first_unexpired_bucket,
-            first_unpurged_tombstone_bucket=replica.lifecycle.purge_state(partition).purged_up_to,
+            first_unpurged_tombstone_bucket=replica.lifecycle.purge_state(
+                partition
+            ).purged_up_to_bucket,
         )
 
-    def _read_records_page(self, request: PageRequest) -> Rows:
+    def _read_records_page(self, request: BackupPageRequest) -> BackupPage:
         after = request.after
         if after:
             check_id(after)
-        rows: list[Row] = []
+        rows: list[BackupRow] = []
         places, left = deque(request.tree_ranges), PAGE_RECORDS
         size = 0
         while places and left > 0 and size < PAGE_BYTES:
-            found, read, resume_after = self._tree_reader.read_batch(
-                self._parse_tree_range(places[0]), after, left
+            found, read, resume_after = self._tree_reader.read_record_batch(
+                self._parse_merkle_tree_range(places[0]), after, left
             )
             size += sum(len(encoded) for _, encoded in found)
             rows += [
-                self._build_backup_row(document_id, encoded, lines=request.include_lines)
+                self._build_backup_row(document_id, encoded, lines=request.include_json_lines)
                 for document_id, encoded in found
             ]
             # Searching a segment has a cost even if it is empty.
@@ -156,35 +167,37 @@ class BackupReader(Component):
             after = resume_after or b""
             if resume_after is None:
                 places.popleft()
-        return Rows(rows, remaining_ranges=list(places), after=after)
+        return BackupPage(rows, remaining_ranges=list(places), after=after)
 
-    def _parse_tree_range(self, tree_range: TreeRange) -> Span | Bucket:
-        """Validate a requested Merkle tree range, and convert it to a ``Span`` or ``Bucket``."""
+    def _parse_merkle_tree_range(self, tree_range: MerkleTreeRange) -> LeafRange | TimeBucket:
+        """Validate a requested tree range, and convert it to a ``LeafRange`` or ``TimeBucket``."""
         partition = tree_range.partition
         check_partition(partition, self._tree_reader.partition_count)
-        if not self._replica.serves(partition):
+        if not self._replica.serves_reads_for(partition):
             raise ValueError(f"this node does not serve partition {partition}")
         if tree_range.family != LASTING:
-            check_bucket(tree_range.number)
-            return Bucket(Family(tree_range.family), partition, tree_range.number)
-        span = self._replica.records.forest.span_of(partition)
+            check_time_bucket_number(tree_range.first_leaf_or_bucket)
+            return TimeBucket(Family(tree_range.family), partition, tree_range.first_leaf_or_bucket)
+        span = self._replica.records.forest.leaf_range_of_partition(partition)
         if (
-            tree_range.number < span.first
-            or tree_range.number + tree_range.count > span.first + span.width
+            tree_range.first_leaf_or_bucket < span.first_leaf
+            or tree_range.first_leaf_or_bucket + tree_range.count
+            > span.first_leaf + span.leaf_count
         ):
+            last_leaf = tree_range.first_leaf_or_bucket + tree_range.count - 1
             raise ValueError(
-                f"the requested Merkle tree leaves {tree_range.number} to "
-                f"{tree_range.number + tree_range.count - 1} are outside partition {partition}"
+                f"the requested Merkle tree leaves {tree_range.first_leaf_or_bucket} to "
+                f"{last_leaf} are outside partition {partition}"
             )
-        return Span(tree_range.number, tree_range.count)
+        return LeafRange(tree_range.first_leaf_or_bucket, tree_range.count)
 
-    def _read_hints_page(self, request: HintedWritesRequest) -> Rows:
+    def _read_hints_page(self, request: HintedWritesRequest) -> BackupPage:
         """Return the next page of the hints that this node stores for a partition."""
         partition, after, left = request.partition, request.after, PAGE_RECORDS
         check_partition(partition, self._tree_reader.partition_count)
         if after:
             check_id(after)
-        rows: list[Row] = []
+        rows: list[BackupRow] = []
         store = self._replica.hints
         for target in sorted(node for node, _ in store.targets() if node >= request.target):
             # The previous page's target may have received all its hints since then.
@@ -197,10 +210,10 @@ class BackupReader(Component):
             ]
             left -= len(ids)
             if left <= 0:
-                return Rows(rows, target=target, after=ids[-1])
-        return Rows(rows)
+                return BackupPage(rows, target=target, after=ids[-1])
+        return BackupPage(rows)
 
-    def _backup_row_for_hint(self, partition: int, document_id: DocumentId) -> Row | None:
+    def _backup_row_for_hint(self, partition: int, document_id: DocumentId) -> BackupRow | None:
         """Return the backup row for a hint, or None if it adds nothing to the local record."""
         copies = self._local_copies(partition, document_id)
         if len(copies) == 2:
@@ -214,7 +227,10 @@ class BackupReader(Component):
         replica, copies = self._replica, []
         # A corrupt copy is skipped, because other replicas have the record.
         with contextlib.suppress(CorruptRecord):
-            if replica.serves(partition) and (found := replica.get(document_id)) is not None:
+            if (
+                replica.serves_reads_for(partition)
+                and (found := replica.get(document_id)) is not None
+            ):
                 copies.append(found[1])
         with contextlib.suppress(CorruptRecord):
             if replica.is_readable(partition) and (
@@ -234,13 +250,15 @@ class BackupReader(Component):
         for count, document_id in enumerate(ids, 1):
             stored = None
             with contextlib.suppress(CorruptRecord):
-                stored = self._replica.records.get_latest(document_id)
+                stored = self._replica.records.get_including_uncommitted(document_id)
             size += largest if stored is None else len(stored)
             if size >= PAGE_BYTES:
                 return count
         return len(ids)
 
-    async def _merge_from_replicas(self, ids: Sequence[DocumentId], existed_at_ms: int) -> Rows:
+    async def _merge_from_replicas(
+        self, ids: Sequence[DocumentId], existed_at_ms: int
+    ) -> BackupPage:
         """Fetch documents from all their replicas, and return the merged records (rule 3)."""
         sent = [(document_id, self._fetch_from_replicas(document_id)) for document_id in ids]
         fetched = [
@@ -248,8 +266,8 @@ class BackupReader(Component):
             for document_id, pending in sent
         ]
 
-        def merged_rows() -> Rows:
-            rows: list[Row] = []
+        def merged_rows() -> BackupPage:
+            rows: list[BackupRow] = []
             absent: list[bytes] = []
             lost: list[bytes] = []
             for document_id, responses in fetched:
@@ -268,7 +286,7 @@ class BackupReader(Component):
                     (lost if self._was_document_lost(partition, existed_at_ms) else absent).append(
                         document_id
                     )
-            return Rows(rows, absent_ids=absent, lost_ids=lost)
+            return BackupPage(rows, absent_ids=absent, lost_document_ids=lost)
 
         return await self._read_throttled(merged_rows)
 
@@ -293,8 +311,12 @@ class BackupReader(Component):
         Every active region must respond, because a region may have a document that it has not
         replicated to the others yet.
         """
-        confirming = [node for node, response in responses.items() if confirms_no_record(response)]
-        if self._replica.serves(partition):
+        confirming = [
+            node
+            for node, response in responses.items()
+            if response_confirms_record_absent(response)
+        ]
+        if self._replica.serves_reads_for(partition):
             confirming.append(self._node)
         for region in self._rings.by_region:
             owners = self._rings.owners_in_region(region, partition)
@@ -303,28 +325,36 @@ class BackupReader(Component):
                 return False
         return True
 
-    def _build_backup_row(self, document_id: DocumentId, encoded: bytes, *, lines: bool) -> Row:
+    def _build_backup_row(
+        self, document_id: DocumentId, encoded: bytes, *, lines: bool
+    ) -> BackupRow:
         """Return a record's id and digest. With ``lines``, also include its JSON backup line."""
         lifetime = lifetime_of(encoded)
         if lifetime.family is Family.LASTING:
-            number = tail_of(document_id)
+            number = leaf_number_of(document_id)
         else:
             number = lifetime.expires_or_purge_at_ms // self._replica.lifecycle.bucket_ms
         line = msgspec.json.encode(record_to_line(document_id, encoded)) if lines else b""
-        return Row(document_id, digest_of(document_id, encoded), lifetime.family, number, line)
+        return BackupRow(
+            document_id, digest_of(document_id, encoded), lifetime.family, number, line
+        )
 
 
-def _check_record_version(response: Rows, record_version: int) -> None:
+def _check_record_version(response: BackupPage, record_version: int) -> None:
     """Raise Refused if the ``stele backup`` command is too old for the records in a response.
 
     An older command would store them in backup format 1. Restoring that backup would silently lose
     the documents' attributes and erased flags.
     """
-    if record_version >= VERSION:
+    if record_version >= NEWEST_RECORD_VERSION:
         return
-    lines = (msgspec.json.decode(row.line, type=Line) for row in response.rows if row.line)
+    lines = (
+        msgspec.json.decode(row.json_line, type=BackupLine)
+        for row in response.rows
+        if row.json_line
+    )
     if any(line.record_version > record_version for line in lines):
-        raise Refused(
+        raise AdminRequestRefused(
             "this cluster has erased, binary or large documents, which this release of `stele "
             "backup` can't store; upgrade the `stele` command"
         )

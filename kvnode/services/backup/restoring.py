@@ -12,7 +12,8 @@ Rules
    margin of one request timeout, because deletes may have been in flight at the cutoff.
 3. If a tombstone newer than the cutoff was purged, it may have belonged to a document in the
    backup. Documents that are old enough to have been deleted and purged are then skipped, and
-   counted as ``possibly_deleted``. They are not quarantined, because the backup still has them.
+   counted as ``skipped_as_possibly_deleted``. They are not quarantined, because the backup still
+   has them.
 4. A node restores documents only into partitions that it serves, because only for those does it
    know how far tombstones have been purged. When it forwards a document, it can therefore guarantee
    that the document's tombstone was not purged, so the other replicas need not quarantine the
@@ -30,21 +31,21 @@ from msgspec.structs import replace
 
 from kvnode.codec import DELETED, lifetime_of, verify
 from kvnode.errors import (
+    AdminRequestRefused,
     CorruptRecord,
-    Malformed,
+    MalformedAdminRequest,
     Overloaded,
-    Refused,
     StaleCopy,
     StoreError,
     UpgradeNotFinalized,
 )
-from kvnode.replica.lifecycle import Admission
+from kvnode.replica.lifecycle import IncomingRecordDecision
 from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backup.lines import line_to_record
-from kvnode.services.context import Component
-from kvnode.services.delivery import deliver
+from kvnode.services.context import ServiceBase
+from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
-from kvnode.views.backup import LINES_PER_BATCH_MAX, RestoreBatch, RestoreResult
+from kvnode.views.backup import RECORDS_PER_RESTORE_BATCH_MAX, RestoreBatch, RestoreResult
 
 #: How long the other replicas have to store a batch.
 DELIVERY_TIMEOUT_S: Final = 5.0
@@ -61,17 +62,17 @@ class _RestoredRecord(msgspec.Struct):
     partition: int
     encoded: bytes
     #: The time bucket up to which this node had purged tombstones when it stored the record.
-    purged_up_to_bucket: int
+    tombstones_purged_up_to_bucket: int
     #: The name of the counter in ``RestoreResult`` that this record increments.
-    result_counter_name: str
+    outcome_name: str
     #: The replicas that did not store the record, with the error from each.
     failed_replicas: dict[NodeId, RpcFailure]
 
 
-class Restorer(Component):
+class Restorer(ServiceBase):
     """Restores the batches that ``stele restore`` sends to this node."""
 
-    async def handle(self, batch: RestoreBatch) -> RestoreResult:
+    async def restore_batch(self, batch: RestoreBatch) -> RestoreResult:
         """Restore one batch, and return counts of the records restored, skipped and failed.
 
         Raises Malformed or Refused if the batch can't be accepted.
@@ -90,7 +91,7 @@ class Restorer(Component):
         counts: Counter[str] = Counter()
         for start in range(0, len(records), _RECORDS_PER_EVENT_LOOP_TURN):
             while self._is_overloaded():
-                await self._replica.durable()
+                await self._replica.wait_until_durable()
             for document_id, encoded in records[start : start + _RECORDS_PER_EVENT_LOOP_TURN]:
                 try:
                     result = self._merge_locally(document_id, encoded, existed_at_ms)
@@ -115,23 +116,24 @@ class Restorer(Component):
         Raises Malformed if the batch is invalid, or Refused if a record needs a data format that
         the cluster has not enabled yet.
         """
-        if len(batch.lines) > LINES_PER_BATCH_MAX:
-            raise Malformed(
-                f"too many lines: {len(batch.lines)}; send at most {LINES_PER_BATCH_MAX} per batch"
+        if len(batch.lines) > RECORDS_PER_RESTORE_BATCH_MAX:
+            raise MalformedAdminRequest(
+                f"too many lines: {len(batch.lines)}; "
+                f"send at most {RECORDS_PER_RESTORE_BATCH_MAX} per batch"
             )
         try:
             records = [line_to_record(line) for line in batch.lines]
             for _, encoded in records:
                 self._replica.format.require_supported(encoded)
         except UpgradeNotFinalized as error:
-            raise Refused(str(error)) from error
+            raise AdminRequestRefused(str(error)) from error
         except ValueError as error:
-            raise Malformed(f"invalid backup line: {error}") from error
+            raise MalformedAdminRequest(f"invalid backup line: {error}") from error
         return records
 
     def _unavailable_reason(self, partitions: set[PartitionId]) -> str:
         """Return why this node can't restore into the given partitions, or "" if it can."""
-        serves = all(map(self._replica.serves, partitions))
+        serves = all(map(self._replica.serves_reads_for, partitions))
         return (
             ""
             if serves
@@ -158,17 +160,17 @@ class Restorer(Component):
         before = None
         # A corrupt record is replaced.
         with suppress(CorruptRecord):
-            stored = replica.records.get_latest(document_id)
+            stored = replica.records.get_including_uncommitted(document_id)
             if stored is not None:
                 verify(document_id, stored)
             before = stored
         lifetime = lifetime_of(encoded)
         if before is None and not lifecycle.cannot_have_been_purged(partition, existed_at_ms):
-            admission = lifecycle.admit(partition, lifetime, vouched=False)
-            if admission is Admission.MAYBE_PURGED:
-                return "possibly_deleted"
+            admission = lifecycle.classify_incoming_record(partition, lifetime, vouched=False)
+            if admission is IncomingRecordDecision.MAYBE_PURGED:
+                return "skipped_as_possibly_deleted"
         replica.merge_verified(document_id, encoded, vouched=before is None)
-        held = replica.records.get_latest(document_id)
+        held = replica.records.get_including_uncommitted(document_id)
         if held is None:
             return "expired"
         if lifetime.family is DELETED:
@@ -177,7 +179,7 @@ class Restorer(Component):
             outcome = "still_deleted"
         else:
             outcome = "restored" if before is None else "already_present"
-        purged_up_to = lifecycle.purge_state(partition).purged_up_to
+        purged_up_to = lifecycle.purge_state(partition).purged_up_to_bucket
         return _RestoredRecord(document_id, partition, held, purged_up_to, outcome, {})
 
     async def _forward_to_replicas(
@@ -190,7 +192,7 @@ class Restorer(Component):
         """
         by_purge: dict[int, list[tuple[NodeId, _RestoredRecord]]] = {}
         for record in records:
-            rows = by_purge.setdefault(record.purged_up_to_bucket, [])
+            rows = by_purge.setdefault(record.tombstones_purged_up_to_bucket, [])
             rows += [(owner, record) for owner in self._other_replicas(record.document_id)]
         await asyncio.gather(
             *(
@@ -203,14 +205,14 @@ class Restorer(Component):
             for owner in record.failed_replicas:
                 self._replica.hints.schedule_repair(owner, record.partition)
             region = self._region_without_majority(record)
-            counts["failed" if region else record.result_counter_name] += 1
+            counts["failed" if region else record.outcome_name] += 1
             if region and not reason:
                 failed_replicas, region_of = record.failed_replicas.items(), self._rings.region_of
                 owner, lost = next(
                     failure for failure in failed_replicas if region_of[failure[0]] == region
                 )
                 reason = f"too few replicas in region {region} stored them ({owner}: {lost.detail})"
-        await self._replica.durable()
+        await self._replica.wait_until_durable()
         return reason
 
     async def _deliver_with_retries(
@@ -220,7 +222,7 @@ class Restorer(Component):
         deadline_s = self._clock.monotonic_s() + DELIVERY_TIMEOUT_S
         while rows:
             sent = [(owner, record.document_id, record.encoded) for owner, record in rows]
-            outcomes = await deliver(
+            outcomes = await deliver_records_to_replicas(
                 self._merge_batcher, sent, deadline_s, sender_purged=purged_up_to
             )
             is_last = self._clock.monotonic_s() + _RETRY_DELAY_S >= deadline_s
@@ -251,13 +253,13 @@ class Restorer(Component):
             verify(record.document_id, held)
             self._replica.merge_verified(record.document_id, held)
             is_deleted = lifetime_of(held).family is DELETED
-            if is_deleted and record.result_counter_name in {"restored", "already_present"}:
-                record.result_counter_name = "still_deleted"
+            if is_deleted and record.outcome_name in {"restored", "already_present"}:
+                record.outcome_name = "still_deleted"
 
     def _region_without_majority(self, record: _RestoredRecord) -> str:
         """Return a region where the record did not reach a majority of replicas, or ""."""
         for region, ring in self._rings.by_region.items():
-            voters = ring.voters(PartitionId(record.partition))
+            voters = ring.replicas_counted_in_quorum(PartitionId(record.partition))
             stored_count = sum(owner not in record.failed_replicas for owner in voters)
             if 2 * stored_count <= len(voters) and not self._replica.region_states.is_gone(region):
                 return region

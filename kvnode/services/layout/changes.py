@@ -19,25 +19,25 @@ Rules
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.errors import Malformed, Refused
-from kvnode.services.context import Component, ServiceContext
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job, JobState
 from kvnode.services.layout.phases import LayoutProtocol
-from kvnode.services.layout.transfer import Transfer
+from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, start_layout_change
-from kvnode.topology.settings import WEIGHT_MAX, NodeSettings, is_loopback
+from kvnode.topology.settings import NODE_WEIGHT_MAX, NodeSettings, is_loopback
 from kvnode.views.layout import (
     PHASE_DESCRIPTIONS,
-    CommitRequest,
-    PlanView,
+    LayoutCommitRequest,
+    LayoutPlanView,
     StagedChanges,
-    plan_change,
+    plan_layout_change,
 )
 
-INTERVAL_S: Final = 0.25
+PROGRESS_CHECK_INTERVAL_S: Final = 0.25
 #: The errors for attempts to cancel the two kinds of job.
 _CANNOT_CANCEL_CHANGE_MESSAGE: Final = (
     "a layout change can't be cancelled; wait until it finishes, then commit a reverse change"
@@ -47,17 +47,17 @@ _CANNOT_CANCEL_REBUILD_MESSAGE: Final = (
 )
 
 
-class LayoutChanges(Component):
+class LayoutChanges(ServiceBase):
     """Handles operators' layout and rebuild requests, and updates the jobs that track them."""
 
     name = "changing"
-    interval_s = INTERVAL_S
+    interval_s = PROGRESS_CHECK_INTERVAL_S
 
     def __init__(
         self,
         context: ServiceContext,
         layouts: LayoutProtocol,
-        transfer: Transfer,
+        transfer: PartitionTransfer,
         ledger: RepairLedger,
         connect: Callable[[NodeSettings], None],
     ) -> None:
@@ -77,12 +77,12 @@ class LayoutChanges(Component):
         self._last_progress_at_s = self._clock.monotonic_s()
 
     @property
-    def stalled_s(self) -> float:
+    def time_without_progress_s(self) -> float:
         """How many seconds this node has made no progress in the current layout change.
 
         The value is 0 if this node has done its part, and all nodes that it is waiting for are up.
         """
-        blocking_members = self._layout_protocol.blocking_members()
+        blocking_members = self._layout_protocol.members_blocking_phase()
         is_blocked = self._node in blocking_members or not all(map(self._is_up, blocking_members))
         return self._clock.monotonic_s() - self._last_progress_at_s if is_blocked else 0.0
 
@@ -92,36 +92,36 @@ class LayoutChanges(Component):
         Raises Malformed or Refused if the change would be invalid.
         """
         for name, weight in addition.weights.items():
-            if not 0 < weight <= WEIGHT_MAX:
-                raise Malformed(
-                    f"weights.{name} must be above 0 and at most {WEIGHT_MAX}, got {weight:g}"
+            if not 0 < weight <= NODE_WEIGHT_MAX:
+                raise MalformedAdminRequest(
+                    f"weights.{name} must be above 0 and at most {NODE_WEIGHT_MAX}, got {weight:g}"
                 )
         for new_node in addition.add:
             self._check_new_node(new_node)
         staged = self.staged_changes.merge(addition)
         if staged:
-            self._initial_layout_of_change(staged)
+            self._layout_for_first_phase(staged)
         self.staged_changes = staged
         for new_node in addition.add:
             self._connect_to_node(new_node)
         return staged
 
-    def plan(self) -> PlanView:
+    def preview_staged_change(self) -> LayoutPlanView:
         """Preview the staged layout change. Raises Refused if it is empty or invalid."""
-        return plan_change(
-            self._layout_protocol.own_layout,
-            self._initial_layout_of_change(self._require_staged_change()),
+        return plan_layout_change(
+            self._layout_protocol.own_region_layout,
+            self._layout_for_first_phase(self._require_staged_change()),
         )
 
-    def commit(self, request: CommitRequest) -> Job:
+    def commit(self, request: LayoutCommitRequest) -> Job:
         """Start the staged layout change, and return the job that tracks it.
 
         Raises Refused if it can't start, for example because the layout has changed since the plan
         was made.
         """
-        epoch, own = request.epoch, self._layout_protocol.own_layout
+        epoch, own = request.epoch, self._layout_protocol.own_region_layout
         if epoch != own.epoch:
-            raise Refused(
+            raise AdminRequestRefused(
                 f"the plan is for layout epoch {epoch}, but the layout of region {own.region} is "
                 f"now at epoch {own.epoch}; plan the change again"
             )
@@ -129,18 +129,22 @@ class LayoutChanges(Component):
         for new_node in staged.add:
             if not self._transport.connected(new_node.node_id):
                 address = f"{new_node.host}:{new_node.rpc_port}"
-                raise Refused(f"{new_node.id} is unreachable at {address}; start it first")
+                raise AdminRequestRefused(
+                    f"{new_node.id} is unreachable at {address}; start it first"
+                )
         return self._start_change(staged)
 
-    def revert(self) -> StagedChanges:
+    def discard_staged_change(self) -> StagedChanges:
         """Discard the staged change."""
         self.staged_changes = StagedChanges()
         return self.staged_changes
 
-    def leave(self, name: str) -> Job:
+    def start_node_removal(self, name: str) -> Job:
         """Start a change that removes one node from the region. Raises Refused."""
         if self.staged_changes:
-            raise Refused("another layout change is staged on this node; commit or revert it first")
+            raise AdminRequestRefused(
+                "another layout change is staged on this node; commit or revert it first"
+            )
         return self._start_change(StagedChanges(remove=(NodeId(name),)))
 
     def rebuild_node(self, name: str) -> Job:
@@ -150,16 +154,18 @@ class LayoutChanges(Component):
         rebuild is not safe now.
         """
         if name != self._node:
-            raise Refused(f"{self._node} can't rebuild {name}; send the request to {name} itself")
+            raise AdminRequestRefused(
+                f"{self._node} can't rebuild {name}; send the request to {name} itself"
+            )
         if self._rebuild_job is not None and self._rebuild_job.state is JobState.RUNNING:
             return self._rebuild_job
-        if not self._layout_protocol.own_layout.is_stable:
-            raise Refused("a layout change is in progress; wait until it has finished")
+        if not self._layout_protocol.own_region_layout.is_stable:
+            raise AdminRequestRefused("a layout change is in progress; wait until it has finished")
         owned = self._rings.partitions_of(self._node)
         if not owned:
-            raise Refused(f"{name} owns no partitions, so there is nothing to rebuild")
+            raise AdminRequestRefused(f"{name} owns no partitions, so there is nothing to rebuild")
         if at_risk := [partition for partition in owned if not self._can_rebuild(partition)]:
-            raise Refused(
+            raise AdminRequestRefused(
                 f"can't rebuild {name}: too few other replicas are up for {len(at_risk)} of its "
                 "partitions; start those replicas first"
             )
@@ -172,8 +178,8 @@ class LayoutChanges(Component):
     def _can_rebuild(self, partition: int) -> bool:
         """Return whether enough other replicas are up to serve a partition during its rebuild."""
         region, copies = (
-            self._layout_protocol.own_layout.region,
-            self._layout_protocol.own_layout.copies,
+            self._layout_protocol.own_region_layout.region,
+            self._layout_protocol.own_region_layout.copies,
         )
         local = [
             owner
@@ -192,12 +198,14 @@ class LayoutChanges(Component):
         name = new_node.id
         # The layouts may still have the addresses of a cluster that ran on one host.
         if is_loopback(self._context.node_settings.host) and not is_loopback(new_node.host):
-            raise Malformed(
+            raise MalformedAdminRequest(
                 f"can't add {name} on host {new_node.host}: this cluster's nodes listen on "
                 "loopback only, so use a loopback address"
             )
         if self._rings.region_of.get(new_node.node_id, new_node.region) != new_node.region:
-            raise Refused(f"node id {name} is used in another region; choose a different id")
+            raise AdminRequestRefused(
+                f"node id {name} is used in another region; choose a different id"
+            )
         ports_in_use = {
             (member.host, port): member.id
             for layout in self._rings.layouts.values()
@@ -207,14 +215,18 @@ class LayoutChanges(Component):
         for port in new_node.ports:
             other = ports_in_use.get((new_node.host, port), name)
             if other != name:
-                raise Refused(f"port {port} of {name} is used by {other}; choose a different port")
+                raise AdminRequestRefused(
+                    f"port {port} of {name} is used by {other}; choose a different port"
+                )
 
     def _require_staged_change(self) -> StagedChanges:
         if not self.staged_changes:
-            raise Refused("nothing is staged on this node; run `stele layout stage` first")
+            raise AdminRequestRefused(
+                "nothing is staged on this node; run `stele layout stage` first"
+            )
         return self.staged_changes
 
-    def _initial_layout_of_change(self, staged: StagedChanges) -> Layout:
+    def _layout_for_first_phase(self, staged: StagedChanges) -> Layout:
         """Return the layout for the first phase of a staged change.
 
         Raises Refused if the change is invalid.
@@ -222,29 +234,33 @@ class LayoutChanges(Component):
         add, remove, weights = staged.add, staged.remove, staged.weights
         try:
             return start_layout_change(
-                self._layout_protocol.own_layout, add=add, remove=remove, weights=weights
+                self._layout_protocol.own_region_layout, add=add, remove=remove, weights=weights
             )
         except ValueError as error:
-            raise Refused(str(error)) from error
+            raise AdminRequestRefused(str(error)) from error
 
     def _start_change(self, staged: StagedChanges) -> Job:
-        first = self._initial_layout_of_change(staged)
-        self._layout_protocol.begin(first)
+        first = self._layout_for_first_phase(staged)
+        self._layout_protocol.begin_layout_change(first)
         self.staged_changes = StagedChanges()
-        self.moves_total = first.moves_left()
+        self.moves_total = first.replica_moves_left()
         self._change_job = self._jobs.begin(
             "layout", self.moves_total, _CANNOT_CANCEL_CHANGE_MESSAGE
         )
         self._update_change_job(self._change_job)
         return self._change_job
 
-    async def run_once(self) -> Work:
-        own = self._layout_protocol.own_layout
+    async def run_once(self) -> RunOutcome:
+        own = self._layout_protocol.own_region_layout
         if own.is_stable:
             self.moves_total, self._last_progress_snapshot = 0, None
         else:
-            self.moves_total = max(self.moves_total, own.moves_left())
-            progress = own.epoch, self._transfer.progress(), self._transfer.pending_handover()
+            self.moves_total = max(self.moves_total, own.replica_moves_left())
+            progress = (
+                own.epoch,
+                self._transfer.moved_and_total_partition_counts(),
+                self._transfer.describe_pending_handover(),
+            )
             if progress != self._last_progress_snapshot:
                 self._last_progress_snapshot, self._last_progress_at_s = (
                     progress,
@@ -253,20 +269,24 @@ class LayoutChanges(Component):
         if self._change_job is not None and self._change_job.state is JobState.RUNNING:
             self._update_change_job(self._change_job)
         if self._rebuild_job is not None and self._rebuild_job.state is JobState.RUNNING:
-            self._rebuild_job.done = self._rebuild_job.total - len(self._ledger.fenced_partitions())
-            if self._rebuild_job.done >= self._rebuild_job.total:
+            self._rebuild_job.items_done = self._rebuild_job.items_total - len(
+                self._ledger.fenced_partitions()
+            )
+            if self._rebuild_job.items_done >= self._rebuild_job.items_total:
                 self._jobs.end(self._rebuild_job)
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     def _update_change_job(self, job: Job) -> None:
-        own = self._layout_protocol.own_layout
-        job.done = job.total if own.is_stable else job.total - own.moves_left()
-        job.detail = {
+        own = self._layout_protocol.own_region_layout
+        job.items_done = (
+            job.items_total if own.is_stable else job.items_total - own.replica_moves_left()
+        )
+        job.extra_progress_fields = {
             "region": own.region,
             "epoch": own.epoch,
             "phase": own.phase.name.lower(),
             "in_words": PHASE_DESCRIPTIONS[own.phase],
-            "waits_for": self._layout_protocol.blocking_members(),
+            "waits_for": self._layout_protocol.members_blocking_phase(),
         }
         if own.is_stable:
             self._jobs.end(job)

@@ -40,20 +40,20 @@ from typing import Final
 
 import msgspec
 
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import BACKGROUND_TIMEOUT_S, Component, ServiceContext
-from kvnode.services.service import Work
+from kvnode.services.context import BACKGROUND_REQUEST_TIMEOUT_S, ServiceBase, ServiceContext
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Layout, Phase, next_phase_layout
+from kvnode.topology.layout import Layout, RebalancePhase, next_phase_layout
 from kvnode.topology.rings import LayoutVersion
 from kvnode.topology.watching import cluster_closes_idle_links
 
 #: How often the progress of a change is checked and announced.
-INTERVAL_S: Final = 0.25
+PROGRESS_CHECK_INTERVAL_S: Final = 0.25
 #: How often the layout versions are announced while no layout change is running.
-_IDLE_ANNOUNCEMENT_INTERVAL_S: Final = 5.0
+_STABLE_LAYOUT_ANNOUNCE_INTERVAL_S: Final = 5.0
 #: The most peers, chosen in rotation, that receive one periodic announcement (rule 6).
 _ANNOUNCEMENT_FANOUT: Final = 8
 #: The size limit for the layouts in one message. A single layout may exceed it. A frame can hold
@@ -75,16 +75,16 @@ class PhaseProgress(IntEnum):
 class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The fields of a LAYOUT request or response."""
 
-    versions: tuple[LayoutVersion, ...]
+    sender_layout_versions: tuple[LayoutVersion, ...]
     #: The layouts that the receiver seems to lack.
-    layouts: tuple[bytes, ...]
+    encoded_layouts: tuple[bytes, ...]
     #: The region and epoch of the layout that ``member_progress`` refers to.
     region: str
     epoch: int
     member_progress: tuple[tuple[NodeId, PhaseProgress], ...]
 
 
-class LayoutProtocol(Component):
+class LayoutProtocol(ServiceBase):
     """Exchanges layouts and phase progress with peers, and advances a layout change.
 
     Args:
@@ -97,7 +97,7 @@ class LayoutProtocol(Component):
     """
 
     name = "layouts"
-    interval_s = INTERVAL_S
+    interval_s = PROGRESS_CHECK_INTERVAL_S
 
     def __init__(
         self,
@@ -114,10 +114,12 @@ class LayoutProtocol(Component):
         self._is_phase_work_done = is_done
         self._get_neighbours = neighbours
         self._accepts_requests_from = accepts_from
-        longest_s = max(context.settings.http.request_timeout_ms / 1000, BACKGROUND_TIMEOUT_S)
+        longest_s = max(
+            context.settings.http.request_timeout_ms / 1000, BACKGROUND_REQUEST_TIMEOUT_S
+        )
         self._request_duration_max_s = longest_s + _DEADLINE_OVERRUN_MARGIN_S
         #: The layout versions that are durable, and may therefore be announced.
-        self.versions = context.rings.versions
+        self.versions = context.rings.layout_versions
         self._phase_started_s = self._clock.monotonic_s()
         self._last_announced_at_s = -inf
         #: The position in the rotation of peers that receive announcements (rule 6).
@@ -128,47 +130,47 @@ class LayoutProtocol(Component):
         #: For each peer and region, the epoch that the peer had when it connected.
         self._peer_epochs_at_handshake: dict[NodeId, dict[str, int]] = {}
         #: The epoch in which this node became a member, or the epoch at its start if that is later.
-        self._member_since_epoch = self.own_layout.epoch
+        self._member_since_epoch = self.own_region_layout.epoch
         #: For each peer and region, the epoch that the peer last reported.
         self._peer_epochs: dict[NodeId, dict[str, int]] = {}
 
     @property
-    def own_layout(self) -> Layout:
+    def own_region_layout(self) -> Layout:
         """The current layout of this node's region."""
         return self._rings.layouts[self._region]
 
     @property
     def is_member(self) -> bool:
-        return self._node in self.own_layout.ids
+        return self._node in self.own_region_layout.ids
 
     @property
-    def may_coordinate(self) -> bool:
+    def may_coordinate_writes(self) -> bool:
         """Whether this node may coordinate writes, given its role in the current layout.
 
         A joining node must wait until all other regions know that it is a member (rule 5). A
         leaving node stops in the last phase of the change.
         """
-        layout = self.own_layout
+        layout = self.own_region_layout
         if self._node in layout.leaving:
-            return layout.phase is not Phase.RETIRE or not layout.is_last_step
+            return layout.phase is not RebalancePhase.RETIRE or not layout.is_last_rebalance_step
         if self._node in layout.joining:
-            return not self.outdated_nodes(self._member_since_epoch)
+            return not self.remote_nodes_with_outdated_layout(self._member_since_epoch)
         return self.is_member
 
     @property
     def phase_age_s(self) -> float:
         return self._clock.monotonic_s() - self._phase_started_s
 
-    def all_finished_earlier_requests(self) -> bool:
+    def all_finished_prior_phase_requests(self) -> bool:
         """Return whether all nodes have finished the requests from before this layout phase."""
-        return all(node in self._member_progress for node in self.own_layout.ids)
+        return all(node in self._member_progress for node in self.own_region_layout.ids)
 
-    def blocking_members(self) -> dict[NodeId, str]:
+    def members_blocking_phase(self) -> dict[NodeId, str]:
         """Return the nodes that block the current phase of a layout change, with a reason each."""
-        layout = self.own_layout
+        layout = self.own_region_layout
         if layout.is_stable:
             return {}
-        requests_finished = self.all_finished_earlier_requests()
+        requests_finished = self.all_finished_prior_phase_requests()
         return {
             node: "to finish what it is working on" if requests_finished else "to settle"
             for node in layout.ids
@@ -176,13 +178,13 @@ class LayoutProtocol(Component):
             < (PhaseProgress.DONE if requests_finished else PhaseProgress.EARLIER_REQUESTS_FINISHED)
         }
 
-    def outdated_nodes(self, epoch: int | None = None) -> list[NodeId]:
+    def remote_nodes_with_outdated_layout(self, epoch: int | None = None) -> list[NodeId]:
         """Return the nodes in other regions that may have an outdated layout of this region.
 
         A layout is outdated if its version is below ``epoch``, which defaults to the current
         version.
         """
-        epoch = self.own_layout.epoch if epoch is None else epoch
+        epoch = self.own_region_layout.epoch if epoch is None else epoch
         return [
             node
             for region in self._region_states.other_active_regions
@@ -190,15 +192,15 @@ class LayoutProtocol(Component):
             if self._peer_epochs.get(node, {}).get(self._region, 0) < epoch
         ]
 
-    def begin(self, layout: Layout) -> None:
+    def begin_layout_change(self, layout: Layout) -> None:
         """Start a layout change by adopting its first layout.
 
         Raises Refused unless this node is the region's first member, and all members are connected
         and have the current layout (rule 4).
         """
-        own, first = self.own_layout, self.own_layout.ids[0]
+        own, first = self.own_region_layout, self.own_region_layout.ids[0]
         if self._node != first:
-            raise Refused(
+            raise AdminRequestRefused(
                 f"only {first} can start a layout change in region {self._region}; "
                 f"send the request to {first}"
             )
@@ -212,35 +214,37 @@ class LayoutProtocol(Component):
             )
         ]
         if behind:
-            raise Refused(
+            raise AdminRequestRefused(
                 "a layout change needs every member, but these are disconnected or have an "
                 f"outdated layout: {', '.join(behind)}; if a node has lost its disk, run "
                 "`stele replace`"
             )
         if layout.epoch != own.epoch + 1:
-            raise Refused("the layout has changed since the plan was made; plan the change again")
+            raise AdminRequestRefused(
+                "the layout has changed since the plan was made; plan the change again"
+            )
         self._adopt_layout(layout)
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         now_s = self._clock.monotonic_s()
-        layout = self.own_layout
+        layout = self.own_region_layout
         if not layout.is_stable and self._node in layout.ids:
             self._advance_phase(now_s)
-        self._context.set_writes_allowed(self.may_coordinate)
+        self._context.set_writes_allowed(self.may_coordinate_writes)
         if self._peer_with_newer_layout is not None:
             peer, self._peer_with_newer_layout = self._peer_with_newer_layout, None
             self._send_layout_message(peer, [])
         if (
-            not self.own_layout.is_stable
-            or now_s - self._last_announced_at_s >= _IDLE_ANNOUNCEMENT_INTERVAL_S
+            not self.own_region_layout.is_stable
+            or now_s - self._last_announced_at_s >= _STABLE_LAYOUT_ANNOUNCE_INTERVAL_S
         ):
             self._last_announced_at_s = now_s
             self._announce_to_next_peers()
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     def _announce_to_next_peers(self) -> None:
         """Send a few peers this node's layout versions and layout change progress (rule 6)."""
-        transport, own = self._transport, self.own_layout
+        transport, own = self._transport, self.own_region_layout
         peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
         # There can be hundreds of peers, and this loop is much of an idle node's work, so it avoids
         # a method call per peer.
@@ -272,24 +276,29 @@ class LayoutProtocol(Component):
             self._member_progress[self._node] = PhaseProgress.EARLIER_REQUESTS_FINISHED
         elif (
             before is PhaseProgress.EARLIER_REQUESTS_FINISHED
-            and self.all_finished_earlier_requests()
+            and self.all_finished_prior_phase_requests()
             and self._is_phase_work_done()
-            and (self.own_layout.phase is not Phase.RETIRE or not self.outdated_nodes())
+            and (
+                self.own_region_layout.phase is not RebalancePhase.RETIRE
+                or not self.remote_nodes_with_outdated_layout()
+            )
         ):
             self._member_progress[self._node] = PhaseProgress.DONE
         done = [
             node for node, stage in self._member_progress.items() if stage is PhaseProgress.DONE
         ]
-        layout = next_phase_layout(self.own_layout, done)
+        layout = next_phase_layout(self.own_region_layout, done)
         if layout is not None:
             self._adopt_layout(layout)
 
-    def peer_linked(self, peer: NodeId, versions: Sequence[LayoutVersion]) -> None:
+    def record_handshake_layout_versions(
+        self, peer: NodeId, versions: Sequence[LayoutVersion]
+    ) -> None:
         """Record a peer's layout versions from its handshake, and schedule a fetch if newer."""
         self._peer_epochs_at_handshake[peer] = {region: epoch for region, epoch, _ in versions}
         self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs_at_handshake[peer])
 
-    def may_communicate(self, peer: NodeId) -> bool:
+    def is_layout_recent_enough_for(self, peer: NodeId) -> bool:
         """Return whether this node's layout is recent enough to send requests to a peer.
 
         A peer reports its layout version when it connects. If the peer is in this region and its
@@ -300,7 +309,7 @@ class LayoutProtocol(Component):
             return True
         return (
             self._peer_epochs_at_handshake.get(peer, {}).get(self._region, 0)
-            <= self.own_layout.epoch
+            <= self.own_region_layout.epoch
         )
 
     def peer_connected(self, peer: NodeId) -> None:
@@ -315,7 +324,7 @@ class LayoutProtocol(Component):
         """
         is_neighbour = peer in self._get_neighbours()
         self._send_layout_message(
-            peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_neighbour else []
+            peer, self._layouts_peer_lacks(self._peer_epochs.get(peer, {})) if is_neighbour else []
         )
 
     def _schedule_fetch_if_peer_layout_is_newer(
@@ -333,15 +342,15 @@ class LayoutProtocol(Component):
     ) -> None:
         peer, *message = fields
         if not self._accepts_requests_from(peer):
-            connection.fail(
+            connection.reply_with_error(
                 request_id,
                 "parted",
                 "a region is declared gone, or the two nodes disagree on its state",
             )
             return
-        versions = self._merge_peer_message(NodeId(peer), message).versions
+        versions = self._merge_peer_message(NodeId(peer), message).sender_layout_versions
         now, _later = _split_by_message_size(
-            self._newer_layouts({region: epoch for region, epoch, _ in versions})
+            self._layouts_peer_lacks({region: epoch for region, epoch, _ in versions})
         )
         # The response announces this node's versions, so they must be durable first.
         reply = partial(connection.reply, request_id, *self._encode_message(now))
@@ -374,21 +383,23 @@ class LayoutProtocol(Component):
         Returns the decoded message.
         """
         message = msgspec.convert(fields, _LayoutMessage)
-        for encoded in message.layouts:
+        for encoded in message.encoded_layouts:
             if layout := self._rings.decode_if_newer(encoded):
                 self._adopt_layout(layout)
         # A sender that is in no region is a client.
         if peer in self._rings.region_of:
-            self._peer_epochs[peer] = {region: epoch for region, epoch, _ in message.versions}
+            self._peer_epochs[peer] = {
+                region: epoch for region, epoch, _ in message.sender_layout_versions
+            }
             self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs[peer])
-        own = self.own_layout
+        own = self.own_region_layout
         if (message.region, message.epoch) == (self._region, own.epoch):
             for node, stage in message.member_progress:
                 if node in own.ids:
                     self._member_progress[node] = max(stage, self._member_progress.get(node, stage))
         return message
 
-    def _newer_layouts(self, epochs: dict[str, int]) -> list[Layout]:
+    def _layouts_peer_lacks(self, epochs: dict[str, int]) -> list[Layout]:
         """Return the layouts that a peer lacks. ``epochs`` has its layout version per region."""
         return [
             layout
@@ -407,11 +418,17 @@ class LayoutProtocol(Component):
             + _MEMBER_PROGRESS_SIZE_BYTES * len(member_progress)
             + sum(map(len, encoded))
         )
-        return [versions, encoded, self._region, self.own_layout.epoch, member_progress], size_bytes
+        return [
+            versions,
+            encoded,
+            self._region,
+            self.own_region_layout.epoch,
+            member_progress,
+        ], size_bytes
 
     def _adopt_layout(self, layout: Layout) -> None:
         before = self._rings.layouts[layout.region]
-        self._rings.adopt(layout)
+        self._rings.install_layout(layout)
         self._replica.put_layout(layout)
         if layout.region == self._region:
             self._member_progress.clear()
@@ -423,15 +440,15 @@ class LayoutProtocol(Component):
             region=layout.region,
             epoch=layout.epoch,
             phase=layout.phase.name.lower(),
-            moves_left=layout.moves_left(),
+            moves_left=layout.replica_moves_left(),
         )
         self._on_layout_adopted(before, layout)
-        self._context.set_writes_allowed(self.may_coordinate)
-        self._transport.apply_communication_policy()
+        self._context.set_writes_allowed(self.may_coordinate_writes)
+        self._transport.apply_peer_bans()
         self._replica.when_durable(self._on_layout_durable, deferrable=False)
 
     def _on_layout_durable(self) -> None:
-        self.versions = self._rings.versions
+        self.versions = self._rings.layout_versions
         # Peers without an open connection learn of the layout from other nodes.
         for peer in self._transport.peers_with_usable_link():
             self._announce_layout_state(peer)

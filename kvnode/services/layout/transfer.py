@@ -1,4 +1,4 @@
-"""``Transfer`` copies the partitions that a node gains, and hands over those that it loses.
+"""``PartitionTransfer`` copies the partitions that a node gains, and hands over those it loses.
 
 A layout change moves partitions from their old replicas to new ones. This service works in three of
 its phases: FILL, LEVEL and RETIRE (``kvnode.topology.layout``). In LEVEL and RETIRE, the work
@@ -36,20 +36,20 @@ Rules for restarts and upgrades
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.ports import PAGE_BYTES
+from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.integrity import is_from_newer_release
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
-from kvnode.topology.layout import Layout, Phase
+from kvnode.topology.layout import Layout, RebalancePhase
 
 #: Records or stale copies handed over per call of ``run_once``.
 _HANDOVER_RECORDS_PER_RUN: Final = 500
 
 
-class Transfer(Component):
+class PartitionTransfer(ServiceBase):
     """Moves partitions to and from this node during a layout change.
 
     Args:
@@ -93,7 +93,7 @@ class Transfer(Component):
         return self._rings.layouts[self._region]
 
     @property
-    def repair_peers(self) -> list[NodeId]:
+    def peers_to_repair_with(self) -> list[NodeId]:
         """The peers to run repairs with in the current phase of a layout change."""
         return list(
             dict.fromkeys(
@@ -109,12 +109,12 @@ class Transfer(Component):
             self._handed_over_partitions,
             self._ignore_repairs_up_to_sequence,
         ) = {}, {}, None
-        if layout.phase is Phase.LEVEL:
+        if layout.phase is RebalancePhase.LEVEL:
             self._repair_peers_by_partition = {
                 partition: layout.old[partition]
                 for partition in layout.partitions_gained_by(self._node)
             }
-        elif layout.phase is Phase.RETIRE:
+        elif layout.phase is RebalancePhase.RETIRE:
             self._repair_peers_by_partition = {
                 partition: layout.new[partition]
                 for partition in layout.partitions_lost_by(self._node)
@@ -129,13 +129,13 @@ class Transfer(Component):
             {},
         )
 
-    def progress(self) -> tuple[int, int]:
+    def moved_and_total_partition_counts(self) -> tuple[int, int]:
         """Return how many partitions this node has moved in this layout phase, and the total."""
         layout, fenced = self._layout, self._replica.fenced
         gained = layout.partitions_gained_by(self._node)
-        if layout.phase is Phase.FILL:
+        if layout.phase is RebalancePhase.FILL:
             return sum(not fenced[partition] for partition in gained), len(gained)
-        if layout.phase is Phase.LEVEL:
+        if layout.phase is RebalancePhase.LEVEL:
             repaired = [
                 partition
                 for partition in gained
@@ -146,11 +146,11 @@ class Transfer(Component):
 
     def is_done(self) -> bool:
         """Return whether this node has moved all its data for the current layout phase."""
-        done, total = self.progress()
-        is_last = self._layout.phase is Phase.RETIRE
-        return done == total and not (is_last and self.pending_handover())
+        done, total = self.moved_and_total_partition_counts()
+        is_last = self._layout.phase is RebalancePhase.RETIRE
+        return done == total and not (is_last and self.describe_pending_handover())
 
-    def pending_handover(self) -> list[str]:
+    def describe_pending_handover(self) -> list[str]:
         """List the hints, queued writes and quarantined copies that this node must hand over.
 
         Each item is a phrase for operators, such as "3 hints". The layout change waits until the
@@ -179,7 +179,7 @@ class Transfer(Component):
         while (
             quarantine.counts[QuarantineState.AWAITING_CHECK]
             and len(found) < _HANDOVER_RECORDS_PER_RUN
-            and size_bytes < PAGE_BYTES
+            and size_bytes < SCAN_PAGE_BYTES
         ):
             copies = quarantine.copies(after, _HANDOVER_RECORDS_PER_RUN)
             if not copies:
@@ -191,7 +191,7 @@ class Transfer(Component):
                 if copy.state is QuarantineState.AWAITING_CHECK
                 and not self._replica.owns(partition_of(copy.document_id, partitions))
             ]
-            size_bytes = sum(len(copy.encoded) for copy in found)
+            size_bytes = sum(len(copy.encoded_record) for copy in found)
         return found
 
     def _peers_left_to_repair_with(self, partition: PartitionId) -> list[NodeId]:
@@ -213,26 +213,29 @@ class Transfer(Component):
                 for peer in self._peers_left_to_repair_with(partition):
                     self._ledger.request_repair(partition, peer)
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         self._request_repairs()
         if self._unowned_partitions_with_records is None:
             self._unowned_partitions_with_records = self._find_unowned_partitions_with_records()
         if self._unowned_partitions_with_records:
             if (
                 await self._hand_over_batch(self._unowned_partitions_with_records[-1])
-                is Work.FINISHED
+                is RunOutcome.FINISHED
             ):
                 self._unowned_partitions_with_records.pop()
-            return Work.BUSY
+            return RunOutcome.BUSY
         if self._may_have_stale_copies:
             copies = self._stale_copies_of_unowned_partitions()
             self._may_have_stale_copies = bool(copies)
             for copy in copies:
-                if self._store_as_hint(copy.document_id, copy.encoded):
+                if self._store_as_hint(copy.document_id, copy.encoded_record):
                     self._replica.quarantine.remove(copy)
-            await self._replica.durable()
-        if self._layout.phase is not Phase.RETIRE or self._ignore_repairs_up_to_sequence is None:
-            return Work.IDLE
+            await self._replica.wait_until_durable()
+        if (
+            self._layout.phase is not RebalancePhase.RETIRE
+            or self._ignore_repairs_up_to_sequence is None
+        ):
+            return RunOutcome.IDLE
         for partition in self._repair_peers_by_partition:
             fenced = self._replica.fenced[partition]
             if partition not in self._handed_over_partitions and (
@@ -240,11 +243,11 @@ class Transfer(Component):
             ):
                 epoch = self._layout.epoch
                 work = await self._hand_over_batch(partition, as_hints=fenced)
-                if work is Work.FINISHED and epoch == self._layout.epoch:
+                if work is RunOutcome.FINISHED and epoch == self._layout.epoch:
                     self._handed_over_partitions[partition] = None
                     self._log.info("partition.handed_over", partition=partition)
-                return Work.BUSY
-        return Work.IDLE
+                return RunOutcome.BUSY
+        return RunOutcome.IDLE
 
     def _find_unowned_partitions_with_records(self) -> list[PartitionId]:
         replica = self._replica
@@ -257,7 +260,9 @@ class Transfer(Component):
             and replica.records.first_page_of_partition(partition, 1)
         ]
 
-    async def _hand_over_batch(self, partition: PartitionId, *, as_hints: bool = True) -> Work:
+    async def _hand_over_batch(
+        self, partition: PartitionId, *, as_hints: bool = True
+    ) -> RunOutcome:
         """Remove a batch of records from a partition that this node no longer owns.
 
         With ``as_hints``, each record is first stored as a hint for a current replica. A record
@@ -268,8 +273,8 @@ class Transfer(Component):
             self._replica.records,
             self._last_skipped_id_by_partition.get(partition, b""),
         )
-        found = records.records_in_span(
-            records.forest.span_of(partition), after, _HANDOVER_RECORDS_PER_RUN
+        found = records.records_in_leaf_range(
+            records.forest.leaf_range_of_partition(partition), after, _HANDOVER_RECORDS_PER_RUN
         )
         unsupported = [
             document_id
@@ -287,8 +292,8 @@ class Transfer(Component):
             self._log.warning("record.unsupported", partition=partition, records=len(unsupported))
         records.remove_transferred_records(removable)
         self._on_records_removed(partition, len(removable))
-        await self._replica.durable()
+        await self._replica.wait_until_durable()
         if found:
-            return Work.BUSY
+            return RunOutcome.BUSY
         self._last_skipped_id_by_partition.pop(partition, None)
-        return Work.FINISHED
+        return RunOutcome.FINISHED

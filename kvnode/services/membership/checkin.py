@@ -1,7 +1,7 @@
-"""``CheckIn`` keeps a node from serving reads from an outdated disk, such as a restored snapshot.
+"""``DiskFreshnessCheckIn`` keeps a node from serving reads from an outdated disk.
 
-An outdated disk may hold documents that have since been deleted. So a node serves a partition only
-after the other replicas have confirmed that its disk is current.
+An outdated disk, such as a restored snapshot, may hold documents that have since been deleted. So a
+node serves a partition only after the other replicas have confirmed that its disk is current.
 
 Terms
 -----
@@ -54,7 +54,7 @@ Rules for leases
    confirmed are too few to form a majority.
 8. A lease starts when the check-in was sent. It is shorter than the tombstone retention, because no
    two clocks run at the same rate. The lease's timer keeps running while this machine is suspended
-   (``Clock.elapsed_s``), because the other nodes keep running too.
+   (``Clock.monotonic_with_suspend_s``), because the other nodes keep running too.
 9. If a partition has other replicas, the first lease after a start needs at least one confirmation.
    Otherwise no other node would have verified this disk. A sole replica needs no confirmation.
 
@@ -76,22 +76,22 @@ from typing import Final
 from kvnode.replica.cluster_state import Incarnation, incarnation_from_wire
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.service import Work
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.watching import cluster_closes_idle_links
 
 #: The length of a lease, as a fraction of the tombstone retention. The remaining margin is far
 #: larger than any difference in clock rates.
-LEASE_FRACTION_OF_RETENTION: Final = 0.99
+LEASE_TO_TOMBSTONE_RETENTION_RATIO: Final = 0.99
 REQUEST_TIMEOUT_S: Final = 2.0
 #: Leases are renewed after this fraction of their length, and at least every
 #: ``LEASE_RENEWAL_INTERVAL_MAX_S``.
-LEASE_RENEWAL_FRACTION: Final = 0.1
+RENEW_AFTER_LEASE_FRACTION: Final = 0.1
 LEASE_RENEWAL_INTERVAL_MAX_S: Final = 60.0
 
 
-class CheckIn(Component):
+class DiskFreshnessCheckIn(ServiceBase):
     """Asks other replicas to confirm that this node's disk is not an old copy.
 
     Such a request is a *check-in*. This class also responds to the check-ins of peers.
@@ -119,10 +119,10 @@ class CheckIn(Component):
         self._store_incarnation_number = increase_incarnation
         self._lease_duration_s = lease_s
         self._renewal_interval_s = min(
-            LEASE_RENEWAL_FRACTION * lease_s, LEASE_RENEWAL_INTERVAL_MAX_S
+            RENEW_AFTER_LEASE_FRACTION * lease_s, LEASE_RENEWAL_INTERVAL_MAX_S
         )
         #: Until this time, the node waits for replicas that have not connected since its start.
-        self._startup_grace_until_s = self._clock.elapsed_s() + grace_s
+        self._startup_grace_until_s = self._clock.monotonic_with_suspend_s() + grace_s
         #: The peers that have not confirmed a check-in on their current connection.
         self._peers_awaiting_checkin: dict[NodeId, None] = {}
         #: For each peer, the time at which its latest confirmed check-in was sent.
@@ -161,14 +161,14 @@ class CheckIn(Component):
                     self._renew_lease(partition)
 
     @property
-    def peers_awaiting_checkin(self) -> list[NodeId]:
+    def peers_yet_to_confirm_our_disk(self) -> list[NodeId]:
         """The connected peers that have not yet confirmed that this node's disk is current."""
         return [peer for peer in self._peers_awaiting_checkin if self._transport.connected(peer)]
 
     @property
-    def joining_partitions(self) -> list[PartitionId]:
+    def partitions_without_lease(self) -> list[PartitionId]:
         """The partitions that this node may not serve, because it has no valid lease for them."""
-        now_s, leased_until_s = self._clock.elapsed_s(), self._replica.leased_until_s
+        now_s, leased_until_s = self._clock.monotonic_with_suspend_s(), self._replica.leased_until_s
         return [
             partition
             for partition in self._same_region_replicas
@@ -186,7 +186,7 @@ class CheckIn(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, incarnation, known = fields
-        peer_incarnations = self._replica.incarnations.check_in(
+        peer_incarnations = self._replica.incarnations.record_peer_start_unless_stale(
             NodeId(peer),
             incarnation_from_wire(incarnation),
             list(map(incarnation_from_wire, known)),
@@ -217,29 +217,33 @@ class CheckIn(Component):
         owners = (owner for partition in shared for owner in rings.owners(partition))
         return incarnations.newest_peer_incarnations(peer, {peer, *owners})
 
-    def checked_in_peers(self, peers: Sequence[NodeId]) -> list[NodeId]:
+    def peers_that_confirmed_our_disk(self, peers: Sequence[NodeId]) -> list[NodeId]:
         """Return those of ``peers`` that have confirmed that this node's disk is current.
 
         The result is empty while any partition of this node lacks a lease.
         """
-        return [] if self.joining_partitions else list(filter(self.is_checked_in_with_peer, peers))
+        return (
+            []
+            if self.partitions_without_lease
+            else list(filter(self.has_peer_confirmed_our_disk, peers))
+        )
 
-    def is_checked_in_with_peer(self, peer: NodeId) -> bool:
+    def has_peer_confirmed_our_disk(self, peer: NodeId) -> bool:
         """Return whether a peer has confirmed that this node's disk is not an old copy.
 
         The result is always False for a peer whose connection may be closed when idle.
         """
-        return self._transport.is_persistent(peer) and self._has_confirmed_checkin(peer)
+        return self._transport.keeps_connection_open_to(peer) and self._has_confirmed_checkin(peer)
 
     def _has_confirmed_checkin(self, peer: NodeId) -> bool:
         return (
             peer in self._confirmed_checkin_sent_at_s and peer not in self._peers_awaiting_checkin
         )
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         """Request the peer confirmations that are needed to obtain or renew partition leases."""
-        due_s = self._clock.elapsed_s() - self._renewal_interval_s
-        joining = self.joining_partitions
+        due_s = self._clock.monotonic_with_suspend_s() - self._renewal_interval_s
+        joining = self.partitions_without_lease
         # A peer can be up without an open connection, in which case no check-in has been sent to
         # it.
         not_contacted = [
@@ -253,16 +257,18 @@ class CheckIn(Component):
             for peer in self._lease_granting_peers
             if self._confirmed_checkin_sent_at_s.get(peer, inf) <= due_s
         ]
-        for peer in dict.fromkeys([*self.peers_awaiting_checkin, *not_contacted, *renewals]):
+        for peer in dict.fromkeys([*self.peers_yet_to_confirm_our_disk, *not_contacted, *renewals]):
             if self._transport.connected(peer):
                 self._send_checkin(peer)
         for partition in joining:
             self._renew_lease(partition)
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     def _send_checkin(self, peer: NodeId, known: Sequence[Incarnation] = ()) -> None:
         fields = [self._incarnation, known]
-        on_response = partial(self._on_checkin_response, peer, self._clock.elapsed_s())
+        on_response = partial(
+            self._on_checkin_response, peer, self._clock.monotonic_with_suspend_s()
+        )
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
         self._transport.request(peer, Op.CHECKIN, deadline_s, fields, 64, on_response)
 
@@ -283,7 +289,7 @@ class CheckIn(Component):
             return
         if peer_incarnations:
             if any(node == self._node for node, _ in other_incarnations):
-                self._replica.incarnations.verify_disk_from_peer(peer_incarnations)
+                self._replica.incarnations.verify_own_disk_from_peer_report(peer_incarnations)
             unknown = [
                 incarnation
                 for incarnation in peer_incarnations
@@ -305,10 +311,13 @@ class CheckIn(Component):
         A partition that has no lease gets one only after all its reachable replicas have responded
         (rule 4).
         """
-        now_s, others = self._clock.elapsed_s(), self._same_region_replicas[partition]
+        now_s, others = (
+            self._clock.monotonic_with_suspend_s(),
+            self._same_region_replicas[partition],
+        )
         joining = self._replica.leased_until_s[partition] <= now_s
         if joining and any(
-            self._may_still_confirm_checkin(peer, now_s)
+            self._must_wait_for_peer_confirmation(peer, now_s)
             for peer in self._replicas_in_all_regions[partition]
         ):
             return
@@ -316,7 +325,7 @@ class CheckIn(Component):
             map(self._confirmed_checkin_sent_at_s.get, others), self._lease_duration_s
         )
 
-    def _may_still_confirm_checkin(self, peer: NodeId, now_s: float) -> bool:
+    def _must_wait_for_peer_confirmation(self, peer: NodeId, now_s: float) -> bool:
         """Return whether a partition without a lease must keep waiting for this peer (rule 4)."""
         if self._transport.connected(peer):
             return not self._has_confirmed_checkin(peer)
@@ -330,7 +339,7 @@ class CheckIn(Component):
         fenced_before = sum(self._replica.fenced)
         for partition, bucket, newest_deleted_ms in purges:
             if self._replica.owns(partition):
-                self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
+                self._replica.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
         if fenced := sum(self._replica.fenced) - fenced_before:
             self._log.warning(
                 "node.fenced",

@@ -29,22 +29,22 @@ from typing import Final
 import msgspec
 
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ProbeReply
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.service import Work
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import ClockView
 
 #: The most peers that are probed in one interval, except when the clock has just become wrong.
 _PROBES_PER_RUN_MAX: Final = 16
-_CHECKPOINT_INTERVAL_MIN_S: Final = 5.0
-_CHECKPOINT_INTERVAL_MAX_S: Final = 60.0
+_TIME_SAVE_INTERVAL_MIN_S: Final = 5.0
+_TIME_SAVE_INTERVAL_MAX_S: Final = 60.0
 
 
-class ClockWatch(Component):
+class ClockWatch(ServiceBase):
     """Compares this node's clock with its peers' clocks, and logs skew and sudden jumps.
 
     It also lets an operator confirm that the time is correct after a jump.
@@ -60,7 +60,7 @@ class ClockWatch(Component):
         self._watermarks = watermarks
         sweep_s = self._settings.lifecycle.sweep_interval_s
         self._checkpoint_interval_s = min(
-            max(sweep_s, _CHECKPOINT_INTERVAL_MIN_S), _CHECKPOINT_INTERVAL_MAX_S
+            max(sweep_s, _TIME_SAVE_INTERVAL_MIN_S), _TIME_SAVE_INTERVAL_MAX_S
         )
         self._checkpoint_stored_at_s = -inf
         #: The peers whose clock skew has been logged, so that the warning is not repeated.
@@ -68,11 +68,11 @@ class ClockWatch(Component):
         #: Whether the current jump of this node's clock has been logged.
         self._has_logged_jump = False
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         guard = self._clock_guard
         if len(self._rings.region_of) == 1:
-            guard.record_no_peers()
-        guard.check()
+            guard.trust_clock_without_peers()
+        guard.check_for_jump()
         if guard.is_wrong:
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.disagreeing_peers), _PROBES_PER_RUN_MAX)
@@ -83,38 +83,38 @@ class ClockWatch(Component):
             )
         self._log_jump()
         if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:
-            self._store_clock_checkpoint()
+            self._store_last_accepted_time()
         if guard.is_reliable:
             self._rewind_future_timestamps()
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     def peer_connected(self, peer: NodeId) -> None:
         self._probe_peer_clocks([peer])
 
-    def observe(self, peer: NodeId, sent_ms: int, peer_time_ms: int) -> None:
+    def record_peer_clock_reading(self, peer: NodeId, sent_ms: int, peer_time_ms: int) -> None:
         """Record the wall time that a peer returned for a request sent at ``sent_ms``."""
-        self._clock_guard.observe(peer, sent_ms, peer_time_ms)
+        self._clock_guard.record_peer_time(peer, sent_ms, peer_time_ms)
         self._log_skew(peer)
 
-    def view(self) -> ClockView:
+    def clock_status(self) -> ClockView:
         guard = self._clock_guard
-        guard.check()
-        wait_s = guard.seconds_until_confirmed if guard.jump_ms else 0.0
+        guard.check_for_jump()
+        wait_s = guard.seconds_until_jump_accepted if guard.jump_ms else 0.0
         return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.wrong_clock_message)
 
-    async def confirm(self) -> ClockView:
+    async def accept_current_time(self) -> ClockView:
         """Accept the current wall time as correct, and return the clock's previous status.
 
         Raises Refused if the clock is known to be wrong.
         """
-        before = self.view()
+        before = self.clock_status()
         if before.problem:
-            raise Refused(
+            raise AdminRequestRefused(
                 f"can't confirm the time on {self._node}: {before.problem}; correct the clock first"
             )
-        self._clock_guard.confirm()
+        self._clock_guard.accept_current_time()
         if self._replica.store_clock_checkpoint():
-            await self._replica.durable()
+            await self._replica.wait_until_durable()
         if before.jump_s:
             self._log.warning("clock.confirmed", jump_s=before.jump_s)
         return before
@@ -137,7 +137,7 @@ class ClockWatch(Component):
         except msgspec.ValidationError as error:
             self._log.warning("gossip.refused", peer=peer, reason=str(error))
             return
-        self._clock_guard.observe_probe(peer, sent_ms, reply)
+        self._clock_guard.record_clock_probe_reply(peer, sent_ms, reply)
         self._log_skew(peer)
 
     def _on_clock_trust_change(self) -> None:
@@ -154,7 +154,7 @@ class ClockWatch(Component):
             del self._peers_with_clock_skew[peer]
             self._log.info("clock.converged", peer=peer)
         elif skew is not None and peer not in self._peers_with_clock_skew:
-            ahead_s, error_s = round(skew.ahead_s, 3), round(skew.error_s, 3)
+            ahead_s, error_s = round(skew.peer_ahead_s, 3), round(skew.uncertainty_s, 3)
             self._log.warning("clock.diverged", peer=peer, ahead_s=ahead_s, error_s=error_s)
             if not self._peers_with_clock_skew:
                 # Probe more peers now: gossip would take many rounds to show which clock is wrong.
@@ -174,7 +174,7 @@ class ClockWatch(Component):
             self._log.info("clock.settled")
         self._has_logged_jump = guard.has_jumped_while_running
 
-    def _store_clock_checkpoint(self) -> None:
+    def _store_last_accepted_time(self) -> None:
         if self._replica.store_clock_checkpoint():
             self._checkpoint_stored_at_s = self._clock.monotonic_s()
 
@@ -183,7 +183,7 @@ class ClockWatch(Component):
 
         These timestamps record the progress of tombstone purges and cross-region replication.
         """
-        if partitions := self._replica.reset_future_purge_marks():
+        if partitions := self._replica.reset_future_purge_progress():
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.
         limit_ms = self._clock_guard.wall_ms() + 2 * self._clock_guard.tolerance_ms

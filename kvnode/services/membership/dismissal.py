@@ -1,4 +1,4 @@
-"""``Dismissal`` stops a node whose id now belongs to another host, or is no longer in use.
+"""``ReplacedNodeShutdown`` stops a node whose id has moved to another host or is no longer in use.
 
 Rules
 -----
@@ -11,9 +11,9 @@ Rules
    that the old host is running. A peer may also have a newer entry that moves the node back to this
    host.
 3. A node also exits if its peers reject its id and it has had no connection for
-   ISOLATION_TIMEOUT_S. This happens if a second process is running with the same node file, or if
-   the node was removed from its region. Either cause can go away, so the node does not record the
-   rejection on disk.
+   EXIT_DELAY_WITHOUT_PEERS_S. This happens if a second process is running with the same node file,
+   or if the node was removed from its region. Either cause can go away, so the node does not record
+   the rejection on disk.
 4. Whether it was replaced or rejected, the node may hold hints for acknowledged writes that other
    nodes lack. It delivers them before it exits (``kvnode.node``).
 
@@ -29,15 +29,15 @@ from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.certificates import Certificates
 from kvnode.security.identity import HostIdentity
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 
 #: How long a replaced node keeps running if it has reached a peer.
-EXIT_DELAY_S: Final = 1.0
+REPLACED_NODE_EXIT_DELAY_S: Final = 1.0
 #: How long a replaced or rejected node keeps running without a connection to any peer.
-ISOLATION_TIMEOUT_S: Final = 10.0
+EXIT_DELAY_WITHOUT_PEERS_S: Final = 10.0
 
 
-class Dismissal(Component):
+class ReplacedNodeShutdown(ServiceBase):
     """Stops this node if it was replaced by another host, or if its peers reject its id.
 
     A replacement is detected only with TLS, because the check compares the time of the replacement
@@ -59,10 +59,10 @@ class Dismissal(Component):
         #: The reason for the dismissal and its remedy, or empty if this node may serve.
         self.reason = ""
         self._dismissed_at_s = inf
-        registry.change_callbacks.append(self.check_replaced)
+        registry.change_callbacks.append(self.check_if_node_was_replaced)
         self._id_rejected_since_s = inf
 
-    def check_replaced(self) -> None:
+    def check_if_node_was_replaced(self) -> None:
         """Check whether an operator has moved this node's id to another host.
 
         This runs at start-up, and whenever the access registry changes.
@@ -70,10 +70,10 @@ class Dismissal(Component):
         own = self._context.node_settings
         if self._certificates is None:
             return
-        successor = self._access_registry.address_if_moved(
+        successor = self._access_registry.node_address_if_moved(
             own.id, HostIdentity((own.host,), self._certificates.issued_at_s)
         )
-        self._set_dismissal_reason(
+        self._set_exit_reason_and_stop_serving(
             f"{own.id} was replaced and now runs on {successor.host}; disable it on this host "
             f"(`systemctl disable --now stele`), or move it back here with "
             f"`stele replace {own.id}={own.host}`"
@@ -81,7 +81,7 @@ class Dismissal(Component):
             else ""
         )
 
-    def exit_if_dismissed(self) -> None:
+    def exit_if_replaced_or_rejected(self) -> None:
         """Raise CannotStart if this node was replaced or its peers keep rejecting its id.
 
         The node calls this periodically. The error is raised only after a short delay (rules 2 and
@@ -90,14 +90,16 @@ class Dismissal(Component):
         now_s = self._clock.monotonic_s()
         if self.reason:
             reached = self._transport.peers_with_usable_link() or self._transport.handshake_failures
-            if now_s - self._dismissed_at_s >= (EXIT_DELAY_S if reached else ISOLATION_TIMEOUT_S):
+            if now_s - self._dismissed_at_s >= (
+                REPLACED_NODE_EXIT_DELAY_S if reached else EXIT_DELAY_WITHOUT_PEERS_S
+            ):
                 raise CannotStart(self.reason)
         elif not (rejection := self._node_id_rejection_reason()):
             self._id_rejected_since_s = inf
         else:
             self._id_rejected_since_s = min(self._id_rejected_since_s, now_s)
-            if now_s - self._id_rejected_since_s >= ISOLATION_TIMEOUT_S:
-                self._set_dismissal_reason(
+            if now_s - self._id_rejected_since_s >= EXIT_DELAY_WITHOUT_PEERS_S:
+                self._set_exit_reason_and_stop_serving(
                     f"its peers reject this node: {rejection}; disable it on this host, unless "
                     f"`stele status` shows {self._node} as down"
                 )
@@ -115,7 +117,7 @@ class Dismissal(Component):
         refusals = self._transport.handshake_failures.values()
         return next((refusal.reason for refusal in refusals if refusal.is_node_name_rejection), "")
 
-    def _set_dismissal_reason(self, reason: str) -> None:
+    def _set_exit_reason_and_stop_serving(self, reason: str) -> None:
         before, self.reason = self.reason, reason
         if reason and not before:
             self._dismissed_at_s = self._clock.monotonic_s()

@@ -24,12 +24,12 @@ import msgspec
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ObserveClock, ServiceContext
+from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
 from kvnode.services.membership.neighbours import Neighbours, ignore_response
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
-    Digest,
+    GossipDigest,
     LivenessQueries,
     LivenessQuery,
     Member,
@@ -48,7 +48,7 @@ _LOG_EVENT_BY_STATUS = {
 }
 
 
-class Gossip(Component):
+class Gossip(ServiceBase):
     """Runs the gossip rounds of this node's region, and serves peers' gossip requests.
 
     Args:
@@ -59,7 +59,10 @@ class Gossip(Component):
     name = "gossip"
 
     def __init__(
-        self, context: ServiceContext, on_change: Callable[[], None], observe_clock: ObserveClock
+        self,
+        context: ServiceContext,
+        on_change: Callable[[], None],
+        observe_clock: PeerClockReadingCallback,
     ) -> None:
         super().__init__(context)
         self.interval_s = context.settings.gossip.interval_s
@@ -74,9 +77,9 @@ class Gossip(Component):
         self._on_member_status_change = on_change
         self._observe_clock = observe_clock
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         membership, now_s = self.membership, self._clock.monotonic_s()
-        self.neighbours.refresh()
+        self.neighbours.reselect_if_needed()
         epoch = self._rings.by_region[self._region].epoch
         if membership.own_state().ring_epoch != epoch:
             membership.increment_heartbeat(epoch)
@@ -88,7 +91,7 @@ class Gossip(Component):
                 node, Op.SUMMARY, [membership.state_hash()], 16, self._on_membership_hash_response
             )
         self._spread_urgent_updates()
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     def layout_changed(self) -> None:
         members = self._rings.nodes_of(self._region)
@@ -98,20 +101,20 @@ class Gossip(Component):
     def peer_connected(self, peer: NodeId) -> None:
         """Exchange membership state with a newly connected peer, to clear any earlier suspicion."""
         self.membership.on_connected(peer)
-        self.neighbours.peer_changed(peer)
+        self.neighbours.peer_connection_changed(peer)
         if self._rings.region_of[peer] == self._region:
             self._send_updates(peer, self.membership.updates_for_new_peer(peer))
 
     def peer_disconnected(self, peer: NodeId) -> None:
         self.membership.on_disconnected(peer, self._clock.monotonic_s())
-        self.neighbours.peer_changed(peer)
+        self.neighbours.peer_connection_changed(peer)
 
     def peer_unresponsive(self, peer: NodeId) -> None:
         """Report to other nodes that a monitored peer has stopped responding (rules 3 and 4)."""
         region = self._rings.region_of[peer]
         if region == self._region:
             self._spread_suspicions(self.membership.liveness_queries_for([peer]))
-        self.neighbours.suspect_region(region)
+        self.neighbours.probe_all_nodes_in_region(region)
 
     def _spread_suspicions(self, suspicions: Iterable[LivenessQuery]) -> None:
         now_s = self._clock.monotonic_s()
@@ -142,11 +145,11 @@ class Gossip(Component):
         ]
         for suspicion in suspicions:
             if suspicion.node == membership.node:
-                membership.refute(suspicion.incarnation, suspicion.heartbeat)
+                membership.refute_suspicion_of_self(suspicion.incarnation, suspicion.heartbeat)
         updates = membership.answer_liveness_queries(suspicions)
         refuted = {row.node for row in updates}
         unrefuted = [suspicion for suspicion in suspicions if suspicion.node not in refuted]
-        self._transport.suspect([suspicion.node for suspicion in unrefuted])
+        self._transport.probe_suspect_peers([suspicion.node for suspicion in unrefuted])
         self._spread_suspicions(unrefuted)
         self._spread_urgent_updates()
         connection.reply(request_id, [encode_gossip_rows(updates)], 64 * len(updates))
@@ -164,7 +167,7 @@ class Gossip(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (digest,) = fields
-        updates = self.membership.updates_for_digest(msgspec.convert(digest, Digest))
+        updates = self.membership.updates_for_digest(msgspec.convert(digest, GossipDigest))
         own = self.membership.digest()
         response = [encode_gossip_rows(updates), encode_gossip_rows(own), self._clock.wall_ms()]
         connection.reply(request_id, response, 64 * (len(updates) + len(own)))
@@ -179,7 +182,7 @@ class Gossip(Component):
     def receive_updates(self, updates: object) -> None:
         """Merge membership updates from a peer, and forward the urgent ones."""
         self._log_changes(
-            self.membership.receive(
+            self.membership.merge_gossip_updates(
                 msgspec.convert(updates, MemberUpdates), self._clock.monotonic_s()
             )
         )
@@ -205,7 +208,7 @@ class Gossip(Component):
             raise TypeError(f"the membership hash must be bytes, not {type(summary).__name__}")
         response: Fields = [self.membership.state_hash(), self._clock.wall_ms()]
         if summary == CLOCK_PROBE_PAYLOAD:
-            response.append(self._replica.clock_guard.jump_to_report_ms())
+            response.append(self._replica.clock_guard.jump_size_for_peers_ms())
         connection.reply(request_id, response, 16)
 
     def _request(
@@ -243,18 +246,18 @@ class Gossip(Component):
         self, node: NodeId, sent_ms: int, updates: object, digest: object, wall_ms: int
     ) -> None:
         self.receive_updates(updates)
-        theirs = msgspec.convert(digest, Digest)
+        theirs = msgspec.convert(digest, GossipDigest)
         self._observe_clock(node, sent_ms, wall_ms)
         if missing := self.membership.updates_for_digest(theirs):
             self._send_updates(node, missing)
 
     def _log_changes(self, changes: Sequence[MemberChanged]) -> None:
         for change in changes:
-            level = self._log.info if change.after is Status.ALIVE else self._log.warning
+            level = self._log.info if change.new_status is Status.ALIVE else self._log.warning
             level(
-                _LOG_EVENT_BY_STATUS[change.after],
+                _LOG_EVENT_BY_STATUS[change.new_status],
                 member=change.node,
-                before=change.before.name.lower(),
+                before=change.old_status.name.lower(),
                 silent_s=round(change.inactive_for_s, 3),
             )
         if changes:

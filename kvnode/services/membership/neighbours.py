@@ -36,12 +36,12 @@ from kvnode.rpc.connection import (
     RpcFailure,
 )
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import LayoutVersion, Rings
 from kvnode.topology.watching import (
     cluster_closes_idle_links,
-    neighbours,
+    neighbours_to_monitor,
     remote_monitoring_order,
     remote_region_monitors,
 )
@@ -50,11 +50,11 @@ from kvnode.topology.watching import (
 _SUBSCRIBER_NOTIFICATION_DELAY_S: Final = 0.05
 #: The number of connections that are kept open to each other region.
 _CONNECTIONS_PER_REGION: Final = 3
-_SUSPICION_ID_BYTES: Final = 8
-_RECENT_SUSPICION_IDS_MAX: Final = 64
+_OUTAGE_REPORT_ID_BYTES: Final = 8
+_RECENT_OUTAGE_REPORT_IDS_MAX: Final = 64
 
 
-class DeferredConnectionPolicy:
+class StartupDialDelayPolicy:
     """Decides whether a starting node may postpone connecting to a peer (rule 4)."""
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
@@ -70,8 +70,8 @@ class DeferredConnectionPolicy:
             or rings.region_of[peer] == rings.region_of[node]
         ):
             return False
-        if self._layout_versions != rings.versions:
-            self._layout_versions = rings.versions
+        if self._layout_versions != rings.layout_versions:
+            self._layout_versions = rings.layout_versions
             owned = rings.partitions_of(node)
             owners = (owner for partition in owned for owner in rings.owners(partition))
             kept = (
@@ -83,7 +83,7 @@ class DeferredConnectionPolicy:
         return peer not in self._peers_needed_at_start
 
 
-class Neighbours(Component):
+class Neighbours(ServiceBase):
     """Selects the peers that this node monitors, and tracks other regions' live nodes."""
 
     def __init__(self, context: ServiceContext) -> None:
@@ -102,10 +102,10 @@ class Neighbours(Component):
         self._notification_scheduled = False
         #: The ids of recent reports of an unresponsive region, so that each report is forwarded
         #: only once.
-        self._recent_suspicion_ids = deque[bytes](maxlen=_RECENT_SUSPICION_IDS_MAX)
+        self._recent_suspicion_ids = deque[bytes](maxlen=_RECENT_OUTAGE_REPORT_IDS_MAX)
 
     @property
-    def all(self) -> tuple[NodeId, ...]:
+    def monitored_peers(self) -> tuple[NodeId, ...]:
         """The peers that this node monitors, in its own region and in other regions."""
         return self.local + self.remote
 
@@ -113,7 +113,7 @@ class Neighbours(Component):
     def _cluster_closes_idle_connections(self) -> bool:
         return cluster_closes_idle_links(len(self._rings.region_of))
 
-    def refresh(self) -> None:
+    def reselect_if_needed(self) -> None:
         """Select the neighbours again if connections or layouts have changed."""
         if not self.needs_refresh:
             return
@@ -125,7 +125,7 @@ class Neighbours(Component):
             peer for peer in region_of if region_of[peer] == self._region and peer in linked
         ]
         candidates = _liveness_reporter_candidates(self._rings, self._node)
-        self.local = neighbours(self._node, local_peers)
+        self.local = neighbours_to_monitor(self._node, local_peers)
         found = (next(filter(linked.__contains__, nodes), None) for nodes in candidates)
         self.remote = tuple(peer for peer in found if peer is not None)
         monitored = self.remote
@@ -142,7 +142,7 @@ class Neighbours(Component):
             transport.idle_peers.set_persistent_peers(kept)
             for node in self.remote:
                 self._subscribe_to_liveness(node)
-        transport.watch((*self.local, *monitored))
+        transport.set_monitored_peers((*self.local, *monitored))
 
     def broadcast(
         self,
@@ -157,7 +157,7 @@ class Neighbours(Component):
 
         With ``remote``, the neighbours in other regions receive it too.
         """
-        for node in self.all if remote else self.local:
+        for node in self.monitored_peers if remote else self.local:
             self._transport.request(
                 node, op, self._request_deadline_s(), fields, size_bytes, on_outcome
             )
@@ -188,7 +188,7 @@ class Neighbours(Component):
             self._report_live_nodes_to_transport()
 
     def _report_live_nodes_to_transport(self) -> None:
-        self._transport.set_reported_up(
+        self._transport.set_peers_reported_up(
             frozenset[NodeId]().union(*self._live_nodes_by_region.values())
         )
 
@@ -227,7 +227,7 @@ class Neighbours(Component):
             if node == self._node or self._transport.has_usable_link(node)
         ]
 
-    def _notify_subscribers(self) -> None:
+    def _send_live_nodes_to_subscribers(self) -> None:
         self._notification_scheduled = False
         live = self._connected_nodes_in_region()
         # A disconnected subscriber has switched to another node.
@@ -244,7 +244,7 @@ class Neighbours(Component):
                 ignore_response,
             )
 
-    def suspect_region(self, region: str, suspicion_id: bytes | None = None) -> None:
+    def probe_all_nodes_in_region(self, region: str, suspicion_id: bytes | None = None) -> None:
         """Check all connections to a region, because a monitored node there is unresponsive.
 
         In a large cluster, the other nodes of this region are told to do the same (rule 3).
@@ -252,11 +252,13 @@ class Neighbours(Component):
         """
         if region != self._region and self._cluster_closes_idle_connections:
             if suspicion_id is None:
-                suspicion_id = self._context.entropy.random_bytes(_SUSPICION_ID_BYTES)
+                suspicion_id = self._context.entropy.random_bytes(_OUTAGE_REPORT_ID_BYTES)
             self._recent_suspicion_ids.append(suspicion_id)
             self.broadcast(Op.SILENT, [region, suspicion_id], 32, ignore_response)
         region_of = self._rings.region_of
-        self._transport.suspect([node for node in region_of if region_of[node] == region])
+        self._transport.probe_suspect_peers(
+            [node for node in region_of if region_of[node] == region]
+        )
 
     def _handle_region_unresponsive(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -268,10 +270,10 @@ class Neighbours(Component):
                 f"report id of type bytes, got {region!r:.40} and {suspicion_id!r:.40}"
             )
         if suspicion_id not in self._recent_suspicion_ids:
-            self.suspect_region(region, suspicion_id)
+            self.probe_all_nodes_in_region(region, suspicion_id)
         connection.reply(request_id, [], 0)
 
-    def peer_changed(self, peer: NodeId) -> None:
+    def peer_connection_changed(self, peer: NodeId) -> None:
         """Update the records of live nodes after a peer has connected or disconnected."""
         self.needs_refresh = True
         region = self._rings.region_of[peer]
@@ -279,7 +281,7 @@ class Neighbours(Component):
             if self._liveness_subscribers and not self._notification_scheduled:
                 self._notification_scheduled = True
                 asyncio.get_running_loop().call_later(
-                    _SUBSCRIBER_NOTIFICATION_DELAY_S, self._notify_subscribers
+                    _SUBSCRIBER_NOTIFICATION_DELAY_S, self._send_live_nodes_to_subscribers
                 )
             return
         if self._liveness_reporter_by_region.get(region) == peer:

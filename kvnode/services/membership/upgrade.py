@@ -20,30 +20,30 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.topology.ids import NodeId
 
 #: How long to wait for idle connections to be reopened. Opening a thousand takes 10 s.
 RECONNECT_TIMEOUT_S: Final = 15.0
-_POLL_INTERVAL_S: Final = 0.1
+_RECONNECT_POLL_INTERVAL_S: Final = 0.1
 
 
-class Upgrade(Component):
+class Upgrade(ServiceBase):
     """Tracks a rolling upgrade, and enables the new data format once all nodes support it."""
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._cluster_format = context.replica.format
-        self._transport.require_format(self._cluster_format.number)
+        self._transport.reject_peers_below_format(self._cluster_format.number)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.FORMAT: self._handle_format}
+        return {Op.FORMAT: self._handle_data_format_announcement}
 
-    def peer_linked(self, peer: NodeId) -> None:
+    def send_data_format_to_new_peer(self, peer: NodeId) -> None:
         """Send the cluster's data format number to a peer on a new connection (rule 2)."""
         # At the oldest format, the peer may run a release that lacks this operation.
         if self._cluster_format.number > OLDEST_FORMAT:
@@ -51,7 +51,7 @@ class Upgrade(Component):
                 Op.FORMAT, [self._cluster_format.number], self._request_deadline_s(), only=peer
             )
 
-    def _handle_format(
+    def _handle_data_format_announcement(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, number = fields
@@ -66,7 +66,7 @@ class Upgrade(Component):
     def _enable_format(self, number: int, *, source: str) -> None:
         if self._cluster_format.upgrade_to(number):
             self._log.info("upgrade.finalized", format=number, source=source)
-            self._transport.require_format(number)
+            self._transport.reject_peers_below_format(number)
             self._transport.broadcast(Op.FORMAT, [number], self._request_deadline_s())
 
     async def finalize(self) -> UpgradeView:
@@ -74,21 +74,21 @@ class Upgrade(Component):
 
         Returns the resulting upgrade status. Raises Refused if this node's disk is full.
         """
-        before = await self.view()
+        before = await self.collect_upgrade_status()
         if before.finalized or before.ids_in_state("outdated") or before.ids_in_state("down"):
             return before
         if self._replica.out_of_space:
-            raise Refused(f"the disk of {self._node} is full: free space on it first")
+            raise AdminRequestRefused(f"the disk of {self._node} is full: free space on it first")
         self._enable_format(NEWEST_FORMAT, source="an operator")
-        await self._replica.durable()
-        return await self.view()
+        await self._replica.wait_until_durable()
+        return await self.collect_upgrade_status()
 
-    async def view(self) -> UpgradeView:
+    async def collect_upgrade_status(self) -> UpgradeView:
         """Return which nodes support the newest data format, and which format each node uses."""
         is_gone, region_of = self._replica.region_states.is_gone, self._rings.region_of
         members = [node for node in self._rings.nodes if not is_gone(region_of[node])]
         await self._reopen_idle_connections(members)
-        supported = self._transport.peer_formats()
+        supported = self._transport.newest_data_format_by_peer()
         queried = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
         replies = await self._requester.send_all(queried, Op.FORMAT, [self._cluster_format.number])
         used: dict[str, int] = {self._node: self._cluster_format.number}
@@ -119,7 +119,7 @@ class Upgrade(Component):
         """
         idle_peers = self._transport.idle_peers
         idle_peers.reconnect_all()
-        for _ in range(round(RECONNECT_TIMEOUT_S / _POLL_INTERVAL_S)):
+        for _ in range(round(RECONNECT_TIMEOUT_S / _RECONNECT_POLL_INTERVAL_S)):
             if not any(node in idle_peers for node in members):
                 return
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await asyncio.sleep(_RECONNECT_POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""``RegionLinks`` applies an operator's declaration that a region is lost or has returned.
+"""``RegionStateSync`` applies an operator's declaration that a region is lost or has returned.
 
 Each region has a *declared state*, which is *active* or *gone* (permanently lost). The state is
 stored as a counter, which is odd while the region is gone (``kvnode.replica.cluster_state``). Each
@@ -22,8 +22,8 @@ Rules
 4. No writes are queued for a region that is gone (``kvnode.replica.outbox``, rule 7). When it is
    back, all partitions are repaired with it.
 5. A purge may leave out a gone region only once all other nodes know that it is gone
-   (``knows_region_states``). A node that did not know could still accept that region's copy of a
-   purged document.
+   (``peer_agrees_on_region_states``). A node that did not know could still accept that region's
+   copy of a purged document.
 6. A node that was added after a region was declared gone may not have that region in its cluster
    file. The node stores the region's state anyway, so that all nodes agree.
 
@@ -35,17 +35,17 @@ until it has learned of the declaration and fenced its partitions.
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from kvnode.errors import Refused
-from kvnode.replica.cluster_state import REGION_STATE_MAX, is_gone
+from kvnode.errors import AdminRequestRefused
+from kvnode.replica.cluster_state import REGION_STATE_COUNTER_MAX, is_region_declared_gone
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
 
 _REGION_NAME_LENGTH_MAX: Final = 32
 
 
-class RegionLinks(Component):
+class RegionStateSync(ServiceBase):
     """Propagates which regions are declared gone, and blocks communication with them."""
 
     def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
@@ -56,7 +56,7 @@ class RegionLinks(Component):
         #: The states that each peer has sent on its current connection.
         self._region_states_by_peer: dict[NodeId, Mapping[str, int]] = {}
 
-    def peer_linked(self, peer: NodeId) -> None:
+    def send_region_states_to_new_peer(self, peer: NodeId) -> None:
         """Tell a newly connected peer which regions are declared gone or active (rule 2)."""
         self._region_states_by_peer.pop(peer, None)
         if self._region_states.state_counters:
@@ -76,15 +76,15 @@ class RegionLinks(Component):
                     f"a region name must have 1 to {_REGION_NAME_LENGTH_MAX} characters, "
                     f"got {region!r:.40}"
                 )
-            if not (isinstance(counter, int) and 0 < counter <= REGION_STATE_MAX):
+            if not (isinstance(counter, int) and 0 < counter <= REGION_STATE_COUNTER_MAX):
                 raise ValueError(
                     f"invalid state of region {region!r}: the counter of its state changes must be "
-                    f"from 1 to {REGION_STATE_MAX}, got {counter!r:.40}"
+                    f"from 1 to {REGION_STATE_COUNTER_MAX}, got {counter!r:.40}"
                 )
             states[region] = counter
         self._region_states_by_peer[NodeId(peer)] = states
         self._merge_region_states(states, source=NodeId(peer))
-        self._transport.apply_communication_policy()
+        self._transport.apply_peer_bans()
         connection.reply(request_id, [], 0)
 
     def may_communicate(self, peer: NodeId) -> bool:
@@ -101,7 +101,7 @@ class RegionLinks(Component):
             for region in regions
         )
 
-    def accepts_from(self, sender: str) -> bool:
+    def accepts_requests_from(self, sender: str) -> bool:
         """Return whether this node may serve a sender's requests.
 
         Another node is served only if ``may_communicate`` allows it. Senders that are not nodes,
@@ -110,7 +110,7 @@ class RegionLinks(Component):
         peer = NodeId(sender)
         return peer not in self._rings.region_of or self.may_communicate(peer)
 
-    def knows_region_states(self, peer: NodeId) -> bool:
+    def peer_agrees_on_region_states(self, peer: NodeId) -> bool:
         """Return whether a peer agrees with this node on which regions are declared gone.
 
         The peer must have reported the same state counter for every region.
@@ -118,7 +118,7 @@ class RegionLinks(Component):
         return self._region_states_by_peer.get(peer, {}) == self._region_states.state_counters
 
     @property
-    def outdated_nodes(self) -> list[NodeId]:
+    def nodes_with_outdated_region_states(self) -> list[NodeId]:
         """The nodes in active regions that may not know yet which regions are declared gone."""
         return [
             peer
@@ -127,10 +127,10 @@ class RegionLinks(Component):
                 *self._region_states.other_active_regions,
             )
             for peer in self._rings.nodes_of(region)
-            if peer != self._node and not self.knows_region_states(peer)
+            if peer != self._node and not self.peer_agrees_on_region_states(peer)
         ]
 
-    def declare(self, region: str, *, gone: bool) -> None:
+    def declare_region_gone_or_active(self, region: str, *, gone: bool) -> None:
         """Declare a region gone (permanently lost) or active again, at an operator's request.
 
         Raises Refused if the region is unknown, or if this node may not declare it gone.
@@ -138,14 +138,14 @@ class RegionLinks(Component):
         region_states = self._region_states
         if region not in self._rings.by_region:
             known = ", ".join(self._rings.by_region)
-            raise Refused(f"there is no region {region}; the regions are {known}")
+            raise AdminRequestRefused(f"there is no region {region}; the regions are {known}")
         if gone and region == region_states.own_region:
-            raise Refused(
+            raise AdminRequestRefused(
                 f"{self._node} can't declare its own region ({region}) gone; send the request to a "
                 "node in another region"
             )
         if gone and region_states.is_own_region_gone:
-            raise Refused(
+            raise AdminRequestRefused(
                 f"{self._node} can't declare region {region} gone, because its own region "
                 f"{region_states.own_region} is declared gone; send the request to an active region"
             )
@@ -153,7 +153,7 @@ class RegionLinks(Component):
             self._merge_region_states(
                 {region: region_states.state_counter_of(region) + 1}, source=None
             )
-            self._transport.apply_communication_policy()
+            self._transport.apply_peer_bans()
 
     def _merge_region_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
         changed = self._region_states.merge(declared)
@@ -167,7 +167,7 @@ class RegionLinks(Component):
             else:
                 self._outbox.resume_region(region)
             state = self._region_states.state_counter_of(region)
-            event = "region.gone" if is_gone(state) else "region.back"
+            event = "region.gone" if is_region_declared_gone(state) else "region.back"
             self._log.warning(event, region=region, word=state, source=source or "an operator")
         if changed:
             self._send_region_states()

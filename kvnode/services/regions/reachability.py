@@ -30,15 +30,15 @@ class Reachability:
         Otherwise returns None.
         """
         region = self._region_of[peer]
-        was_cut_off = self.cut_off_since_ms(region) is not None
+        was_cut_off = self.region_unreachable_since_ms(region) is not None
         if connected:
             self.disconnected_since_ms[peer] = None
         elif self.disconnected_since_ms.get(peer) is None:
             self.disconnected_since_ms[peer] = now_ms
-        is_cut_off = self.cut_off_since_ms(region) is not None
+        is_cut_off = self.region_unreachable_since_ms(region) is not None
         return region if region != self._region and was_cut_off != is_cut_off else None
 
-    def cut_off_since_ms(self, region: str) -> int | None:
+    def region_unreachable_since_ms(self, region: str) -> int | None:
         """Return the Unix time at which a region was cut off, or None if it is reachable."""
         per_node = [
             since

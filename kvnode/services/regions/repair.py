@@ -22,11 +22,11 @@ from kvnode.replica.outbox import PendingRegionRepair
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceContext
-from kvnode.services.delivery import deliver
+from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.integrity import is_from_newer_release
 from kvnode.services.regions.shipping import OutboxReader
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: How often the replicas are polled for repair status, as a multiple of ``ship_interval_s``.
@@ -54,13 +54,13 @@ class RegionRepair(OutboxReader):
         #: number at the first poll (``kvnode.services.repair.ledger``).
         self._repair_sequence_at_first_poll: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         self._outbox.trim()
         if self._outbox.exceeds_size_limit and await self._drop_oldest_outbox_entries():
-            return Work.BUSY
+            return RunOutcome.BUSY
         if any(map(self._outbox.pending_repairs, self._outbox.regions)):
             # A repair covers only the writes that were durable when it started.
-            await self._replica.durable()
+            await self._replica.wait_until_durable()
         for region in self._outbox.regions:
             repairs = self._outbox.pending_repairs(region)
             for first in range(0, len(repairs), _PARTITIONS_PER_REQUEST_MAX):
@@ -70,7 +70,7 @@ class RegionRepair(OutboxReader):
         # Discard the sequence numbers of repairs that are no longer pending. A pending repair also
         # gets a new number when more writes are added to it.
         pending = {
-            repair.number
+            repair.serial_number
             for region in self._outbox.regions
             for repair in self._outbox.pending_repairs(region)
         }
@@ -79,7 +79,7 @@ class RegionRepair(OutboxReader):
             for key, baseline in self._repair_sequence_at_first_poll.items()
             if key[0] in pending
         }
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     async def _drop_oldest_outbox_entries(self) -> bool:
         """Drop the oldest outbox entries, and return whether any could be dropped."""
@@ -95,15 +95,17 @@ class RegionRepair(OutboxReader):
             (self._choose_local_replica(entry.document_id), entry.document_id, record)
             for entry, record in only_copies
         ]
-        outcomes = await deliver(self._merge_batcher, rows, self._request_deadline_s())
+        outcomes = await deliver_records_to_replicas(
+            self._merge_batcher, rows, self._request_deadline_s()
+        )
         for (entry, _), outcome in zip(only_copies, outcomes, strict=True):
             if isinstance(outcome, RpcFailure):
                 del entries[entries.index(entry) :]
                 break
         if not entries:
             return False
-        self._outbox.drop(entries)
-        await self._replica.durable()
+        self._outbox.drop_entries_and_schedule_repair(entries)
+        await self._replica.wait_until_durable()
         self._log.warning("outbox.overflowed", dropped=len(entries))
         return True
 
@@ -146,7 +148,7 @@ class RegionRepair(OutboxReader):
                 ]
             self._collect_incomplete_repairs(owner, owner_repairs, response, incomplete)
         for repair in repairs:
-            if repair.number not in incomplete:
+            if repair.serial_number not in incomplete:
                 self._outbox.complete_repair(repair)
 
     def _build_repair_status_query(
@@ -160,7 +162,7 @@ class RegionRepair(OutboxReader):
         """
         baselines = self._repair_sequence_at_first_poll
         return [
-            [repair.partition, baselines.get((repair.number, owner), (b"", None))[1]]
+            [repair.partition, baselines.get((repair.serial_number, owner), (b"", None))[1]]
             for repair in repairs
         ]
 
@@ -178,15 +180,15 @@ class RegionRepair(OutboxReader):
         restarts, its numbering starts over, so the stored number is replaced.
         """
         if isinstance(response, RpcFailure) or len(response[2]) != len(repairs):
-            incomplete.update((repair.number, None) for repair in repairs)
+            incomplete.update((repair.serial_number, None) for repair in repairs)
             return
         incarnation_id, sequence, done = response
         for repair, is_done in zip(repairs, done, strict=True):
-            known = self._repair_sequence_at_first_poll.get((repair.number, owner))
+            known = self._repair_sequence_at_first_poll.get((repair.serial_number, owner))
             if known is None or known[0] != incarnation_id:
-                self._repair_sequence_at_first_poll[repair.number, owner] = (
+                self._repair_sequence_at_first_poll[repair.serial_number, owner] = (
                     incarnation_id,
                     sequence,
                 )
             if known is None or known[0] != incarnation_id or not is_done:
-                incomplete[repair.number] = None
+                incomplete[repair.serial_number] = None

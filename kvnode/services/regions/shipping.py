@@ -1,4 +1,4 @@
-"""``Shipping`` replicates this node's writes to another region, in order and in batches.
+"""``CrossRegionShipper`` replicates this node's writes to another region, in order and in batches.
 
 The writes wait in the *outbox*, a durable queue. Each region has a *cursor* in it, which marks the
 last entry that the region has acknowledged.
@@ -33,14 +33,14 @@ import msgspec
 
 from kvnode.codec import RECORD_BYTES_MAX, verify
 from kvnode.errors import CorruptRecord, UnsupportedFormat
-from kvnode.log import Sampler
+from kvnode.log import LogRateLimiter
 from kvnode.replica.outbox import OutboxEntry
 from kvnode.rpc.batches import RECORDS_MAX, BatchPacker
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, wrap_in_traced_request
 from kvnode.services.backoff import Backoff
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.service import Work, wake
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.service import RunOutcome, wake
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id, partition_of
 from kvnode.tracing import SPAN_CONTEXTS_PER_MESSAGE_MAX, TRACE_ID_BYTES, OpenSpan
 
@@ -49,7 +49,7 @@ _BATCHES_IN_FLIGHT_MAX: Final = 4
 #: Batches sent in one round.
 _BATCHES_PER_ROUND: Final = 32
 #: The most trace ids in one log line.
-_LOGGED_TRACES_MAX: Final = 10
+_TRACE_IDS_PER_LOG_LINE_MAX: Final = 10
 
 
 class _Batch(msgspec.Struct):
@@ -59,10 +59,10 @@ class _Batch(msgspec.Struct):
     records: dict[tuple[DocumentId, bytes], None] = {}
     size_bytes: int = 0
     trace_contexts: list[bytes] = []
-    last_entry: OutboxEntry | None = None
+    last_outbox_entry: OutboxEntry | None = None
 
 
-class OutboxReader(Component):
+class OutboxReader(ServiceBase):
     """Base class of the services that remove entries from the outbox."""
 
     def _preserve_newer_release_record(self, document_id: DocumentId, record: bytes) -> None:
@@ -75,7 +75,7 @@ class OutboxReader(Component):
         self._log.warning("record.unsupported", document=format_document_id(document_id))
 
 
-class Shipping(OutboxReader):
+class CrossRegionShipper(OutboxReader):
     """Sends this node's queued writes (its outbox) to one other region."""
 
     def __init__(self, context: ServiceContext, region: str) -> None:
@@ -88,15 +88,15 @@ class Shipping(OutboxReader):
         self._failure_count = 0
         self._batch_packer = BatchPacker()
         self._backoff = Backoff(max_s=10.0)
-        self._log_sampler = Sampler(per_s=1)
+        self._log_sampler = LogRateLimiter(per_s=1)
         #: The record count and the trace ids that the next log line will report.
         self._shipped_since_last_log = 0
         self._trace_ids_since_last_log: dict[str, None] = {}
         self.shipped_count = 0
         self.shipped_bytes = 0
 
-    async def run_once(self) -> "Work | asyncio.Future[None]":
-        work = await self._ship_round()
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+        work = await self._send_queued_batches()
         self._log_progress()
         has_outbox = self._target_region in self._outbox.regions
         if self._shipped_since_last_log or (
@@ -107,10 +107,10 @@ class Shipping(OutboxReader):
         self._outbox.call_on_next_append(partial(wake, written))
         return written
 
-    async def _ship_round(self) -> Work:
+    async def _send_queued_batches(self) -> RunOutcome:
         target = self._choose_target_node()
         if target is None or self._clock.monotonic_s() < self._backoff.retry_at_s:
-            return Work.IDLE
+            return RunOutcome.IDLE
         batches = islice(self._build_batches(), _BATCHES_PER_ROUND)
         in_flight: deque[tuple[_Batch, asyncio.Future[ResponseOrFailure] | None]] = deque()
         count = 0
@@ -122,15 +122,15 @@ class Shipping(OutboxReader):
                 in_flight.append((batch, self._send_batch(target, batch)))
                 count += 1
             if not in_flight:
-                return Work.BUSY if count == _BATCHES_PER_ROUND else Work.IDLE
+                return RunOutcome.BUSY if count == _BATCHES_PER_ROUND else RunOutcome.IDLE
             batch, pending = in_flight.popleft()
             response = await pending if pending is not None else []
             if isinstance(response, RpcFailure):
                 self._back_off(target, response)
-                return Work.IDLE
+                return RunOutcome.IDLE
             self._backoff.reset()
-            assert batch.last_entry is not None
-            self._outbox.acknowledge(self._target_region, batch.last_entry)
+            assert batch.last_outbox_entry is not None
+            self._outbox.acknowledge(self._target_region, batch.last_outbox_entry)
             self.shipped_count += len(batch.records)
             self._shipped_since_last_log += len(batch.records)
             for context in batch.trace_contexts:
@@ -155,11 +155,11 @@ class Shipping(OutboxReader):
             entries := self._outbox.read(after, self._settings.regions.batch_bytes_max)
         ):
             for entry in entries:
-                record = self._read_entry_record(entry)
+                record = self._read_record_of_outbox_entry(entry)
                 if record is not None and batch.size_bytes + len(record) > RECORD_BYTES_MAX:
                     yield batch
                     batch = _Batch()
-                batch.last_entry = entry
+                batch.last_outbox_entry = entry
                 if record is not None:
                     batch.records[entry.document_id, record] = None
                     batch.size_bytes += len(record)
@@ -170,10 +170,10 @@ class Shipping(OutboxReader):
                     yield batch
                     batch = _Batch()
             after = entries[-1].sequence
-        if batch.last_entry is not None:
+        if batch.last_outbox_entry is not None:
             yield batch
 
-    def _read_entry_record(self, entry: OutboxEntry) -> bytes | None:
+    def _read_record_of_outbox_entry(self, entry: OutboxEntry) -> bytes | None:
         """Return an outbox entry's record, or None if it has expired or can't be read (rule 3)."""
         partition = partition_of(entry.document_id, self._rings.partitions)
         try:
@@ -181,7 +181,7 @@ class Shipping(OutboxReader):
             if record is not None:
                 verify(entry.document_id, record)
                 return record
-            has_expired = self._replica.serves(partition)
+            has_expired = self._replica.serves_reads_for(partition)
         except CorruptRecord:
             has_expired = False
         except UnsupportedFormat:
@@ -202,7 +202,7 @@ class Shipping(OutboxReader):
         if not batch.trace_contexts:
             return self._requester.send(target, Op.SHIP, [codec, packed], len(packed))
         spans = [
-            self._context.tracer.begin("rpc.ship", "client", parent=context)
+            self._context.tracer.begin_span("rpc.ship", "client", parent=context)
             for context in batch.trace_contexts[:SPAN_CONTEXTS_PER_MESSAGE_MAX]
         ]
         for span in spans:
@@ -220,7 +220,7 @@ class Shipping(OutboxReader):
             or self._log_sampler.admit(self._clock.monotonic_s()) is None
         ):
             return
-        traces = list(self._trace_ids_since_last_log)[:_LOGGED_TRACES_MAX]
+        traces = list(self._trace_ids_since_last_log)[:_TRACE_IDS_PER_LOG_LINE_MAX]
         trace_field = {"trace_ids": traces} if traces else {}
         self._log.info(
             "document.replicated",

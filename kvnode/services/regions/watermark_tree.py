@@ -37,8 +37,8 @@ from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ObserveClock, ServiceContext
-from kvnode.services.service import Work
+from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import is_large_cluster
 
@@ -49,12 +49,12 @@ _REPORT_PERIOD_IN_SHIP_INTERVALS: Final = 10
 #: The most children of one node in the tree.
 TREE_CHILDREN_MAX: Final = 8
 #: A report expires after this many intervals, because its sender may have a new parent.
-_REPORT_TTL_IN_INTERVALS: Final = 3.0
+_CHILD_REPORT_TTL_IN_REPORT_PERIODS: Final = 3.0
 #: The approximate size of a report and of its response.
 _ESTIMATED_REPORT_BYTES: Final = 512
 
 
-class MinWatermark(
+class SlowestNodeWatermark(
     msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True
 ):
     """The replication progress of the slowest node in a subtree of ``WatermarkTree``.
@@ -62,8 +62,8 @@ class MinWatermark(
     The remote ``region`` has all writes that ``node`` coordinated before ``until_ms``.
     """
 
-    region: str
-    until_ms: int
+    destination_region: str
+    replicated_until_ms: int
     node: NodeId
 
 
@@ -71,15 +71,20 @@ class WatermarkReport(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """The replication progress of a subtree of ``WatermarkTree``, sent to the parent node."""
 
     #: The epoch of the layout that defines the order of the members.
-    epoch: int
+    layout_epoch: int
     #: A bitmap of the members that the report covers.
-    member_bitmap: bytes
+    covered_nodes_bitmap: bytes
     #: The minimum watermark for each other region.
-    minimum_watermarks: tuple[MinWatermark, ...]
+    minimum_watermarks: tuple[SlowestNodeWatermark, ...]
 
-    def minimum_for_region(self, region: str) -> MinWatermark | None:
+    def minimum_for_region(self, region: str) -> SlowestNodeWatermark | None:
         return next(
-            (minimum for minimum in self.minimum_watermarks if minimum.region == region), None
+            (
+                minimum
+                for minimum in self.minimum_watermarks
+                if minimum.destination_region == region
+            ),
+            None,
         )
 
 
@@ -89,7 +94,7 @@ _ReportRequest = tuple[WatermarkReport | None, tuple[RegionWatermark, ...]]
 _ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
 
-class WatermarkTree(Component):
+class WatermarkTree(ServiceBase):
     """Tells other regions up to what time they have received all of this region's writes.
 
     That time is the *watermark*. In a small cluster, each node sends its own. In a large cluster,
@@ -110,7 +115,7 @@ class WatermarkTree(Component):
         *,
         neighbours: Callable[[], Sequence[NodeId]],
         checked_in_peers: Callable[[Sequence[NodeId]], list[NodeId]],
-        observe_clock: ObserveClock,
+        observe_clock: PeerClockReadingCallback,
     ) -> None:
         super().__init__(context)
         self._get_neighbours = neighbours
@@ -129,23 +134,23 @@ class WatermarkTree(Component):
         #: on the root.
         self._last_sent_watermarks: dict[str, RegionWatermark] = {}
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         if not self._outbox.regions:
-            return Work.IDLE
+            return RunOutcome.IDLE
         if not is_large_cluster(len(self._rings.region_of)):
             await self._send_watermarks_directly()
-            return Work.IDLE
+            return RunOutcome.IDLE
         self.interval_s = _REPORT_PERIOD_IN_SHIP_INTERVALS * self._settings.regions.ship_interval_s
-        own: tuple[MinWatermark, ...] = ()
+        own: tuple[SlowestNodeWatermark, ...] = ()
         neighbours = self._get_neighbours()
         # See rule 1. A node without neighbours has not been confirmed by anyone.
         if 0 < len(neighbours) == len(self._filter_checked_in_peers(neighbours)):
             regions, node = self._outbox.regions, self._node
             own = tuple(
-                MinWatermark(region, self._outbox.publish_watermark(region), node)
+                SlowestNodeWatermark(region, self._outbox.publish_watermark(region), node)
                 for region in regions
             )
-            await self._replica.durable()
+            await self._replica.wait_until_durable()
         report = self._combine_subtree_watermarks(own)
         region_of, peers = self._rings.region_of, self._transport.connected_peers()
         parent = parent_in_watermark_tree(
@@ -158,12 +163,12 @@ class WatermarkTree(Component):
                 report,
                 [watermark for watermark in known if watermark not in self._watermarks_from_parent],
             )
-            return Work.IDLE
+            return RunOutcome.IDLE
         for peer in self._get_neighbours():
             region = region_of[peer]
             if region in self._outbox.regions:
                 self._send_report(peer, None, [self._compute_region_watermark(region, report)])
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     async def _send_watermarks_directly(self) -> None:
         """Tell the nodes of other regions up to what time they have all of this node's writes.
@@ -176,7 +181,7 @@ class WatermarkTree(Component):
             for region in self._outbox.regions
             for peer in self._filter_checked_in_peers(self._rings.nodes_of(region))
         }
-        await self._replica.durable()
+        await self._replica.wait_until_durable()
         for peer, watermark_ms in watermarks.items():
             # A peer that misses this message gets a later watermark the next time.
             on_response = partial(self._on_watermark_response, peer, self._clock.wall_ms())
@@ -192,21 +197,23 @@ class WatermarkTree(Component):
             (peer_time_ms,) = outcome
             self._observe_clock(peer, sent_ms, peer_time_ms)
 
-    def _combine_subtree_watermarks(self, own: tuple[MinWatermark, ...]) -> WatermarkReport:
+    def _combine_subtree_watermarks(self, own: tuple[SlowestNodeWatermark, ...]) -> WatermarkReport:
         """Combine this node's watermarks (``own``) with those of its children in the tree.
 
         The result has the minimum watermark for each remote region. Outdated reports from children
         are ignored.
         """
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
-        oldest_s = now_s - _REPORT_TTL_IN_INTERVALS * self.interval_s
+        oldest_s = now_s - _CHILD_REPORT_TTL_IN_REPORT_PERIODS * self.interval_s
         self._child_reports = {
             node: received
             for node, received in self._child_reports.items()
             if received[0] >= oldest_s
         }
         reports = [
-            report for _, report in self._child_reports.values() if report.epoch == layout.epoch
+            report
+            for _, report in self._child_reports.values()
+            if report.layout_epoch == layout.epoch
         ]
         size_bytes = len(layout.ids) // 8 + 1
         if own:
@@ -214,7 +221,7 @@ class WatermarkTree(Component):
             reports.append(WatermarkReport(layout.epoch, bit.to_bytes(size_bytes, "little"), own))
         members, minima = 0, []
         for report in reports:
-            members |= int.from_bytes(report.member_bitmap, "little")
+            members |= int.from_bytes(report.covered_nodes_bitmap, "little")
         for region in self._outbox.regions:
             found = [
                 minimum
@@ -232,18 +239,22 @@ class WatermarkTree(Component):
         That time is the minimum watermark of all local nodes. If ``report`` lacks a node, the
         previous time is repeated (rules 3 and 5).
         """
-        members = int.from_bytes(report.member_bitmap, "little")
+        members = int.from_bytes(report.covered_nodes_bitmap, "little")
         ids = self._rings.layouts[self._region].ids
         missing = [node for index, node in enumerate(ids) if not members >> index & 1]
         minimum = report.minimum_for_region(region)
         if missing or minimum is None:
             known = self._last_sent_watermarks.get(region)
-            until_ms = known.until_ms if known is not None and known.epoch == report.epoch else 0
+            until_ms = (
+                known.replicated_until_ms
+                if known is not None and known.layout_epoch == report.layout_epoch
+                else 0
+            )
             slowest = missing[0] if missing else self._node
         else:
-            until_ms, slowest = minimum.until_ms, minimum.node
+            until_ms, slowest = minimum.replicated_until_ms, minimum.node
         now_ms = self._clock.wall_ms()
-        watermark = RegionWatermark(self._region, report.epoch, now_ms, until_ms, slowest)
+        watermark = RegionWatermark(self._region, report.layout_epoch, now_ms, until_ms, slowest)
         self._last_sent_watermarks[region] = watermark
         return watermark
 

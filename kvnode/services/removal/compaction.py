@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from math import ceil
 from typing import Final
 
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.sweep import Sweep
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 
 #: Partitions are compacted when at most this many records remain for each removed record.
 _REMAINING_TO_REMOVED_RATIO_MAX: Final = 3
@@ -29,7 +29,7 @@ _REMAINING_TO_REMOVED_RATIO_MAX: Final = 3
 _RECORDS_PER_COMPACTION_GROUP: Final = 32_000
 
 
-class Compaction(Component):
+class Compaction(ServiceBase):
     """Compacts the groups of partitions from which enough records were removed."""
 
     name = "reclaim"
@@ -40,20 +40,20 @@ class Compaction(Component):
         self._sweep = sweep
         self.compacted_partition_count = 0
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         due = self._next_partitions_to_compact()
         if not due:
-            return Work.IDLE
+            return RunOutcome.IDLE
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
-            return Work.THROTTLED
+            return RunOutcome.THROTTLED
         removed = sum(self._sweep.removed_count_by_partition.pop(partition, 0) for partition in due)
         size_bytes = await self._replica.records.compact(due[0], due[-1])
-        self._budget.spend(self.name, size_bytes)
+        self._budget.spend_bytes(self.name, size_bytes)
         self.compacted_partition_count += len(due)
         self._log.debug(
             "partition.compacted", partition=due[0], partitions=len(due), removed=removed
         )
-        return Work.BUSY
+        return RunOutcome.BUSY
 
     def _next_partitions_to_compact(self) -> Sequence[int]:
         """Return the sorted partitions of the first group that needs compaction, if any."""

@@ -28,10 +28,10 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
-from kvnode.replica.residue import NON_RECORD_SLOTS
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.service import Work
-from kvnode.storage.commit import NotExpunged
+from kvnode.replica.residue import NON_RECORD_KEY_RANGES
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.service import RunOutcome
+from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.keys import record_key
 from kvnode.topology.settings import LifecycleSettings
 
@@ -41,11 +41,11 @@ KeyRange = tuple[bytes, bytes]
 #: The size limit for the key ranges that one call to the storage engine rewrites together.
 REWRITE_STEP_BYTES_MAX: Final = 256 * 1024 * 1024
 #: Rewriting a gap of this size between two slots is cheaper than another step.
-REWRITE_GAP_BYTES_MAX: Final = 32 * 1024 * 1024
+GAP_BETWEEN_RANGES_BYTES_MAX: Final = 32 * 1024 * 1024
 #: A rewrite pass starts before this fraction of the erasure deadline has elapsed.
-_PASS_START_FRACTION_OF_DEADLINE: Final = 1 / 2
+_REWRITE_START_FRACTION_OF_DEADLINE: Final = 1 / 2
 #: A rewrite pass should finish before this fraction of the erasure deadline has elapsed.
-_PASS_END_FRACTION_OF_DEADLINE: Final = 3 / 4
+_REWRITE_END_FRACTION_OF_DEADLINE: Final = 3 / 4
 #: The longest time between two checks for content to erase, as a fraction of the erasure deadline.
 #: It is also the minimum time between two rewrite passes.
 CHECK_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 16
@@ -74,7 +74,11 @@ def count_ranges_to_rewrite_together(
     def extend_over_small_gaps(length: int) -> int:
         stop = ranges[length - 1][1]
         return bisect_right(
-            ranges, REWRITE_GAP_BYTES_MAX, length, limit, key=lambda r: size_bytes(stop, r[0])
+            ranges,
+            GAP_BETWEEN_RANGES_BYTES_MAX,
+            length,
+            limit,
+            key=lambda r: size_bytes(stop, r[0]),
         )
 
     length = 1
@@ -83,7 +87,7 @@ def count_ranges_to_rewrite_together(
     return length
 
 
-class Erasure(Component):
+class Erasure(ServiceBase):
     """Schedules and throttles the rewriting of database files that still hold deleted content."""
 
     name = "erasure"
@@ -113,13 +117,13 @@ class Erasure(Component):
         # The absolute value makes a future-dated mark age too, after the clock has jumped back.
         return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         self.interval_s = self._check_interval_s
         now_s = self._clock.monotonic_s()
         if not self._ranges_to_rewrite:
             if not self._is_rewrite_pass_due(now_s):
-                return Work.IDLE
-            self._ranges_to_rewrite = self._key_ranges_of_slots(
+                return RunOutcome.IDLE
+            self._ranges_to_rewrite = self._key_ranges_from_start_keys(
                 self._erasure_marks.ranges_to_rewrite()
             )
             self._pass_started_at_s, self._rewritten_bytes_at_pass_start = (
@@ -129,29 +133,31 @@ class Erasure(Component):
         before = len(self._ranges_to_rewrite)
         try:
             size_bytes = await self._rewrite_next_ranges(self._ranges_to_rewrite)
-        except NotExpunged as error:
+        except DiskErasureFailed as error:
             self._log.warning("erasure.postponed", reason=str(error))
-            return Work.IDLE
+            return RunOutcome.IDLE
         if not self._ranges_to_rewrite:
             took_s = round(self._clock.monotonic_s() - self._pass_started_at_s, 3)
             size_bytes = self.rewritten_bytes - self._rewritten_bytes_at_pass_start
             self._log.info("erasure.completed", rewritten_bytes=size_bytes, duration_s=took_s)
-            return Work.IDLE
+            return RunOutcome.IDLE
         paced_s = size_bytes / self._settings.antientropy.rate_bytes_per_s
         left_s = (
-            _PASS_END_FRACTION_OF_DEADLINE * self._erasure_deadline_s - self.oldest_unerased_age_s
+            _REWRITE_END_FRACTION_OF_DEADLINE * self._erasure_deadline_s
+            - self.oldest_unerased_age_s
         )
         allowed_s = left_s * (before - len(self._ranges_to_rewrite)) / before
         self.interval_s = min(paced_s, allowed_s) - (self._clock.monotonic_s() - now_s)
-        return Work.IDLE if self.interval_s > 0 else Work.BUSY
+        return RunOutcome.IDLE if self.interval_s > 0 else RunOutcome.BUSY
 
     async def erase_now(self, document_ids: Sequence[bytes]) -> int:
         """Immediately rewrite all files that may still hold the given documents' content.
 
-        Returns the number of bytes written. Raises NotExpunged if the files could not be rewritten.
+        Returns the number of bytes written. Raises DiskErasureFailed if the files could not be
+        rewritten.
         """
-        ranges = self._key_ranges_of_slots(
-            [slot for slot in NON_RECORD_SLOTS if self._erasure_marks.is_marked(slot)]
+        ranges = self._key_ranges_from_start_keys(
+            [slot for slot in NON_RECORD_KEY_RANGES if self._erasure_marks.needs_rewrite(slot)]
         )
         ranges += [(key, key + b"\x00") for key in map(record_key, document_ids)]
         ranges.sort()
@@ -168,13 +174,13 @@ class Erasure(Component):
             return False
         nodes = self._rings.nodes_of(self._region)
         turn = nodes.index(self._node) if self._node in nodes else 0
-        share = _PASS_START_FRACTION_OF_DEADLINE - CHECK_INTERVAL_FRACTION_OF_DEADLINE * (
+        share = _REWRITE_START_FRACTION_OF_DEADLINE - CHECK_INTERVAL_FRACTION_OF_DEADLINE * (
             turn % self._settings.replication.copies % 3
         )
         return self.oldest_unerased_age_s >= share * self._erasure_deadline_s
 
-    def _key_ranges_of_slots(self, slots: Sequence[bytes]) -> list[KeyRange]:
-        return [(slot, self._erasure_marks.slot_end_key(slot)) for slot in slots]
+    def _key_ranges_from_start_keys(self, slots: Sequence[bytes]) -> list[KeyRange]:
+        return [(slot, self._erasure_marks.range_end_key(slot)) for slot in slots]
 
     async def _rewrite_next_ranges(self, ranges: list[KeyRange]) -> int:
         """Rewrite the files of the first few key ranges, and remove those ranges from the list.
@@ -184,7 +190,9 @@ class Erasure(Component):
         async with self._rewrite_lock:
             length = count_ranges_to_rewrite_together(ranges, self._replica.size_bytes)
             slots = [start for start, _ in ranges[:length]]
-            size_bytes = await self._replica.expunge(slots, ranges[length - 1][1])
+            size_bytes = await self._replica.rewrite_files_to_erase_content(
+                slots, ranges[length - 1][1]
+            )
         del ranges[:length]
         self.rewritten_bytes += size_bytes
         return size_bytes

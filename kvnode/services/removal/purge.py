@@ -58,12 +58,12 @@ import msgspec
 
 from kvnode.codec import DELETED
 from kvnode.replica.replica import Replica
-from kvnode.rpc.batches import check_bucket, check_partition, check_time
+from kvnode.rpc.batches import check_partition, check_time, check_time_bucket_number
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.service import Work
-from kvnode.storage.keys import Bucket
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.service import RunOutcome
+from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.rings import Rings
 
@@ -81,7 +81,7 @@ class Proposal(msgspec.Struct, frozen=True):
     purge_up_to_bucket: int
     tombstones_digest: int
     #: The Unix time of the latest delete among the tombstones to purge.
-    newest_deleted_ms: int
+    newest_tombstone_time_ms: int
 
 
 class PurgeVoter:
@@ -96,12 +96,12 @@ class PurgeVoter:
         """Return the layout versions of all active regions, or None during a layout change."""
         region_states = self._replica.region_states
         active = (region_states.own_region, *region_states.other_active_regions)
-        layouts = [list(version) for version in self._rings.versions if version[0] in active]
+        layouts = [list(version) for version in self._rings.layout_versions if version[0] in active]
         return layouts if self.has_stable_layouts(layouts) else None
 
     def has_stable_layouts(self, layouts: Sequence[Sequence[object]]) -> bool:
         """Return whether this node has the given layout versions, with no change in progress."""
-        versions = list(map(list, self._rings.versions))
+        versions = list(map(list, self._rings.layout_versions))
         return all(
             list(version) in versions and self._rings.layouts[str(version[0])].is_stable
             for version in layouts
@@ -112,13 +112,13 @@ class PurgeVoter:
         due = self._lifecycle.first_retained_ttl_bucket()
         oldest = self._replica.records.forest.oldest_bucket_number(DELETED, partition)
         state = self._lifecycle.purge_state(partition)
-        if oldest is None or not state.purged_up_to <= oldest < due:
+        if oldest is None or not state.purged_up_to_bucket <= oldest < due:
             return None
         return Proposal(
             partition,
-            state.purged_up_to,
+            state.purged_up_to_bucket,
             due,
-            self._tombstones_digest(partition, state.purged_up_to, due),
+            self._tombstones_digest(partition, state.purged_up_to_bucket, due),
             self._latest_delete_time_ms(partition, due),
         )
 
@@ -132,10 +132,10 @@ class PurgeVoter:
         state = self._lifecycle.purge_state(partition)
         if state.fenced:
             return "fenced"
-        if state.purged_up_to != proposal.already_purged_up_to_bucket:
+        if state.purged_up_to_bucket != proposal.already_purged_up_to_bucket:
             return "floor"
         if proposal.tombstones_digest != self._tombstones_digest(
-            partition, state.purged_up_to, proposal.purge_up_to_bucket
+            partition, state.purged_up_to_bucket, proposal.purge_up_to_bucket
         ):
             return "differs"
         return self.pending_writes_veto_reason(proposal)
@@ -149,11 +149,11 @@ class PurgeVoter:
         if self._replica.hints.has_hints_in_partition(proposal.partition):
             return "hints"
         outbox = self._replica.outbox
-        newest_ms = proposal.newest_deleted_ms + self._lifecycle.clock_skew_max_ms
+        newest_ms = proposal.newest_tombstone_time_ms + self._lifecycle.clock_skew_max_ms
         shipped = all(outbox.watermark_ms(region) > newest_ms for region in outbox.regions)
         return None if shipped else "outbox"
 
-    def promise(self, proposal: Proposal) -> str | None:
+    def vote_on_proposal(self, proposal: Proposal) -> str | None:
         """Vote on a proposed purge. Return the reason for a veto, or None if this node agrees.
 
         A vote in favour is stored. The caller must wait until it is durable before responding to
@@ -166,7 +166,7 @@ class PurgeVoter:
         if veto is None:
             state = self._lifecycle.purge_state(proposal.partition)
             self._replica.set_purge_state(
-                proposal.partition, state.promise(proposal.purge_up_to_bucket)
+                proposal.partition, state.with_purge_agreed_up_to(proposal.purge_up_to_bucket)
             )
         return veto
 
@@ -175,19 +175,19 @@ class PurgeVoter:
         state = self._lifecycle.purge_state(proposal.partition)
         self._replica.set_purge_state(
             proposal.partition,
-            state.advance(proposal.purge_up_to_bucket, proposal.newest_deleted_ms),
+            state.with_purged_up_to(proposal.purge_up_to_bucket, proposal.newest_tombstone_time_ms),
         )
 
     def _tombstones_digest(self, partition: int, after: int, bucket: int) -> int:
-        buckets = self._replica.records.forest.buckets(DELETED, partition, after)
+        buckets = self._replica.records.forest.bucket_numbers_and_digests(DELETED, partition, after)
         return reduce(xor, (digest for number, digest in buckets if number < bucket), 0)
 
     def _latest_delete_time_ms(self, partition: int, bucket: int) -> int:
         records, newest_ms = self._replica.records, 0
         for number in records.forest.bucket_numbers_before(DELETED, partition, bucket):
             last = b""
-            place = Bucket(DELETED, partition, number)
-            while page := records.entries_in_bucket(place, last, _TOMBSTONES_PER_PAGE):
+            place = TimeBucket(DELETED, partition, number)
+            while page := records.expiry_entries_in_bucket(place, last, _TOMBSTONES_PER_PAGE):
                 newest_ms = max([newest_ms, *(deleted_ms for _, deleted_ms in page)])
                 last = page[-1][0]
         return newest_ms
@@ -201,7 +201,7 @@ class Veto(msgspec.Struct):
     since_ms: int
 
 
-class Purge(Component):
+class Purge(ServiceBase):
     """Proposes tombstone purges for this node's partitions, and votes on other nodes' proposals."""
 
     name = "purge"
@@ -212,7 +212,7 @@ class Purge(Component):
         super().__init__(context)
         self._knows_region_states = knows_region_states
         self.interval_s = context.settings.lifecycle.sweep_interval_s
-        self._is_down_beyond_retention = context.is_down_beyond_retention
+        self._is_down_beyond_retention = context.is_down_past_tombstone_retention
         self._region_states = context.replica.region_states
         self._voter = PurgeVoter(context.replica, context.rings)
         self._owned_partitions: tuple[PartitionId, ...] = ()
@@ -221,7 +221,7 @@ class Purge(Component):
         #: The latest veto for each partition whose purge is due but blocked.
         self.vetoes: dict[int, Veto] = {}
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         if not self._next_partition_index:
             self._owned_partitions = self._rings.partitions_of(self._node)
             self.vetoes = {
@@ -236,17 +236,17 @@ class Purge(Component):
             proposal = self._voter.propose(partition) if leader == self._node else None
             if proposal is not None:
                 await self._run_proposal(proposal)
-                return Work.BUSY
+                return RunOutcome.BUSY
             self.vetoes.pop(partition, None)
         self._next_partition_index = 0
         if self._purged_partition_count:
             self._log.info("purge.agreed", partitions=self._purged_partition_count)
             self._purged_partition_count = 0
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     async def _run_proposal(self, proposal: Proposal) -> None:
         """Collect all nodes' votes on a proposed purge, and then commit it or record the veto."""
-        await self._replica.durable()
+        await self._replica.wait_until_durable()
         layouts = self._voter.stable_layout_versions()
         veto = "layout" if layouts is None else self._voter.replica_veto_reason(proposal)
         absent = self.long_absent_nodes()
@@ -281,8 +281,12 @@ class Purge(Component):
             return
         self.vetoes.pop(proposal.partition, None)
         self._voter.commit(proposal)
-        await self._replica.durable()
-        fields = [proposal.partition, proposal.purge_up_to_bucket, proposal.newest_deleted_ms]
+        await self._replica.wait_until_durable()
+        fields = [
+            proposal.partition,
+            proposal.purge_up_to_bucket,
+            proposal.newest_tombstone_time_ms,
+        ]
         # A node that misses this message learns of the purge from the next repair.
         await self._requester.send_all(others, Op.PURGED, fields)
         self._purged_partition_count += 1
@@ -354,13 +358,13 @@ class Purge(Component):
         *proposed, layouts = fields
         proposal = Proposal(*proposed)
         check_partition(proposal.partition, self._rings.partitions)
-        check_bucket(proposal.purge_up_to_bucket)
-        check_time(proposal.newest_deleted_ms)
+        check_time_bucket_number(proposal.purge_up_to_bucket)
+        check_time(proposal.newest_tombstone_time_ms)
         veto: str | None
         if not self._voter.has_stable_layouts(layouts):
             veto = "layout"
         elif self._replica.owns(proposal.partition):
-            veto = self._voter.promise(proposal)
+            veto = self._voter.vote_on_proposal(proposal)
         else:
             veto = self._voter.pending_writes_veto_reason(proposal)
         promised = partial(connection.reply, request_id, [veto, self.long_absent_nodes()], 0)
@@ -373,5 +377,5 @@ class Purge(Component):
         partition, bucket, newest_deleted_ms = fields
         check_partition(partition, self._rings.partitions)
         if self._replica.owns(partition):
-            self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
+            self._replica.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
         connection.reply(request_id, [], 0)

@@ -22,15 +22,15 @@ import msgspec
 from kvnode.codec import decode, is_erased
 from kvnode.errors import Overloaded, StoreError
 from kvnode.record import Tombstone
-from kvnode.replica.copies import pages_of_copies
+from kvnode.replica.copies import pages_of_pending_document_copies
 from kvnode.rpc.batches import check_id
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.integrity import is_valid
 from kvnode.services.removal.erasure import Erasure
-from kvnode.services.service import Work, wake
-from kvnode.storage.commit import NotExpunged
+from kvnode.services.service import RunOutcome, wake
+from kvnode.storage.commit import DiskErasureFailed
 
 #: How many requests are retained, finished or not.
 RETAINED_REQUESTS_MAX: Final = 256
@@ -43,9 +43,9 @@ class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True)
     #: When the work finished, on this node's clock, or None while it is in progress.
     ended_ms: int | None = None
     #: The error message, or empty if the work has not failed.
-    failure: str = ""
+    error_message: str = ""
     #: The kinds of rows that still had the content when the request arrived.
-    removed_from: list[str] = []
+    locations_with_content: list[str] = []
     rewritten_bytes: int = 0
     #: The directories of this node's old databases, which may still contain the content.
     old_database_directories: list[str] = []
@@ -54,7 +54,7 @@ class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True)
 _EraseRequestKey = tuple[bytes, Tombstone]
 
 
-class EraseRequests(Component):
+class EraseRequests(ServiceBase):
     """Queues ERASE requests, processes them in batches, and retains their results."""
 
     name = "erase"
@@ -83,16 +83,16 @@ class EraseRequests(Component):
             raise ValueError(
                 "the record in an ERASE request must be a tombstone with the erased flag set"
             )
-        progress = self.request(document_id, tombstone)
+        progress = self.start_or_poll_erasure(document_id, tombstone)
         connection.reply(request_id, list(msgspec.structs.astuple(progress)), 256)
 
-    def request(self, document_id: bytes, tombstone: Tombstone) -> EraseProgress:
+    def start_or_poll_erasure(self, document_id: bytes, tombstone: Tombstone) -> EraseProgress:
         """Start erasing a document, unless that was already requested. Return the progress.
 
         Raises StoreError if too many erasures are in progress, or if the cluster's data format does
         not support erasure yet.
         """
-        self._replica.format.require_v2("erasure")
+        self._replica.format.require_record_v2_allowed("erasure")
         request = document_id, tombstone
         if request not in self._requests:
             if len(self._requests) >= RETAINED_REQUESTS_MAX:
@@ -108,7 +108,7 @@ class EraseRequests(Component):
                 wake(self._wake_on_request_future)
         return self._requests[request]
 
-    async def run_once(self) -> "Work | asyncio.Future[None]":
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         batch = {key: state for key, state in self._requests.items() if state.ended_ms is None}
         if not batch:
             self._wake_on_request_future = asyncio.get_running_loop().create_future()
@@ -117,12 +117,12 @@ class EraseRequests(Component):
         try:
             await self._erase_batch_from_rows_and_files(batch)
             old_directories = self._replica.old_database_directories()
-        except (NotExpunged, StoreError, OSError) as error:
+        except (DiskErasureFailed, StoreError, OSError) as error:
             failure = str(error)
         for progress in batch.values():
             progress.ended_ms = self._clock.wall_ms()
-            progress.failure, progress.old_database_directories = failure, old_directories
-        return Work.BUSY
+            progress.error_message, progress.old_database_directories = failure, old_directories
+        return RunOutcome.BUSY
 
     async def _erase_batch_from_rows_and_files(
         self, batch: Mapping[_EraseRequestKey, EraseProgress]
@@ -134,7 +134,7 @@ class EraseRequests(Component):
                 progress.rewritten_bytes += size_bytes
             if not await self._remove_content_from_all_rows(batch):
                 return
-        raise NotExpunged(
+        raise DiskErasureFailed(
             "the document was written again during erasure; stop the client that creates it, "
             "and then erase it again"
         )
@@ -153,19 +153,21 @@ class EraseRequests(Component):
             for document_id, tombstone in batch
             for place in replica.erase(document_id, tombstone)
         ]
-        await replica.durable()
+        await replica.wait_until_durable()
         tombstones = dict(batch.keys())
-        for page in pages_of_copies(replica):
+        for page in pages_of_pending_document_copies(replica):
             for copy in page:
                 if copy.document_id in tombstones and not _is_erased(
-                    copy.document_id, copy.encoded
+                    copy.document_id, copy.encoded_record
                 ):
-                    copy.drop(tombstones[copy.document_id])
+                    copy.drop_content(tombstones[copy.document_id])
                     found.append((copy.document_id, copy.location))
-            await replica.durable()
+            await replica.wait_until_durable()
         for (document_id, _), progress in batch.items():
             places = [place for found_id, place in found if found_id == document_id]
-            progress.removed_from = list(dict.fromkeys([*progress.removed_from, *places]))
+            progress.locations_with_content = list(
+                dict.fromkeys([*progress.locations_with_content, *places])
+            )
         return bool(found)
 
 

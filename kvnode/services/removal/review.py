@@ -1,4 +1,4 @@
-"""``CopyReview`` drops erased and expired content from hints, the outbox and the quarantine.
+"""``ErasedCopyCleaner`` drops erased and expired content from hints, the outbox and the quarantine.
 
 These three stores hold *copies* of documents outside the main records (``kvnode.replica.copies``),
 so erasing a record does not erase them.
@@ -29,21 +29,25 @@ from math import inf
 from kvnode.codec import decode, header_of
 from kvnode.errors import StoreError
 from kvnode.record import Record, Tombstone
-from kvnode.replica.copies import RESIDUE_SLOT_BY_LOCATION, Copy, pages_of_copies
+from kvnode.replica.copies import (
+    KEY_PREFIX_BY_COPY_LOCATION,
+    PendingDocumentCopy,
+    pages_of_pending_document_copies,
+)
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response
 from kvnode.services.removal.erasure import (
     CHECK_INTERVAL_FRACTION_OF_DEADLINE,
     erasure_check_interval_s,
 )
-from kvnode.services.removal.window import ROUND_INTERVAL_FRACTION_OF_DEADLINE
-from kvnode.services.service import Work
+from kvnode.services.removal.window import SCAN_INTERVAL_FRACTION_OF_DEADLINE
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import partition_of
 
 
-class CopyReview(Component):
+class ErasedCopyCleaner(ServiceBase):
     """Scans hints, the outbox and the quarantine, and removes erased or expired content."""
 
     name = "review"
@@ -54,31 +58,31 @@ class CopyReview(Component):
         self._lifecycle = context.replica.lifecycle
         self.interval_s = erasure_check_interval_s(context.settings.lifecycle)
         self._next_round_at_s = -inf
-        self._remaining_copy_pages: Iterator[list[Copy]] | None = None
+        self._remaining_copy_pages: Iterator[list[PendingDocumentCopy]] | None = None
         self._round_started_at_s, self._round_expiry_cutoff_ms = -inf, 0
         self._round_has_checked_all_copies = True
         #: All content that was erased or expired before this time has been dropped. Initially it is
         #: the start time of the process.
         self.processed_until_ms = self._clock.wall_ms()
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         if self._remaining_copy_pages is None:
             if self._clock.monotonic_s() < self._next_round_at_s:
-                return Work.IDLE
+                return RunOutcome.IDLE
             self._start_round()
-            self._remaining_copy_pages = pages_of_copies(self._replica)
+            self._remaining_copy_pages = pages_of_pending_document_copies(self._replica)
         page = next(self._remaining_copy_pages, None)
         if page is not None:
-            await self._review_page(page)
+            await self._drop_erased_or_expired_copies(page)
         elif not self._drop_idempotency_votes_of_moved_partitions():
             self._end_round()
-            return Work.IDLE
-        await self._replica.durable()
-        return Work.BUSY
+            return RunOutcome.IDLE
+        await self._replica.wait_until_durable()
+        return RunOutcome.BUSY
 
     def _start_round(self) -> None:
         self._round_started_at_s = self._clock.monotonic_s()
-        self._round_expiry_cutoff_ms = self._lifecycle.passed_on_all_clocks_ms()
+        self._round_expiry_cutoff_ms = self._lifecycle.time_passed_on_all_clocks_ms()
         self._round_has_checked_all_copies = self._round_expiry_cutoff_ms > 0
         # A new conflict keeps its fingerprints for a while, so that operators can inspect it.
         conflict_cutoff_ms = (
@@ -92,7 +96,7 @@ class CopyReview(Component):
     def _end_round(self) -> None:
         self._remaining_copy_pages = None
         share = (
-            ROUND_INTERVAL_FRACTION_OF_DEADLINE
+            SCAN_INTERVAL_FRACTION_OF_DEADLINE
             if self._round_has_checked_all_copies
             else CHECK_INTERVAL_FRACTION_OF_DEADLINE
         )
@@ -105,25 +109,25 @@ class CopyReview(Component):
         is_stable = self._rings.layouts[self._region].is_stable
         return is_stable and self._replica.drop_votes_of_unowned_partitions()
 
-    async def _review_page(self, page: list[Copy]) -> None:
+    async def _drop_erased_or_expired_copies(self, page: list[PendingDocumentCopy]) -> None:
         pending = []
         for copy in page:
-            record = _decode_or_empty(copy.document_id, copy.encoded)
+            record = _decode_record_or_empty(copy.document_id, copy.encoded_record)
             if record.create is not None and not self._drop_if_retention_ended(copy, record):
-                pending.append((copy, record, self._fetch_from_region(copy)))
+                pending.append((copy, record, self._fetch_record_from_own_region(copy)))
         for copy, record, outcomes in pending:
             responses = [await outcome for outcome in outcomes]
-            self._round_has_checked_all_copies &= any(map(_is_conclusive_response, responses))
+            self._round_has_checked_all_copies &= any(map(_tells_whether_record_exists, responses))
             for encoded in filter(None, map(record_from_response, responses)):
-                tombstone = _decode_or_empty(copy.document_id, encoded).tombstone
+                tombstone = _decode_record_or_empty(copy.document_id, encoded).tombstone
                 if tombstone is not None and self._drop_if_erased(copy, record, tombstone):
                     break
 
-    def _drop_if_retention_ended(self, copy: Copy, record: Record) -> bool:
+    def _drop_if_retention_ended(self, copy: PendingDocumentCopy, record: Record) -> bool:
         """Remove a copy's content if its TTL or recovery window is over. Return whether it did."""
         lifecycle, tombstone = self._lifecycle, record.tombstone
         ends_ms = lifecycle.content_expiry_ms(record)
-        if ends_ms is None or ends_ms > lifecycle.passed_on_all_clocks_ms():
+        if ends_ms is None or ends_ms > lifecycle.time_passed_on_all_clocks_ms():
             return False
         if (
             tombstone is None
@@ -137,7 +141,9 @@ class CopyReview(Component):
             return False
         return True
 
-    def _drop_if_erased(self, copy: Copy, record: Record, tombstone: Tombstone) -> bool:
+    def _drop_if_erased(
+        self, copy: PendingDocumentCopy, record: Record, tombstone: Tombstone
+    ) -> bool:
         assert record.create is not None
         if not tombstone.erased or tombstone.purge_at_ms <= record.create.created_at_ms:
             return False
@@ -146,19 +152,25 @@ class CopyReview(Component):
         )
         return True
 
-    def _drop_copy_content(self, copy: Copy, tombstone: Tombstone | None, ended_ms: int) -> None:
-        copy.drop(tombstone)
-        self._replica.residue.mark(RESIDUE_SLOT_BY_LOCATION[copy.location], ended_ms)
+    def _drop_copy_content(
+        self, copy: PendingDocumentCopy, tombstone: Tombstone | None, ended_ms: int
+    ) -> None:
+        copy.drop_content(tombstone)
+        self._replica.residue.mark_range_for_rewrite(
+            KEY_PREFIX_BY_COPY_LOCATION[copy.location], ended_ms
+        )
 
-    def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[ResponseOrFailure]]":
+    def _fetch_record_from_own_region(
+        self, copy: PendingDocumentCopy
+    ) -> "list[asyncio.Future[ResponseOrFailure]]":
         """Fetch a document's current record from this region, to learn whether it was erased.
 
         If this node serves the partition, its own record is used. Otherwise the region's other
         replicas are queried (rule 2). Returns a future for each response.
         """
         partition = partition_of(copy.document_id, self._rings.partitions)
-        header = header_of(copy.encoded)
-        if self._replica.serves(partition):
+        header = header_of(copy.encoded_record)
+        if self._replica.serves_reads_for(partition):
             own: asyncio.Future[ResponseOrFailure] = asyncio.get_running_loop().create_future()
             own.set_result(list(self._replica.fetch(copy.document_id, header)))
             return [own]
@@ -172,12 +184,12 @@ class CopyReview(Component):
         ]
 
 
-def _is_conclusive_response(response: ResponseOrFailure) -> bool:
+def _tells_whether_record_exists(response: ResponseOrFailure) -> bool:
     """Return whether a FETCH response shows if the replica has the document or not."""
     return not isinstance(response, RpcFailure) and response[0] != FetchResult.UNKNOWN
 
 
-def _decode_or_empty(document_id: bytes, encoded: bytes) -> Record:
+def _decode_record_or_empty(document_id: bytes, encoded: bytes) -> Record:
     """Decode a record. Return an empty record if it is corrupt or from a newer release."""
     try:
         return decode(document_id, encoded)

@@ -25,15 +25,15 @@ from kvnode.errors import StoreError
 from kvnode.record import merge
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
 from kvnode.rpc.connection import ResponseOrFailure
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import confirms_no_record, record_from_response
-from kvnode.services.service import Work
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.delivery import record_from_response, response_confirms_record_absent
+from kvnode.services.service import RunOutcome
 
 #: Copies examined per call of ``run_once``.
 _COPIES_PER_RUN: Final = 64
 
 
-class StaleCopyResolver(Component):
+class StaleCopyResolver(ServiceBase):
     """Resolves quarantined copies of documents that may have been purged.
 
     If another replica has the document, the copy is merged into the store. If no replica has it,
@@ -47,25 +47,25 @@ class StaleCopyResolver(Component):
         self.interval_s = context.settings.lifecycle.sweep_interval_s
         self._resume_after_id = b""
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         if not self._replica.quarantine.counts[QuarantineState.AWAITING_CHECK]:
-            return Work.IDLE
+            return RunOutcome.IDLE
         copies = self._replica.quarantine.copies(self._resume_after_id, _COPIES_PER_RUN)
         self._resume_after_id = copies[-1].document_id if copies else b""
         unresolved = [copy for copy in copies if copy.state is QuarantineState.AWAITING_CHECK]
         pending = [self._fetch_from_replicas(copy.document_id) for copy in unresolved]
         orphans_before = self._replica.quarantine.counts[QuarantineState.ORPHAN]
         state_versions = [
-            self._purge_and_region_state_counters(copy.document_id) for copy in unresolved
+            self._counters_to_detect_stale_response(copy.document_id) for copy in unresolved
         ]
         for copy, outcomes, before in zip(unresolved, pending, state_versions, strict=True):
             responses = [await outcome for outcome in outcomes.values()]
-            if self._purge_and_region_state_counters(copy.document_id) == before:
+            if self._counters_to_detect_stale_response(copy.document_id) == before:
                 self._merge_or_mark_orphan(copy, responses)
-        await self._replica.durable()
+        await self._replica.wait_until_durable()
         if orphans := self._replica.quarantine.counts[QuarantineState.ORPHAN] - orphans_before:
             self._log.warning("orphan.quarantined", orphans=orphans)
-        return Work.BUSY if self._resume_after_id else Work.IDLE
+        return RunOutcome.BUSY if self._resume_after_id else RunOutcome.IDLE
 
     def _merge_or_mark_orphan(
         self, copy: QuarantinedCopy, outcomes: Sequence[ResponseOrFailure]
@@ -73,7 +73,9 @@ class StaleCopyResolver(Component):
         known = [record for record in map(record_from_response, outcomes) if record is not None]
         try:
             if known:
-                copies = [decode(copy.document_id, encoded) for encoded in (copy.encoded, *known)]
+                copies = [
+                    decode(copy.document_id, encoded) for encoded in (copy.encoded_record, *known)
+                ]
                 merged = encode(copy.document_id, reduce(merge, copies))
                 self._replica.merge_verified(copy.document_id, merged, vouched=True)
         except StoreError:
@@ -82,5 +84,5 @@ class StaleCopyResolver(Component):
             return
         if known:
             self._replica.quarantine.remove(copy)
-        elif outcomes and all(map(confirms_no_record, outcomes)):
+        elif outcomes and all(map(response_confirms_record_absent, outcomes)):
             self._replica.quarantine.mark_orphan(copy)

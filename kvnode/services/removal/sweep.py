@@ -19,10 +19,10 @@ Rules
 from typing import Final
 
 from kvnode.codec import DELETED, EXPIRING, Family
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.erasure import erasure_check_interval_s
-from kvnode.services.service import Work
-from kvnode.storage.keys import Bucket
+from kvnode.services.service import RunOutcome
+from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId
 
 #: Records removed per call of ``run_once``. A call blocks clients, so it must take less than 1 ms.
@@ -32,7 +32,7 @@ _RECORDS_PER_RUN: Final = 16
 _REMOVED_ID_SAMPLE_SIZE: Final = 256
 
 
-class Sweep(Component):
+class Sweep(ServiceBase):
     """Removes expired records and purged tombstones from the database.
 
     It also counts the removals for ``Compaction``, and samples their ids for ``RemovalVerifier``.
@@ -57,24 +57,24 @@ class Sweep(Component):
         self.removed_count_by_partition: dict[int, int] = {}
         self._next_partition = 0
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         left = _RECORDS_PER_RUN
         first_retained_ttl_bucket = self._replica.lifecycle.first_retained_ttl_bucket()
         for _ in range(self._rings.partitions):
-            first_kept_buckets = self._first_kept_buckets(
+            first_kept_buckets = self._oldest_time_buckets_to_keep(
                 self._next_partition, first_retained_ttl_bucket
             )
             for bucket in self._removable_buckets(self._next_partition, first_kept_buckets):
                 if left <= 0:
-                    await self._replica.durable()
-                    return Work.BUSY
+                    await self._replica.wait_until_durable()
+                    return RunOutcome.BUSY
                 left -= self._remove_from_bucket(bucket, first_kept_buckets, left)
             self._next_partition = (self._next_partition + 1) % self._rings.partitions
         if left < _RECORDS_PER_RUN:
-            await self._replica.durable()
-            return Work.BUSY
+            await self._replica.wait_until_durable()
+            return RunOutcome.BUSY
         self._log_progress()
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     @property
     def processed_until_ms(self) -> int:
@@ -93,31 +93,31 @@ class Sweep(Component):
         return bool(
             self._removable_buckets(
                 partition,
-                self._first_kept_buckets(partition, lifecycle.first_retained_ttl_bucket()),
+                self._oldest_time_buckets_to_keep(partition, lifecycle.first_retained_ttl_bucket()),
             )
         )
 
-    def _first_kept_buckets(
+    def _oldest_time_buckets_to_keep(
         self, partition: int, first_retained_ttl_bucket: int
     ) -> dict[Family, int]:
         """Return the oldest time bucket to keep, separately for TTL records and tombstones."""
         lifecycle = self._replica.lifecycle
         state = lifecycle.purge_state(partition)
-        first_deleted = min(state.purged_up_to, lifecycle.first_unexpired_ttl_bucket())
+        first_deleted = min(state.purged_up_to_bucket, lifecycle.first_unexpired_ttl_bucket())
         return {EXPIRING: first_retained_ttl_bucket, DELETED: 0 if state.fenced else first_deleted}
 
     def _removable_buckets(
         self, partition: int, first_kept_buckets: dict[Family, int]
-    ) -> list[Bucket]:
+    ) -> list[TimeBucket]:
         forest = self._replica.records.forest
         return [
-            Bucket(family, partition, number)
+            TimeBucket(family, partition, number)
             for family, first in first_kept_buckets.items()
             for number in forest.bucket_numbers_before(family, partition, first)
         ]
 
     def _remove_from_bucket(
-        self, bucket: Bucket, first_kept_buckets: dict[Family, int], limit: int
+        self, bucket: TimeBucket, first_kept_buckets: dict[Family, int], limit: int
     ) -> int:
         """Remove up to ``limit`` records from a time bucket.
 
@@ -125,7 +125,7 @@ class Sweep(Component):
         of work done, counted in records.
         """
         records = self._replica.records
-        found = records.entries_in_bucket(bucket, b"", limit)
+        found = records.expiry_entries_in_bucket(bucket, b"", limit)
         removed = 0
         for document_id, _ in found:
             removed += self._replica.remove_obsolete(
@@ -134,8 +134,8 @@ class Sweep(Component):
                 expiring=first_kept_buckets[EXPIRING],
                 deleted=first_kept_buckets[DELETED],
             )
-            self.sample_removed_id(
-                bucket.family, document_id, self._replica.lifecycle.passed_on_all_clocks_ms()
+            self.sample_id_for_removal_check(
+                bucket.family, document_id, self._replica.lifecycle.time_passed_on_all_clocks_ms()
             )
         corrected = not found and records.correct_bucket_digest(bucket, 0)
         # The digest of the empty bucket still included corrupt or missing records.
@@ -145,10 +145,10 @@ class Sweep(Component):
             self.purged_count += removed
         else:
             self.expired_count += removed
-        self.count_removed_records(bucket.partition, removed)
+        self.add_to_removed_record_count(bucket.partition, removed)
         return len(found) + corrected
 
-    def count_removed_records(self, partition: int, count: int) -> None:
+    def add_to_removed_record_count(self, partition: int, count: int) -> None:
         self.removed_count_by_partition[partition] = (
             self.removed_count_by_partition.get(partition, 0) + count
         )
@@ -164,7 +164,7 @@ class Sweep(Component):
             self._log.info("document.expired", documents=expired)
         self._last_logged_counts = (self.purged_count, self.expired_count)
 
-    def sample_removed_id(
+    def sample_id_for_removal_check(
         self, family: Family, document_id: DocumentId, removal_time_ms: int
     ) -> None:
         """Add a removed document's id to the sample that ``RemovalVerifier`` checks.

@@ -9,18 +9,18 @@ from typing import Final
 
 from kvnode.codec import DELETED, LASTING, lifetime_of
 from kvnode.rpc.connection import ResponseOrFailure
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import confirms_no_record, record_from_response
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.delivery import record_from_response, response_confirms_record_absent
 from kvnode.services.integrity import is_valid
 from kvnode.services.removal.sweep import Sweep
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import DocumentId, format_document_id, partition_of
 
 #: Ids of each family that one call of ``run_once`` verifies.
 _IDS_PER_RUN: Final = 16
 
 
-class RemovalVerifier(Component):
+class RemovalVerifier(ServiceBase):
     """Checks that a sample of removed documents is gone from all replicas."""
 
     name = "verify"
@@ -32,7 +32,7 @@ class RemovalVerifier(Component):
         self.verified_count = 0
         self.surviving_copy_count = 0
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         # Take the ids out first, because the sweep continues in the meantime and may evict them.
         taken = [
             (family, document_id, removal_time_ms)
@@ -55,11 +55,11 @@ class RemovalVerifier(Component):
                 self.surviving_copy_count += 1
                 document = format_document_id(document_id)
                 self._log.error("purge.contradicted", document=document, holders=live)
-            elif all(map(confirms_no_record, responses.values())):
+            elif all(map(response_confirms_record_absent, responses.values())):
                 self.verified_count += 1
             else:
-                self._sweep.sample_removed_id(family, document_id, removal_time_ms)
-        return Work.IDLE
+                self._sweep.sample_id_for_removal_check(family, document_id, removal_time_ms)
+        return RunOutcome.IDLE
 
     def _has_surviving_copy(
         self, document_id: DocumentId, response: ResponseOrFailure, removal_time_ms: int
@@ -76,5 +76,5 @@ class RemovalVerifier(Component):
         lifetime = lifetime_of(encoded)
         if lifetime.family is DELETED or lifetime.created_at_ms > removal_time_ms:
             return False
-        past_ms = max(removal_time_ms, self._replica.lifecycle.passed_on_all_clocks_ms())
+        past_ms = max(removal_time_ms, self._replica.lifecycle.time_passed_on_all_clocks_ms())
         return lifetime.family is LASTING or lifetime.expires_or_purge_at_ms > past_ms

@@ -1,4 +1,4 @@
-"""``RecoveryWindow`` erases the content of deleted documents once it can no longer be recovered.
+"""``RecoveryWindowEraser`` erases a deleted document's content once it can no longer be recovered.
 
 A deleted document keeps its content for a configured time, the *recovery window*, so that ``stele
 recover`` can restore it.
@@ -23,15 +23,15 @@ from typing import Final
 
 from kvnode.codec import DELETED, decode
 from kvnode.errors import StoreError
-from kvnode.ports import PAGE_BYTES
+from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.record import Record, Tombstone
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.erasure import erasure_check_interval_s
-from kvnode.services.service import Work
-from kvnode.storage.keys import Bucket
+from kvnode.services.service import RunOutcome
+from kvnode.storage.keys import TimeBucket
 
 #: The longest time between two scans for content to erase, as a fraction of the erasure deadline.
-ROUND_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 4
+SCAN_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 4
 #: The time between the starts of two scans, as a multiple of the last scan's duration. It limits
 #: scanning to 5 % of the time (rule 4).
 _SCAN_INTERVAL_TO_DURATION_RATIO: Final = 20
@@ -40,7 +40,7 @@ _RECORDS_PER_RUN: Final = 32
 _BUCKETS_PER_RUN: Final = 1000
 
 
-class RecoveryWindow(Component):
+class RecoveryWindowEraser(ServiceBase):
     """Periodically scans deleted records, and erases content whose recovery window has ended."""
 
     name = "window"
@@ -51,7 +51,7 @@ class RecoveryWindow(Component):
         self._lifecycle = context.replica.lifecycle
         self.interval_s = erasure_check_interval_s(lifecycle)
         self._round_interval_max_s = (
-            ROUND_INTERVAL_FRACTION_OF_DEADLINE * lifecycle.erasure_deadline_s
+            SCAN_INTERVAL_FRACTION_OF_DEADLINE * lifecycle.erasure_deadline_s
         )
         self._next_round_at_s = -inf
         self._current_scan: Iterator[None] | None = None
@@ -63,26 +63,31 @@ class RecoveryWindow(Component):
         self.processed_until_ms = self._clock.wall_ms()
         self.erased_count = 0
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         if not self._replica.format.allows_v2:
             self.processed_until_ms = self._clock.wall_ms()
-            return Work.IDLE
+            return RunOutcome.IDLE
         if self._current_scan is None:
             if self._clock.monotonic_s() < self._next_round_at_s:
-                return Work.IDLE
+                return RunOutcome.IDLE
             self._current_scan = self._scan_all_partitions()
         for _ in self._current_scan:
-            await self._replica.durable()
-            return Work.BUSY
+            await self._replica.wait_until_durable()
+            return RunOutcome.BUSY
         self._current_scan = None
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     def _scan_all_partitions(self) -> Iterator[None]:
         """Scan all partitions once for content to erase, and yield after each small batch."""
-        started_s, cutoff_ms = self._clock.monotonic_s(), self._lifecycle.passed_on_all_clocks_ms()
+        started_s, cutoff_ms = (
+            self._clock.monotonic_s(),
+            self._lifecycle.time_passed_on_all_clocks_ms(),
+        )
         erased_before, bucket_count = self.erased_count, 0
         for partition in range(self._rings.partitions):
-            digests = dict(self._replica.records.forest.buckets(DELETED, partition, 0))
+            digests = dict(
+                self._replica.records.forest.bucket_numbers_and_digests(DELETED, partition, 0)
+            )
             scanned = {
                 number: known
                 for number, known in self._scanned_buckets.pop(partition, {}).items()
@@ -96,7 +101,9 @@ class RecoveryWindow(Component):
                 yield
             for number in [number for number in digests if number not in scanned]:
                 ends_ms = inf
-                for earliest_ms in self._erase_overdue_content(Bucket(DELETED, partition, number)):
+                for earliest_ms in self._erase_overdue_content(
+                    TimeBucket(DELETED, partition, number)
+                ):
                     ends_ms = min(ends_ms, earliest_ms)
                     yield
                 scanned[number] = digests[number], ends_ms
@@ -114,7 +121,7 @@ class RecoveryWindow(Component):
         # With a wrong clock there is no confirmed time, so the round did nothing and is repeated.
         self._next_round_at_s = started_s + (round_interval_s if cutoff_ms > 0 else 0)
 
-    def _erase_overdue_content(self, bucket: Bucket) -> Iterator[float]:
+    def _erase_overdue_content(self, bucket: TimeBucket) -> Iterator[float]:
         """Erase the content of the deleted records in a time bucket, where erasure is due.
 
         Erasure is due once a record's recovery window or TTL has ended. The records are read in
@@ -122,11 +129,15 @@ class RecoveryWindow(Component):
         its content is due, or inf if no content is left.
         """
         records, after = self._replica.records, b""
-        while page := records.entries_in_bucket(bucket, after, _RECORDS_PER_RUN):
-            cutoff_ms, earliest_ms, size_bytes = self._lifecycle.passed_on_all_clocks_ms(), inf, 0
+        while page := records.expiry_entries_in_bucket(bucket, after, _RECORDS_PER_RUN):
+            cutoff_ms, earliest_ms, size_bytes = (
+                self._lifecycle.time_passed_on_all_clocks_ms(),
+                inf,
+                0,
+            )
             for after, _ in page:
                 try:
-                    stored = records.get_latest(after)
+                    stored = records.get_including_uncommitted(after)
                     record = Record() if stored is None else decode(after, stored)
                 except StoreError:
                     # The scrub replaces a corrupt record, so it is read again in the next round.
@@ -136,7 +147,7 @@ class RecoveryWindow(Component):
                     earliest_ms, self._erase_if_window_ended(after, record, cutoff_ms)
                 )
                 size_bytes += len(stored or b"")
-                if size_bytes >= PAGE_BYTES:
+                if size_bytes >= SCAN_PAGE_BYTES:
                     break
             yield earliest_ms
 

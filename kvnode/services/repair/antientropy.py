@@ -20,11 +20,11 @@ from typing import Final
 import msgspec
 
 from kvnode.services.backoff import Backoff
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job, JobState
 from kvnode.services.repair.exchange import RepairAborted, RepairSession, RepairStats
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 
 #: Partitions compared per call of ``run_once``.
@@ -56,7 +56,7 @@ class RepairRound(msgspec.Struct):
         return bool(self.shared_partitions) and self.next_round_at_s <= now_s
 
 
-class AntiEntropy(Component):
+class AntiEntropy(ServiceBase):
     """Schedules anti-entropy repair with the other replicas of this node's partitions.
 
     During a layout change, it also runs the repairs that move partitions between nodes.
@@ -131,7 +131,7 @@ class AntiEntropy(Component):
                 "repair", total, self._peers_left_in_repair_job.clear
             )
             self._stats_at_job_start = msgspec.structs.replace(self.totals)
-        self._update_job(self._repair_job)
+        self._update_repair_job_progress(self._repair_job)
         return self._repair_job
 
     def _active_peers(self) -> list[NodeId]:
@@ -143,7 +143,7 @@ class AntiEntropy(Component):
             if round_.shared_partitions and not is_gone(region_of[peer])
         ]
 
-    def _update_job(self, job: Job) -> None:
+    def _update_repair_job_progress(self, job: Job) -> None:
         active = self._active_peers()
         for peer in [peer for peer in self._peers_left_in_repair_job if peer not in active]:
             del self._peers_left_in_repair_job[peer]
@@ -151,8 +151,8 @@ class AntiEntropy(Component):
             len(self.rounds[peer].remaining_partitions) or len(self.rounds[peer].shared_partitions)
             for peer in self._peers_left_in_repair_job
         )
-        job.done = job.total - left
-        job.detail = {
+        job.items_done = job.items_total - left
+        job.extra_progress_fields = {
             "peers": list(self._peers_left_in_repair_job),
             "pushed": self.totals.pushed - self._stats_at_job_start.pushed,
             "pulled": self.totals.pulled - self._stats_at_job_start.pulled,
@@ -160,10 +160,10 @@ class AntiEntropy(Component):
         if not self._peers_left_in_repair_job:
             self._jobs.end(job)
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         now_s = self._clock.monotonic_s()
         if not self._budget.allowed_bytes(self.name, now_s):
-            return Work.THROTTLED
+            return RunOutcome.THROTTLED
         has_priority_work = self._ledger.has_priority_work
         for peer, round_ in list(self.rounds.items()):
             if not (has_priority_work or round_.is_due(now_s)):
@@ -181,12 +181,12 @@ class AntiEntropy(Component):
             else:
                 continue
             if self._repair_job is not None and self._repair_job.state is JobState.RUNNING:
-                self._update_job(self._repair_job)
+                self._update_repair_job_progress(self._repair_job)
             # Move the peer to the end, so that the other peers are served first.
             if peer in self.rounds:
                 self.rounds[peer] = self.rounds.pop(peer)
-                return Work.BUSY
-        return Work.IDLE
+                return RunOutcome.BUSY
+        return RunOutcome.IDLE
 
     async def _continue_round(self, peer: NodeId, round_: RepairRound) -> None:
         if not round_.remaining_partitions:

@@ -40,21 +40,21 @@ from kvnode.codec import (
     verify,
 )
 from kvnode.errors import StoreError, UnsupportedFormat
-from kvnode.ports import PAGE_BYTES
+from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.replica.hashtree import digest_of, digests_from_bytes
-from kvnode.rpc.batches import check_bucket, check_id, check_partition
+from kvnode.rpc.batches import check_id, check_partition, check_time_bucket_number
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Fields, Op
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import deliver
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.repair.tree_reader import (
     PAGE_ENTRIES,
     RECORD_BYTES_READ_PER_PAGE_MAX,
-    Segment,
+    LeafRangeOrBucket,
     TreeReader,
     segment_to_wire,
 )
-from kvnode.storage.keys import Bucket, record_key
+from kvnode.storage.keys import TimeBucket, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 
 #: The most records in flight to or from the peer.
@@ -67,28 +67,31 @@ _PREFETCHED_PAGES: Final = 16
 #: The most Merkle tree nodes in one request.
 _TREE_NODES_PER_REQUEST: Final = 1024
 #: The estimated message size per Merkle tree root, tree node or time bucket.
-_DIGEST_ROW_BYTES: Final = 32
+_TREE_DIGEST_WIRE_BYTES: Final = 32
 #: The estimated message size of one document's id and digest.
-_LISTING_ENTRY_BYTES: Final = 26
+_RECORD_ID_AND_DIGEST_BYTES: Final = 26
 
 
 class RecordDifferences(msgspec.Struct):
     """The records that a repair must push, pull or quarantine so that two replicas match."""
 
     #: Records that the peer lacks, or has in a different state.
-    push: dict[DocumentId, bytes] = {}
+    records_to_push: dict[DocumentId, bytes] = {}
     #: Records that are missing here, or that differ while this side is fenced.
-    pull: list[DocumentId] = []
+    ids_to_pull: list[DocumentId] = []
     #: Records that only this replica has while it is fenced. Their documents may have been purged.
     to_quarantine: list[DocumentId] = []
 
     def __len__(self) -> int:
-        return len(self.push) + len(self.pull) + len(self.to_quarantine)
+        return len(self.records_to_push) + len(self.ids_to_pull) + len(self.to_quarantine)
 
     @property
-    def is_full(self) -> bool:
+    def fills_a_batch(self) -> bool:
         """Whether enough differences have accumulated to reconcile them as one batch."""
-        return len(self) >= _RECORDS_PER_BATCH or sum(map(len, self.push.values())) >= PAGE_BYTES
+        return (
+            len(self) >= _RECORDS_PER_BATCH
+            or sum(map(len, self.records_to_push.values())) >= SCAN_PAGE_BYTES
+        )
 
     def add(
         self,
@@ -108,13 +111,13 @@ class RecordDifferences(msgspec.Struct):
             if theirs.get(document_id) == digest_of(document_id, encoded):
                 continue
             if push:
-                self.push[document_id] = encoded
+                self.records_to_push[document_id] = encoded
             elif document_id in theirs:
                 missing.append(document_id)
             else:
                 self.to_quarantine.append(document_id)
         if pull:
-            self.pull += missing
+            self.ids_to_pull += missing
 
 
 class RepairAborted(Exception):
@@ -135,7 +138,7 @@ class RepairStats(msgspec.Struct):
     compared_partition_count: int = 0
 
 
-class RepairSession(Component):
+class RepairSession(ServiceBase):
     """One anti-entropy repair of some partitions with one peer.
 
     Its traffic counts toward the rate limit of the service named ``service_name``.
@@ -175,11 +178,13 @@ class RepairSession(Component):
             for partition in partitions:
                 state = self._replica.lifecycle.purge_state(partition)
                 root = self._tree_reader.root_digest(partition, first_unexpired_bucket)
-                rows.append([partition, state.purged_up_to, state.newest_deleted_ms, root])
+                rows.append(
+                    [partition, state.purged_up_to_bucket, state.newest_purged_deletion_ms, root]
+                )
             (differing,) = await self._request(
-                Op.COMPARE, [first_unexpired_bucket, rows], _DIGEST_ROW_BYTES * len(rows)
+                Op.COMPARE, [first_unexpired_bucket, rows], _TREE_DIGEST_WIRE_BYTES * len(rows)
             )
-            self._count_transferred_bytes(_DIGEST_ROW_BYTES * len(differing))
+            self._count_transferred_bytes(_TREE_DIGEST_WIRE_BYTES * len(differing))
             complete = dict.fromkeys(partitions)
             for row in differing:
                 partition, equal = self._compare_root(row, first_unexpired_bucket)
@@ -202,8 +207,8 @@ class RepairSession(Component):
         check_partition(partition, self._tree_reader.partition_count)
         if peer_fenced:
             self.partitions_fenced_on_peer.append(partition)
-        self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
-        same_purge = bucket == self._replica.lifecycle.purge_state(partition).purged_up_to
+        self._replica.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
+        same_purge = bucket == self._replica.lifecycle.purge_state(partition).purged_up_to_bucket
         return partition, same_purge and root == self._tree_reader.root_digest(
             partition, first_unexpired_bucket
         )
@@ -219,29 +224,35 @@ class RepairSession(Component):
         if self._purged_up_to_bucket is not None and self._is_rate_limit_reached():
             self.unfinished_partitions.append(partition)
             return False
-        self._purged_up_to_bucket = self._replica.lifecycle.purge_state(partition).purged_up_to
-        segments = deque(await self._differing_segments(partition, first_unexpired_bucket))
+        self._purged_up_to_bucket = self._replica.lifecycle.purge_state(
+            partition
+        ).purged_up_to_bucket
+        segments = deque(
+            await self._differing_leaves_and_buckets(partition, first_unexpired_bucket)
+        )
         difference, succeeded = RecordDifferences(), True
         async with aclosing(self._iter_local_and_peer_pages(segments)) as pages:
             async for ours, theirs in pages:
                 difference.add(ours, theirs, push=push, pull=pull)
-                if not difference.is_full:
+                if not difference.fills_a_batch:
                     continue
                 succeeded &= await self._reconcile_differences(partition, difference, pull=pull)
-                if difference.pull or self._is_rate_limit_reached():
+                if difference.ids_to_pull or self._is_rate_limit_reached():
                     self.unfinished_partitions.append(partition)
                     return False
                 difference = RecordDifferences()
         succeeded &= await self._reconcile_differences(partition, difference, pull=pull)
-        if difference.pull:
+        if difference.ids_to_pull:
             self.unfinished_partitions.append(partition)
         return succeeded
 
     async def _iter_local_and_peer_pages(
-        self, segments: deque[Segment]
+        self, segments: deque[LeafRangeOrBucket]
     ) -> AsyncGenerator[tuple[dict[DocumentId, bytes], dict[DocumentId, int]], None]:
         """Yield (local records, peer's digests) for the given Merkle tree ranges, page by page."""
-        prefetched: deque[tuple[Segment, bytes, asyncio.Future[ResponseOrFailure]]] = deque()
+        prefetched: deque[tuple[LeafRangeOrBucket, bytes, asyncio.Future[ResponseOrFailure]]] = (
+            deque()
+        )
         while segments or prefetched:
             while segments and len(prefetched) < _PREFETCHED_PAGES:
                 segment = segments.popleft()
@@ -251,9 +262,9 @@ class RepairSession(Component):
             segment, after, pending = prefetched.popleft()
             rows, *is_truncated = _require_response(await pending)
             theirs = {DocumentId(check_id(raw_id)): digest for raw_id, digest in rows}
-            self._count_transferred_bytes(_LISTING_ENTRY_BYTES * len(theirs))
+            self._count_transferred_bytes(_RECORD_ID_AND_DIGEST_BYTES * len(theirs))
             upto = list(theirs)[-1] if is_truncated or len(theirs) == PAGE_ENTRIES else None
-            ours, stopped_at = self._tree_reader.list_page(segment, after, upto)
+            ours, stopped_at = self._tree_reader.read_record_page(segment, after, upto)
             # This side may have several pages in a range where the peer has few records.
             while stopped_at is not None:
                 last = record_key(stopped_at)
@@ -266,35 +277,35 @@ class RepairSession(Component):
                     },
                 )
                 await asyncio.sleep(0)
-                ours, stopped_at = self._tree_reader.list_page(segment, stopped_at, upto)
+                ours, stopped_at = self._tree_reader.read_record_page(segment, stopped_at, upto)
             yield ours, theirs
             if upto is not None:
                 pending = self._send(Op.PAGE, [segment_to_wire(segment), upto])
                 prefetched.appendleft((segment, upto, pending))
 
-    async def _differing_segments(
+    async def _differing_leaves_and_buckets(
         self, partition: int, first_unexpired_bucket: int
-    ) -> list[Segment]:
+    ) -> list[LeafRangeOrBucket]:
         """Return a partition's time buckets and Merkle tree leaves that differ from the peer's."""
         reader = self._tree_reader
         our_buckets = reader.bucket_digests(partition, first_unexpired_bucket)
         (rows,) = await self._request(
-            Op.BUCKETS, [partition, first_unexpired_bucket], _DIGEST_ROW_BYTES
+            Op.BUCKETS, [partition, first_unexpired_bucket], _TREE_DIGEST_WIRE_BYTES
         )
         for _, number, _ in rows:
-            check_bucket(number)
-        their_buckets = {Bucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
-        self._count_transferred_bytes(_DIGEST_ROW_BYTES * len(rows))
-        segments: list[Segment] = [
+            check_time_bucket_number(number)
+        their_buckets = {TimeBucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
+        self._count_transferred_bytes(_TREE_DIGEST_WIRE_BYTES * len(rows))
+        segments: list[LeafRangeOrBucket] = [
             bucket
             for bucket in sorted({*our_buckets, *their_buckets})
             if our_buckets.get(bucket, 0) != their_buckets.get(bucket, 0)
         ]
-        spans = [self._replica.records.forest.span_of(partition)]
+        spans = [self._replica.records.forest.leaf_range_of_partition(partition)]
         while spans:
             requested, spans = spans[:_TREE_NODES_PER_REQUEST], spans[_TREE_NODES_PER_REQUEST:]
-            wire = [[span.first, span.width] for span in requested]
-            (packed,) = await self._request(Op.TREE, [wire], _DIGEST_ROW_BYTES * len(wire))
+            wire = [[span.first_leaf, span.leaf_count] for span in requested]
+            (packed,) = await self._request(Op.TREE, [wire], _TREE_DIGEST_WIRE_BYTES * len(wire))
             self._count_transferred_bytes(sum(map(len, packed)))
             for span, ours, digests in zip(
                 requested, reader.child_digests(requested), packed, strict=True
@@ -304,7 +315,7 @@ class RepairSession(Component):
                     span.children(), our_digests, their_digests, strict=True
                 ):
                     if our != their:
-                        (segments if child.width == 1 else spans).append(child)
+                        (segments if child.leaf_count == 1 else spans).append(child)
         return segments
 
     async def _reconcile_differences(
@@ -316,7 +327,7 @@ class RepairSession(Component):
         ``difference.pull``.
         """
         succeeded = True
-        for batch in _split_into_batches(difference.push):
+        for batch in _split_into_batches(difference.records_to_push):
             if self._replica.fenced[partition]:
                 raise RepairAborted(
                     f"this node's replica of partition {partition} was marked as possibly outdated "
@@ -327,14 +338,14 @@ class RepairSession(Component):
             self.stats.quarantined += self._replica.quarantine_if_maybe_purged(document_id)
         # Reads see only durable state, and the partition may be unfenced right after this.
         if difference.to_quarantine:
-            await self._replica.durable()
+            await self._replica.wait_until_durable()
         stop_bytes = self.stats.size_bytes + RECORD_BYTES_READ_PER_PAGE_MAX
-        while difference.pull:
+        while difference.ids_to_pull:
             if self.stats.size_bytes > stop_bytes and self._is_rate_limit_reached():
                 return False
-            ids, difference.pull = (
-                difference.pull[: self._fetch_batch_size],
-                difference.pull[self._fetch_batch_size :],
+            ids, difference.ids_to_pull = (
+                difference.ids_to_pull[: self._fetch_batch_size],
+                difference.ids_to_pull[self._fetch_batch_size :],
             )
             succeeded &= await self._pull_records(ids)
         return succeeded
@@ -343,7 +354,7 @@ class RepairSession(Component):
         succeeded = True
         self._count_transferred_bytes(sum(map(len, records.values())))
         rows = [(self._peer, document_id, encoded) for document_id, encoded in records.items()]
-        outcomes = await deliver(
+        outcomes = await deliver_records_to_replicas(
             self._merge_batcher,
             rows,
             self._request_deadline_s(),
@@ -356,7 +367,7 @@ class RepairSession(Component):
             self.stats.pushed += 1
             if outcome is not None and pull:
                 succeeded &= self._merge_from_peer(document_id, outcome)
-        await self._replica.durable()
+        await self._replica.wait_until_durable()
         return succeeded
 
     async def _pull_records(self, ids: Sequence[DocumentId]) -> bool:
@@ -371,17 +382,17 @@ class RepairSession(Component):
                 succeeded = False
             elif response[0] == FetchResult.FOUND:
                 succeeded &= self._merge_from_peer(document_id, response[1])
-        fitting = len(ids) * PAGE_BYTES // max(1, self.stats.size_bytes - before_bytes)
+        fitting = len(ids) * SCAN_PAGE_BYTES // max(1, self.stats.size_bytes - before_bytes)
         self._fetch_batch_size = max(
             1, min(fitting, 2 * self._fetch_batch_size, _RECORDS_PER_BATCH)
         )
-        await self._replica.durable()
+        await self._replica.wait_until_durable()
         return succeeded
 
     def _merge_from_peer(self, document_id: DocumentId, encoded: bytes) -> bool:
         """Merge a record from the peer, and return whether that succeeded."""
         self._count_transferred_bytes(len(encoded))
-        if self._replica.purged_up_to(document_id) != self._purged_up_to_bucket:
+        if self._replica.purged_up_to_bucket(document_id) != self._purged_up_to_bucket:
             return False
         try:
             verify(document_id, encoded)
@@ -400,13 +411,13 @@ class RepairSession(Component):
 
     def _count_transferred_bytes(self, size_bytes: int) -> None:
         self.stats.size_bytes += size_bytes
-        self._budget.spend(self._service_name, size_bytes)
+        self._budget.spend_bytes(self._service_name, size_bytes)
 
     async def _request(self, op: Op, fields: Fields, size_bytes: int) -> Fields:
         return _require_response(await self._send(op, fields, size_bytes))
 
     def _send(
-        self, op: Op, fields: Fields, size_bytes: int = _DIGEST_ROW_BYTES
+        self, op: Op, fields: Fields, size_bytes: int = _TREE_DIGEST_WIRE_BYTES
     ) -> "asyncio.Future[ResponseOrFailure]":
         self._count_transferred_bytes(size_bytes)
         return self._requester.send(self._peer, op, fields, size_bytes)
@@ -418,7 +429,7 @@ def _split_into_batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[Do
     for document_id, encoded in records.items():
         batch[document_id] = encoded
         size_bytes += len(encoded)
-        if len(batch) == _RECORDS_PER_BATCH or size_bytes >= PAGE_BYTES:
+        if len(batch) == _RECORDS_PER_BATCH or size_bytes >= SCAN_PAGE_BYTES:
             yield batch
             batch, size_bytes = {}, 0
     if batch:

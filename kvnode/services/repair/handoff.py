@@ -37,10 +37,10 @@ from kvnode.record import merge
 from kvnode.replica.hints import HintRemovalReason, decode_hint
 from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backoff import Backoff
-from kvnode.services.context import Component, ServiceContext
-from kvnode.services.delivery import deliver
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.integrity import is_corrupt
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 
 #: The most hints in one batch.
@@ -58,7 +58,7 @@ class _Delivery(NamedTuple):
     document_id: DocumentId
     encoded_hint: bytes
     #: The outcome to count if the receiver accepts the hint.
-    removal_reason: HintRemovalReason
+    hint_removal_reason: HintRemovalReason
 
 
 class _TargetState(msgspec.Struct):
@@ -70,10 +70,10 @@ class _TargetState(msgspec.Struct):
     delivery_task: asyncio.Task[None] | None = None
     #: Whether all hints must be scanned, because the layout may have changed since the last round
     #: started, or because no replica could accept a hint.
-    needs_scan: bool = True
+    must_rescan_all_hints: bool = True
 
 
-class Handoff(Component):
+class Handoff(ServiceBase):
     """Delivers stored hints to their targets, and drops those that are no longer needed."""
 
     name = "handoff"
@@ -95,14 +95,14 @@ class Handoff(Component):
 
     def layout_changed(self) -> None:
         for state in self._target_states.values():
-            state.needs_scan = True
+            state.must_rescan_all_hints = True
 
     def backoff_remaining_s(self, target: NodeId) -> float:
         """Return the time until a failed target is retried, or 0 if it is not in backoff."""
         state = self._target_states.get(target)
         return max(0.0, state.backoff.retry_at_s - self._clock.monotonic_s()) if state else 0.0
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         work = self._start_batches()
         in_flight = {
             target: state.delivery_task
@@ -119,16 +119,16 @@ class Handoff(Component):
                 self._target_states[target].delivery_task = None
                 # Re-raise the task's exception, so that a bug in it stops the node.
                 task.result()
-        return Work.BUSY
+        return RunOutcome.BUSY
 
     async def flush(self, timeout_s: float) -> None:
         """Deliver as many hints as possible within a timeout. The rest stay on disk."""
         self._flush_deadline_s = self._clock.monotonic_s() + timeout_s
         while self._clock.monotonic_s() < self._flush_deadline_s:
             work = await self.run_once()
-            if work is Work.IDLE:
+            if work is RunOutcome.IDLE:
                 return
-            if work is Work.THROTTLED:
+            if work is RunOutcome.THROTTLED:
                 await asyncio.sleep(self.interval_s / 10)
         in_flight = [
             state.delivery_task for state in self._target_states.values() if state.delivery_task
@@ -137,20 +137,22 @@ class Handoff(Component):
             task.cancel()
         await asyncio.gather(*in_flight, return_exceptions=True)
 
-    def _start_batches(self) -> Work:
-        work = Work.IDLE
+    def _start_batches(self) -> RunOutcome:
+        work = RunOutcome.IDLE
         ready = [
             target for target in self._targets_round_robin() if self._should_process_target(target)
         ]
         for number, target in enumerate(ready):
             left_bytes = self._budget.allowed_bytes(self.name, self._clock.monotonic_s())
             if left_bytes <= 0:
-                return Work.THROTTLED if work is Work.IDLE else work
+                return RunOutcome.THROTTLED if work is RunOutcome.IDLE else work
             batch = self._next_hint_batch(target, max(1, left_bytes // (len(ready) - number)))
             state = self._target_states[target]
-            work = Work.BUSY if batch or state.resume_after_id else work
+            work = RunOutcome.BUSY if batch or state.resume_after_id else work
             if batch:
-                self._budget.spend(self.name, sum(len(delivery.encoded_hint) for delivery in batch))
+                self._budget.spend_bytes(
+                    self.name, sum(len(delivery.encoded_hint) for delivery in batch)
+                )
                 self._last_delivery_target = target
                 state.delivery_task = asyncio.get_running_loop().create_task(
                     self._deliver_batch(target, batch), name=f"handoff to {target}"
@@ -179,11 +181,11 @@ class Handoff(Component):
             return False
         # A round that has started is finished even if its target goes down, so that the age of the
         # oldest hint is known.
-        certainly_passed_ms = self._replica.clock_guard.certainly_passed_ms()
+        certainly_passed_ms = self._replica.clock_guard.earliest_possible_now_ms()
         is_due = (
-            state.needs_scan
+            state.must_rescan_all_hints
             or state.resume_after_id
-            or self._hints.is_age_check_due(target, certainly_passed_ms)
+            or self._hints.is_expiry_scan_due(target, certainly_passed_ms)
         )
         is_member = target in self._rings.layouts[self._region].ids
         return bool(is_due) or not is_member or self._is_up(target)
@@ -194,10 +196,10 @@ class Handoff(Component):
         Hints that are corrupt or no longer needed are dropped along the way.
         """
         state, hints, now_ms = self._target_states[target], self._hints, self._clock.wall_ms()
-        certainly_passed_ms = self._replica.clock_guard.certainly_passed_ms()
+        certainly_passed_ms = self._replica.clock_guard.earliest_possible_now_ms()
         if not state.resume_after_id:
-            state.needs_scan = False
-            hints.start_age_check(target, now_ms)
+            state.must_rescan_all_hints = False
+            hints.start_expiry_scan(target, now_ms)
         batch: list[_Delivery] = []
         dropped: Counter[HintRemovalReason] = Counter()
         kept_count = 0
@@ -225,7 +227,7 @@ class Handoff(Component):
                 )
                 continue
             if is_expired:
-                hints.schedule_age_check(target, certainly_passed_ms)
+                hints.schedule_expiry_scan(target, certainly_passed_ms)
             else:
                 hints.update_oldest_hint_time(target, stored_at_ms)
             receiver = self._choose_receiver(None if is_expired or is_moved else target, partition)
@@ -234,7 +236,7 @@ class Handoff(Component):
                 size_bytes -= len(encoded_hint)
             elif is_expired or is_moved:
                 kept_count += 1
-                state.needs_scan = state.needs_scan or is_moved
+                state.must_rescan_all_hints = state.must_rescan_all_hints or is_moved
         else:
             if is_last_page(found, HINTS_PER_BATCH):
                 state.resume_after_id = b""
@@ -249,7 +251,7 @@ class Handoff(Component):
         If ``target`` is given, only that node is suitable. Otherwise any other replica of the
         partition is.
         """
-        owners = self._rings.by_region[self._region].voters(partition)
+        owners = self._rings.by_region[self._region].replicas_counted_in_quorum(partition)
         receivers = (
             [owner for owner in owners if owner != self._node] if target is None else [target]
         )
@@ -257,7 +259,7 @@ class Handoff(Component):
 
     def _is_stored_locally(self, document_id: DocumentId, record: bytes) -> bool:
         """Return whether this node stores the hinted record, or a record that supersedes it."""
-        if not self._replica.serves(partition_of(document_id, self._rings.partitions)):
+        if not self._replica.serves_reads_for(partition_of(document_id, self._rings.partitions)):
             return False
         try:
             held = self._replica.get(document_id)
@@ -271,7 +273,7 @@ class Handoff(Component):
             (delivery.receiver, delivery.document_id, decode_hint(delivery.encoded_hint)[1])
             for delivery in batch
         ]
-        outcomes = await deliver(self._merge_batcher, records, deadline_s)
+        outcomes = await deliver_records_to_replicas(self._merge_batcher, records, deadline_s)
         state, arrived, lost = (
             self._target_states[target],
             Counter[HintRemovalReason](),
@@ -281,19 +283,22 @@ class Handoff(Component):
             if isinstance(held, RpcFailure):
                 lost.append((delivery, held))
             else:
-                arrived[delivery.removal_reason] += 1
+                arrived[delivery.hint_removal_reason] += 1
                 self._hints.remove_hint(
-                    target, delivery.document_id, delivery.encoded_hint, delivery.removal_reason
+                    target,
+                    delivery.document_id,
+                    delivery.encoded_hint,
+                    delivery.hint_removal_reason,
                 )
-        await self._replica.durable()
-        state.needs_scan = state.needs_scan or any(
+        await self._replica.wait_until_durable()
+        state.must_rescan_all_hints = state.must_rescan_all_hints or any(
             delivery.receiver != target for delivery, _ in lost
         )
         moved = any(delivery.receiver != target for delivery in batch)
         self._log_results(
             target,
             arrived,
-            sum(delivery.removal_reason == "expired" for delivery, _ in lost),
+            sum(delivery.hint_removal_reason == "expired" for delivery, _ in lost),
             moved=moved,
         )
         if arrived:

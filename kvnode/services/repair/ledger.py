@@ -34,12 +34,12 @@ from typing import Any, Final
 
 import msgspec
 
-from kvnode.errors import Refused
+from kvnode.errors import AdminRequestRefused
 from kvnode.replica.hints import PendingRepair
 from kvnode.rpc.batches import check_partition
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job
 from kvnode.topology.ids import NodeId, PartitionId
 
@@ -51,12 +51,12 @@ class RepairAttempt(msgspec.Struct, frozen=True):
     """A repair session that has started, with its sequence number."""
 
     peer: NodeId
-    number: int
+    sequence_number: int
     #: For each partition, the repair that was pending for the peer's lost hints at the start.
     lost_hint_repairs: dict[int, PendingRepair]
 
 
-class RepairLedger(Component):
+class RepairLedger(ServiceBase):
     """Records completed repairs, and tracks which partitions need a repair ahead of schedule."""
 
     def __init__(self, context: ServiceContext) -> None:
@@ -91,10 +91,10 @@ class RepairLedger(Component):
         self._last_completed_attempt_number.clear()
         self._requested_partitions.clear()
         for repair in self._replica.hints.pending_repairs():
-            if not self._both_nodes_are_replicas(repair):
+            if not self._is_replicated_here_and_on_target(repair):
                 self._replica.hints.complete_repair(repair)
 
-    def _both_nodes_are_replicas(self, repair: PendingRepair) -> bool:
+    def _is_replicated_here_and_on_target(self, repair: PendingRepair) -> bool:
         owners = self._rings.owners(repair.partition)
         return self._replica.owns(repair.partition) and repair.target in owners
 
@@ -203,7 +203,7 @@ class RepairLedger(Component):
         return {
             repair.partition: repair
             for repair in self._replica.hints.pending_repairs()
-            if repair.target == peer and self._both_nodes_are_replicas(repair)
+            if repair.target == peer and self._is_replicated_here_and_on_target(repair)
         }
 
     def start_attempt(self, peer: NodeId) -> RepairAttempt:
@@ -222,13 +222,13 @@ class RepairLedger(Component):
         peer = attempt.peer
         for partition in (*fenced_on_peer, *complete):
             if self._replica.fenced[partition]:
-                if attempt.number > self._repair_sequence_at_last_fencing:
+                if attempt.sequence_number > self._repair_sequence_at_last_fencing:
                     self._rebuild_results_by_partition.setdefault(partition, {})[peer] = (
                         partition in complete
                     )
                     self._unfence_if_rebuilt(partition)
             elif partition in complete:
-                self._last_completed_attempt_number[partition, peer] = attempt.number
+                self._last_completed_attempt_number[partition, peer] = attempt.sequence_number
                 self._requested_partitions.get(peer, {}).pop(partition, None)
                 if partition in attempt.lost_hint_repairs:
                     self._replica.hints.complete_repair(attempt.lost_hint_repairs[partition])
@@ -273,7 +273,7 @@ class RepairLedger(Component):
         rebuild (rule 6). Raises Refused if this node's region is declared gone.
         """
         if self._replica.region_states.is_own_region_gone:
-            raise Refused(
+            raise AdminRequestRefused(
                 f"region {self._replica.region_states.own_region} is declared gone; "
                 "run `stele region back` first"
             )
@@ -281,7 +281,7 @@ class RepairLedger(Component):
         job = self._jobs.begin("trust", len(fenced), lambda: None)
         for partition in fenced:
             self._unfence(partition)
-        job.done = len(fenced)
+        job.items_done = len(fenced)
         self._jobs.end(job)
         self._replica.incarnations.mark_disk_verified()
         self._log.warning("node.trusted", partitions=len(fenced))

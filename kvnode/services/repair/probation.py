@@ -19,9 +19,9 @@ Rules
 from typing import Final
 
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
-from kvnode.services.context import Component, ServiceContext
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import PartitionId
 
 #: How long a replica on probation waits for read-once requests that may still be in flight (rule
@@ -29,7 +29,7 @@ from kvnode.topology.ids import PartitionId
 IN_FLIGHT_READ_ONCE_WAIT_S: Final = 1.1 * TAKE_TIMEOUT_MAX_S
 
 
-class ProbationReview(Component):
+class TakeVotingProbationReview(ServiceBase):
     """Restores this node's right to vote on read-once requests after a partition's rebuild.
 
     The node may have lost its earlier votes, so it first repairs the partition against enough other
@@ -46,8 +46,8 @@ class ProbationReview(Component):
         #: that is too early to count.
         self._partitions_awaiting_repair: dict[int, tuple[float, int]] = {}
 
-    async def run_once(self) -> Work:
-        replica, now_s = self._replica, self._clock.elapsed_s()
+    async def run_once(self) -> RunOutcome:
+        replica, now_s = self._replica, self._clock.monotonic_with_suspend_s()
         waiting = {}
         for partition, since_s in list(replica.probation.started_at_s.items()):
             if not replica.owns(partition):
@@ -61,12 +61,14 @@ class ProbationReview(Component):
                     else self._ledger.latest_attempt_number
                 )
                 waiting[partition] = since_s, after_sequence
-                if self._has_enough_repairs(PartitionId(partition), after_sequence):
+                if self._is_repaired_with_enough_replicas(PartitionId(partition), after_sequence):
                     replica.probation.end(partition)
         self._partitions_awaiting_repair = waiting
-        return Work.IDLE
+        return RunOutcome.IDLE
 
-    def _has_enough_repairs(self, partition: PartitionId, after_sequence: int) -> bool:
+    def _is_repaired_with_enough_replicas(
+        self, partition: PartitionId, after_sequence: int
+    ) -> bool:
         """Return whether a partition has been repaired against enough replicas (rule 1).
 
         If so, this node may vote on the partition's read-once requests again. Only repairs with a
@@ -78,12 +80,12 @@ class ProbationReview(Component):
             ring = self._rings.by_region[region]
             missing = [
                 owner
-                for owner in ring.voters(partition)
+                for owner in ring.replicas_counted_in_quorum(partition)
                 if owner != self._node
                 and not self._ledger.was_repaired_since(partition, owner, after_sequence)
             ]
             unrepaired = len(missing) + (region == self._region)
-            if missing and unrepaired > len(ring.readers(partition)) // 2:
+            if missing and unrepaired > len(ring.replicas_serving_reads(partition)) // 2:
                 is_enough = False
                 for owner in missing:
                     self._ledger.request_repair(partition, owner)

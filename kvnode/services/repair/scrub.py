@@ -27,13 +27,13 @@ from msgspec.structs import replace
 
 from kvnode.codec import LASTING, lifetime_of, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
-from kvnode.ports import PAGE_BYTES, is_last_page
-from kvnode.replica.hashtree import DIGEST_BYTES, Span, digest_of, tail_of
-from kvnode.services.context import Component, ServiceContext
+from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
+from kvnode.replica.hashtree import DIGEST_BYTES, LeafRange, digest_of, leaf_number_of
+from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response
 from kvnode.services.integrity import is_corrupt, is_valid
-from kvnode.services.service import Work
-from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket
+from kvnode.services.service import RunOutcome
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket
 from kvnode.topology.ids import DocumentId, format_document_id
 
 #: The most leaves read per call of ``run_once``.
@@ -42,20 +42,20 @@ _LEAVES_PER_RUN: Final = 16_384
 #: clients, so it takes only about 2 ms.
 _RECORDS_PER_RUN: Final = 48
 
-_Page = list[tuple[DocumentId, bytes]]
+_RecordPage = list[tuple[DocumentId, bytes]]
 
 
-class _BucketCheck(msgspec.Struct):
+class _BucketDigestCheck(msgspec.Struct):
     """The progress of recomputing the digest of one time bucket of records."""
 
-    bucket: Bucket
+    bucket: TimeBucket
     #: The bucket's digest in the Merkle trees when the check started.
     digest_at_start: int
     recomputed_digest: int = 0
     resume_after_id: bytes = b""
 
 
-class Scrub(Component):
+class Scrub(ServiceBase):
     """Verifies all stored records, replaces corrupt ones, and corrects Merkle tree digests."""
 
     name = "scrub"
@@ -64,9 +64,9 @@ class Scrub(Component):
         super().__init__(context)
         self.interval_s = context.settings.antientropy.interval_s
         self._next_leaf = 0
-        self._buckets_to_check: list[Bucket] = []
+        self._buckets_to_check: list[TimeBucket] = []
         #: The bucket check that the next call of ``run_once`` continues.
-        self._unfinished_bucket_check: _BucketCheck | None = None
+        self._unfinished_bucket_check: _BucketDigestCheck | None = None
         self.completed_pass_count = 0
         self.corrupt_count = 0
         #: The number of corrupt records that were replaced by a valid copy.
@@ -77,9 +77,9 @@ class Scrub(Component):
         """The fraction of the Merkle tree leaves that the current scrub pass has read."""
         return self._next_leaf / MERKLE_LEAF_COUNT
 
-    async def run_once(self) -> Work:
+    async def run_once(self) -> RunOutcome:
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
-            return Work.THROTTLED
+            return RunOutcome.THROTTLED
         if self._buckets_to_check or self._unfinished_bucket_check:
             check, self._unfinished_bucket_check = self._unfinished_bucket_check, None
             if check is None:
@@ -87,39 +87,41 @@ class Scrub(Component):
             else:
                 self._check_bucket(check)
             return (
-                Work.BUSY
+                RunOutcome.BUSY
                 if self._buckets_to_check or self._unfinished_bucket_check
                 else self._finish_pass()
             )
         corrupt: list[DocumentId] = []
         first = self._next_leaf
         size_bytes = self._check_leaves(corrupt)
-        self._budget.spend(self.name, size_bytes + self._next_leaf - first)
+        self._budget.spend_bytes(self.name, size_bytes + self._next_leaf - first)
         for document_id in corrupt:
             await self._replace_corrupt_record(document_id)
         if self._next_leaf < MERKLE_LEAF_COUNT:
-            return Work.BUSY
+            return RunOutcome.BUSY
         self._buckets_to_check = list(self._replica.records.forest.all_buckets())
-        return Work.BUSY if self._buckets_to_check else self._finish_pass()
+        return RunOutcome.BUSY if self._buckets_to_check else self._finish_pass()
 
-    def _finish_pass(self) -> Work:
+    def _finish_pass(self) -> RunOutcome:
         self._next_leaf = 0
         self.completed_pass_count += 1
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     async def _check_buckets(self) -> None:
         left, forest = _RECORDS_PER_RUN, self._replica.records.forest
         while self._buckets_to_check and left > 0 and self._unfinished_bucket_check is None:
             bucket = self._buckets_to_check.pop()
-            left -= 1 + self._check_bucket(_BucketCheck(bucket, forest.digest_of_bucket(bucket)))
+            left -= 1 + self._check_bucket(
+                _BucketDigestCheck(bucket, forest.digest_of_bucket(bucket))
+            )
         if self._unfinished_bucket_check is not None:
             # Writes that the digest includes may not have been on disk yet, so start again.
             self._unfinished_bucket_check = replace(
                 self._unfinished_bucket_check, recomputed_digest=0, resume_after_id=b""
             )
-            await self._replica.durable()
+            await self._replica.wait_until_durable()
 
-    def _check_bucket(self, check: _BucketCheck) -> int:
+    def _check_bucket(self, check: _BucketDigestCheck) -> int:
         """Recompute a time bucket's digest from its records, and correct it if needed.
 
         The digest is left unchanged if any record in the bucket is unreadable. Returns the number
@@ -129,9 +131,11 @@ class Scrub(Component):
         if records.forest.digest_of_bucket(bucket) != check.digest_at_start:
             return 0
         count = size_bytes = 0
-        while page := records.entries_in_bucket(bucket, check.resume_after_id, _RECORDS_PER_RUN):
+        while page := records.expiry_entries_in_bucket(
+            bucket, check.resume_after_id, _RECORDS_PER_RUN
+        ):
             for document_id, _ in page:
-                if size_bytes >= PAGE_BYTES:
+                if size_bytes >= SCAN_PAGE_BYTES:
                     self._unfinished_bucket_check = check
                     return count
                 count, check.resume_after_id = count + 1, document_id
@@ -145,7 +149,7 @@ class Scrub(Component):
                     return count
                 lifetime = lifetime_of(encoded)
                 size_bytes += len(encoded)
-                self._budget.spend(self.name, len(encoded))
+                self._budget.spend_bytes(self.name, len(encoded))
                 lasting = lifetime.family is LASTING
                 if not lasting and records.forest.bucket_of(document_id, lifetime) == bucket:
                     check.recomputed_digest ^= digest_of(document_id, encoded)
@@ -159,7 +163,7 @@ class Scrub(Component):
         Returns the number of bytes read.
         """
         first = self._next_leaf
-        page, self._next_leaf = self._read_complete_leaves(first)
+        page, self._next_leaf = self._read_records_of_next_leaves(first)
         digests = array("Q", bytes(DIGEST_BYTES * (self._next_leaf - first)))
         unverifiable: dict[int, None] = {}
         size_bytes = 0
@@ -172,10 +176,10 @@ class Scrub(Component):
                     self._log.warning(
                         "record.unsupported", document=format_document_id(document_id)
                     )
-                unverifiable[tail_of(document_id)] = None
+                unverifiable[leaf_number_of(document_id)] = None
                 continue
             if lifetime_of(encoded).family is LASTING:
-                digests[tail_of(document_id) - first] ^= digest_of(document_id, encoded)
+                digests[leaf_number_of(document_id) - first] ^= digest_of(document_id, encoded)
         for tail in self._replica.records.forest.differing_leaves(first, digests):
             if tail not in unverifiable and self._replica.records.correct_leaf_digest(
                 tail, digests[tail - first]
@@ -183,23 +187,23 @@ class Scrub(Component):
                 self._log.warning("leaf.corrected", tail=tail)
         return size_bytes
 
-    def _read_complete_leaves(self, first: int) -> tuple[_Page, int]:
+    def _read_records_of_next_leaves(self, first: int) -> tuple[_RecordPage, int]:
         """Read all records of a few Merkle tree leaves, starting with leaf number ``first``.
 
         Returns the records, and the number of the first leaf that was not read.
         """
-        in_span = self._replica.records.records_in_span
+        in_span = self._replica.records.records_in_leaf_range
         stop = min(first + _LEAVES_PER_RUN, MERKLE_LEAF_COUNT)
-        page = in_span(Span(first, stop - first), b"", _RECORDS_PER_RUN)
+        page = in_span(LeafRange(first, stop - first), b"", _RECORDS_PER_RUN)
         if is_last_page(page, _RECORDS_PER_RUN):
             return page, stop
         # The last leaf may continue beyond this page.
-        last = tail_of(page[-1][0])
-        complete = [row for row in page if tail_of(row[0]) < last]
+        last = leaf_number_of(page[-1][0])
+        complete = [row for row in page if leaf_number_of(row[0]) < last]
         if complete:
             return complete, last
         resume_after_id = page[-1][0]
-        while more := in_span(Span(last, 1), resume_after_id, _RECORDS_PER_RUN):
+        while more := in_span(LeafRange(last, 1), resume_after_id, _RECORDS_PER_RUN):
             page += more
             resume_after_id = more[-1][0]
         return page, last + 1
@@ -207,10 +211,10 @@ class Scrub(Component):
     async def _replace_corrupt_record(self, document_id: DocumentId) -> None:
         self.corrupt_count += 1
         document = format_document_id(document_id)
-        state_version = self._purge_and_region_state_counters(document_id)
+        state_version = self._counters_to_detect_stale_response(document_id)
         for owner, pending in self._fetch_from_replicas(document_id).items():
             response = await pending
-            if self._purge_and_region_state_counters(document_id) != state_version:
+            if self._counters_to_detect_stale_response(document_id) != state_version:
                 break
             encoded = record_from_response(response)
             if encoded is None:
@@ -220,7 +224,7 @@ class Scrub(Component):
                 self._replica.merge_verified(document_id, encoded, vouched=True)
             except StoreError:
                 continue
-            await self._replica.durable()
+            await self._replica.wait_until_durable()
             self.healed_count += 1
             self._log.warning("record.healed", document=document, source=owner)
             return

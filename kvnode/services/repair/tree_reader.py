@@ -33,24 +33,24 @@ from kvnode.codec import (
     lifetime_of,
 )
 from kvnode.errors import CorruptRecord
-from kvnode.ports import PAGE_BYTES, is_last_page
-from kvnode.replica.hashtree import Span, digest_of, digests_to_bytes
+from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
+from kvnode.replica.hashtree import LeafRange, digest_of, digests_to_bytes
 from kvnode.replica.replica import Replica
-from kvnode.rpc.batches import check_bucket, check_id, check_partition
+from kvnode.rpc.batches import check_id, check_partition, check_time_bucket_number
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.integrity import is_valid
-from kvnode.storage.keys import MERKLE_LEAF_COUNT, Bucket, record_key
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, record_key
 from kvnode.topology.ids import DocumentId
 
 #: A set of records with one digest: a range of Merkle tree leaves, or a time bucket.
-Segment = Span | Bucket
+LeafRangeOrBucket = LeafRange | TimeBucket
 #: The most entries in one page. Such a response is below a tenth of the frame size limit.
 PAGE_ENTRIES: Final = 2000
 #: The most record bytes read for one page (rule 4).
 RECORD_BYTES_READ_PER_PAGE_MAX: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
 #: The most Merkle tree nodes that a peer may request at once.
-SPANS_PER_REQUEST_MAX: Final = 4096
+TREE_NODES_PER_REQUEST_MAX: Final = 4096
 
 
 class TreeReader:
@@ -63,7 +63,7 @@ class TreeReader:
 
     def root_digest(self, partition: int, first_unexpired_bucket: int) -> int:
         """Return a partition's Merkle tree root, excluding expired and purged records."""
-        first_deleted = self._replica.lifecycle.purge_state(partition).purged_up_to
+        first_deleted = self._replica.lifecycle.purge_state(partition).purged_up_to_bucket
         return self._records.forest.root(partition, first_unexpired_bucket, first_deleted)
 
     def handlers(self) -> Mapping[int, Handler]:
@@ -83,17 +83,23 @@ class TreeReader:
         because its records may be incomplete.
         """
         first_unexpired_bucket, rows = fields
-        check_bucket(first_unexpired_bucket)
+        check_time_bucket_number(first_unexpired_bucket)
         differing = []
         for partition, bucket, newest_deleted_ms, root in rows:
             check_partition(partition, self.partition_count)
-            self._replica.merge_peer_purge_mark(partition, bucket, newest_deleted_ms)
+            self._replica.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
             state = self._replica.lifecycle.purge_state(partition)
             ours = self.root_digest(partition, first_unexpired_bucket)
             is_unreadable = not self._replica.is_readable(partition)
-            if is_unreadable or state.purged_up_to != bucket or root != ours:
+            if is_unreadable or state.purged_up_to_bucket != bucket or root != ours:
                 differing.append(
-                    [partition, state.purged_up_to, state.newest_deleted_ms, ours, is_unreadable]
+                    [
+                        partition,
+                        state.purged_up_to_bucket,
+                        state.newest_purged_deletion_ms,
+                        ours,
+                        is_unreadable,
+                    ]
                 )
         # Respond only once all records that were reported as matching are durable.
         reply = partial(connection.reply, request_id, [differing], 32 * len(differing))
@@ -104,12 +110,12 @@ class TreeReader:
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (spans,) = fields
-        if len(spans) > SPANS_PER_REQUEST_MAX:
+        if len(spans) > TREE_NODES_PER_REQUEST_MAX:
             raise ValueError(
                 f"the request has {len(spans)} Merkle tree ranges, but the limit is "
-                f"{SPANS_PER_REQUEST_MAX}"
+                f"{TREE_NODES_PER_REQUEST_MAX}"
             )
-        packed = self.child_digests([span_from_wire(span) for span in spans])
+        packed = self.child_digests([leaf_range_from_wire(span) for span in spans])
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
     def _handle_bucket_digests_request(
@@ -117,7 +123,7 @@ class TreeReader:
     ) -> None:
         partition, first_unexpired_bucket = fields
         check_partition(partition, self.partition_count)
-        check_bucket(first_unexpired_bucket)
+        check_time_bucket_number(first_unexpired_bucket)
         found = self.bucket_digests(partition, first_unexpired_bucket)
         rows = [[bucket.family, bucket.number, digest] for bucket, digest in found.items()]
         connection.reply(request_id, [rows], 24 * len(rows))
@@ -128,45 +134,45 @@ class TreeReader:
         segment, after = fields
         if after:
             check_id(after)
-        found, stopped_at = self.list_page(self.segment_from_wire(segment), after, None)
+        found, stopped_at = self.read_record_page(self.segment_from_wire(segment), after, None)
         rows = [
             [document_id, digest_of(document_id, encoded)] for document_id, encoded in found.items()
         ]
         is_truncated = stopped_at is not None and len(rows) < PAGE_ENTRIES
         connection.reply(request_id, [rows, True] if is_truncated else [rows], 32 * len(rows))
 
-    def child_digests(self, spans: Iterable[Span]) -> list[bytes]:
+    def child_digests(self, spans: Iterable[LeafRange]) -> list[bytes]:
         """For each given Merkle tree node, return the digests of its children as packed bytes."""
         forest = self._records.forest
         return [
-            digests_to_bytes(forest.digest_of_span(child) for child in span.children())
+            digests_to_bytes(forest.digest_of_leaf_range(child) for child in span.children())
             for span in spans
         ]
 
-    def bucket_digests(self, partition: int, first_unexpired_bucket: int) -> dict[Bucket, int]:
+    def bucket_digests(self, partition: int, first_unexpired_bucket: int) -> dict[TimeBucket, int]:
         """Return the digests of a partition's time buckets, except expired and purged ones."""
         forest = self._records.forest
         firsts = {
             EXPIRING: first_unexpired_bucket,
-            DELETED: self._replica.lifecycle.purge_state(partition).purged_up_to,
+            DELETED: self._replica.lifecycle.purge_state(partition).purged_up_to_bucket,
         }
         return {
-            Bucket(family, partition, number): digest
+            TimeBucket(family, partition, number): digest
             for family, first in firsts.items()
-            for number, digest in forest.buckets(family, partition, first)
+            for number, digest in forest.bucket_numbers_and_digests(family, partition, first)
         }
 
-    def segment_from_wire(self, raw: object) -> Segment:
+    def segment_from_wire(self, raw: object) -> LeafRangeOrBucket:
         """Decode the result of ``segment_to_wire``. Raises ValueError if it is malformed."""
         kind, first, second = msgspec.convert(raw, tuple[int, int, int])
         if kind == 0:
-            return span_from_wire([first, second])
+            return leaf_range_from_wire([first, second])
         check_partition(first, self.partition_count)
-        check_bucket(second)
-        return Bucket(Family(kind), first, second)
+        check_time_bucket_number(second)
+        return TimeBucket(Family(kind), first, second)
 
-    def list_page(
-        self, segment: Segment, after: bytes, upto: bytes | None
+    def read_record_page(
+        self, segment: LeafRangeOrBucket, after: bytes, upto: bytes | None
     ) -> tuple[dict[DocumentId, bytes], DocumentId | None]:
         """Return one page of the records in a Merkle tree range.
 
@@ -186,29 +192,31 @@ class TreeReader:
                 return found, document_id
         return found, None
 
-    def _iter_records(self, segment: Segment, after: bytes) -> Iterator[tuple[DocumentId, bytes]]:
+    def _iter_records(
+        self, segment: LeafRangeOrBucket, after: bytes
+    ) -> Iterator[tuple[DocumentId, bytes]]:
         cursor: bytes | None = after
         while cursor is not None:
-            found, _, cursor = self.read_batch(segment, cursor, PAGE_ENTRIES)
+            found, _, cursor = self.read_record_batch(segment, cursor, PAGE_ENTRIES)
             yield from found
 
-    def read_batch(
-        self, segment: Segment, after: bytes, limit: int
+    def read_record_batch(
+        self, segment: LeafRangeOrBucket, after: bytes, limit: int
     ) -> tuple[list[tuple[DocumentId, bytes]], int, bytes | None]:
         """Read the next records of a Merkle tree range, starting after the id ``after``.
 
-        Reading stops after ``limit`` records or about PAGE_BYTES. Returns the range's valid
+        Reading stops after ``limit`` records or about SCAN_PAGE_BYTES. Returns the range's valid
         records, the number of records read, and the id to pass as ``after`` next time. That id is
         None at the end of the range.
         """
-        if isinstance(segment, Span):
-            rows = self._records.records_in_span(segment, after, limit)
+        if isinstance(segment, LeafRange):
+            rows = self._records.records_in_leaf_range(segment, after, limit)
         else:
             rows, size_bytes = [], 0
-            for document_id, _ in self._records.entries_in_bucket(segment, after, limit):
+            for document_id, _ in self._records.expiry_entries_in_bucket(segment, after, limit):
                 rows.append((document_id, self._read_record_or_empty(document_id)))
                 size_bytes += len(rows[-1][1])
-                if size_bytes >= PAGE_BYTES:
+                if size_bytes >= SCAN_PAGE_BYTES:
                     break
         found = [row for row in rows if self._is_valid_record_of_segment(segment, *row)]
         return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
@@ -221,24 +229,24 @@ class TreeReader:
             return b""
 
     def _is_valid_record_of_segment(
-        self, segment: Segment, document_id: bytes, encoded: bytes
+        self, segment: LeafRangeOrBucket, document_id: bytes, encoded: bytes
     ) -> bool:
         if not is_valid(document_id, encoded):
             return False
         lifetime = lifetime_of(encoded)
-        if isinstance(segment, Span):
+        if isinstance(segment, LeafRange):
             return lifetime.family is LASTING
         return self._records.forest.bucket_of(document_id, lifetime) == segment
 
 
-def segment_to_wire(segment: Segment) -> list[int]:
+def segment_to_wire(segment: LeafRangeOrBucket) -> list[int]:
     """Encode a range of Merkle tree leaves or a time bucket for a repair request."""
-    if isinstance(segment, Span):
-        return [0, segment.first, segment.width]
+    if isinstance(segment, LeafRange):
+        return [0, segment.first_leaf, segment.leaf_count]
     return [segment.family, segment.partition, segment.number]
 
 
-def span_from_wire(raw: object) -> Span:
+def leaf_range_from_wire(raw: object) -> LeafRange:
     """Decode a range of Merkle tree leaves from [first leaf, width].
 
     Raises ValueError if the range is invalid.
@@ -255,4 +263,4 @@ def span_from_wire(raw: object) -> Span:
             "be a power of two, the start must be a multiple of the width, and the range must lie "
             f"within the tree's {MERKLE_LEAF_COUNT} leaves"
         )
-    return Span(first, width)
+    return LeafRange(first, width)

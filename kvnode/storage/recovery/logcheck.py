@@ -36,13 +36,13 @@ from typing import BinaryIO, Final, NamedTuple
 from crc32c import crc32c
 
 _BLOCK_BYTES: Final = 32 * 1024
-_PAGE_BYTES: Final = 4096
+_OS_PAGE_BYTES: Final = 4096
 #: The smallest unit that a disk writes atomically. A commit that overwrites preallocated zeros can
 #: be torn at any sector, because there is no file size update that waits for all of its data.
 _SECTOR_BYTES: Final = 512
 #: This many zeros at the end of a page mean that the page was not fully written. Real records have
 #: no such run of zeros at exactly that position.
-_UNWRITTEN_PAGE_END: Final = bytes(64)
+_ZEROS_AT_END_OF_TORN_PAGE: Final = bytes(64)
 _RECORD_HEADER: Final = struct.Struct("<IHB")
 #: The polynomial of CRC-32C, reflected.
 _CRC32C_POLYNOMIAL: Final = 0x82F63B78
@@ -248,9 +248,9 @@ def _has_unwritten_sector(block: bytes, position: int) -> bool:
     _, length, _ = _RECORD_HEADER.unpack_from(block, position)
     end = min(position + _RECORD_HEADER.size + length, len(block))
     sectors = range(position - position % _SECTOR_BYTES, end, _SECTOR_BYTES)
-    pages = range(position - position % _PAGE_BYTES, end, _PAGE_BYTES)
+    pages = range(position - position % _OS_PAGE_BYTES, end, _OS_PAGE_BYTES)
     return not all(_is_sector_written(block, position, sector) for sector in sectors) or any(
-        block[: page + _PAGE_BYTES].endswith(_UNWRITTEN_PAGE_END) for page in pages
+        block[: page + _OS_PAGE_BYTES].endswith(_ZEROS_AT_END_OF_TORN_PAGE) for page in pages
     )
 
 
@@ -258,7 +258,7 @@ class ManifestFiles(NamedTuple):
     """The files that a LevelDB manifest lists, after all its edits have been applied."""
 
     #: The number of the oldest log that has not been flushed to tables; None if there is none.
-    log_number: int | None
+    oldest_unflushed_log_number: int | None
     #: The numbers of the tables.
     table_numbers: frozenset[int]
 

@@ -26,7 +26,7 @@ from typing import Final
 from kvnode.storage.recovery.powercut import manifest_tables
 
 #: The fault handler's output file. It is empty unless there was a fault.
-FAULT_FILE_NAME: Final = "FAULT"
+FATAL_SIGNAL_FILE_NAME: Final = "FAULT"
 #: The fault handler's name for SIGBUS.
 SIGBUS_MESSAGE: Final = "Bus error"
 #: The magic number at the end of a complete table.
@@ -36,7 +36,7 @@ _READ_CHUNK_BYTES: Final = 1024 * 1024
 
 def record_fatal_signals(directory: Path) -> None:
     """Record any fatal signal in a file, for the next start to find. Raises OSError."""
-    with (directory / FAULT_FILE_NAME).open("wb") as fault_file:
+    with (directory / FATAL_SIGNAL_FILE_NAME).open("wb") as fault_file:
         # The fault handler needs only a descriptor, and never closes it.
         faulthandler.enable(os.dup(fault_file.fileno()), all_threads=False)
 
@@ -46,7 +46,7 @@ def last_fatal_signal(directory: Path) -> str:
 
     Call this before ``record_fatal_signals``, which clears the record. Raises OSError.
     """
-    fault_file = directory / FAULT_FILE_NAME
+    fault_file = directory / FATAL_SIGNAL_FILE_NAME
     text = fault_file.read_text(encoding="utf-8", errors="replace") if fault_file.exists() else ""
     return text.partition("\n")[0].removeprefix("Fatal Python error: ")
 

@@ -47,22 +47,24 @@ class Truncation(NamedTuple):
 
     file: Path
     new_size_bytes: int
-    size_bytes: int
+    original_size_bytes: int
 
     def __str__(self) -> str:
-        return f"{self.size_bytes - self.new_size_bytes} bytes at the end of {self.file.name}"
+        return (
+            f"{self.original_size_bytes - self.new_size_bytes} bytes at the end of {self.file.name}"
+        )
 
 
 class FileCheckResult(NamedTuple):
     """The corruption or the torn writes that were found in a database's files."""
 
     #: A description of the corruption; None if there is none.
-    corruption: str | None
+    corruption_message: str | None
     #: The torn writes, in the order in which they must be truncated. Empty if there is corruption.
     truncations: Sequence[Truncation] = ()
 
 
-def inspect_files(directory: Path, *, synced: bool = True) -> FileCheckResult:
+def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> FileCheckResult:
     """Check a closed database for corruption and torn writes. Raises OSError.
 
     Args:
@@ -79,12 +81,16 @@ def inspect_files(directory: Path, *, synced: bool = True) -> FileCheckResult:
         truncations.append(Truncation(manifest, broken.offset, len(content)))
     tables = parse_manifest(content[: broken.offset] if broken else content)
     damaged = f"{manifest.name} is damaged at byte {broken.offset if broken else 0}"
-    if tables is None or tables.log_number is None or (broken and broken.is_corruption):
+    if (
+        tables is None
+        or tables.oldest_unflushed_log_number is None
+        or (broken and broken.is_corruption)
+    ):
         return FileCheckResult(damaged)
     missing = _describe_missing_file(directory, tables)
     if missing is not None:
         return FileCheckResult(damaged if broken else f"{missing} is missing")
-    logs = _unflushed_logs(directory, tables.log_number)
+    logs = _unflushed_logs(directory, tables.oldest_unflushed_log_number)
     for index, log in enumerate(logs):
         with log.open("rb") as opened:
             broken = find_invalid_batch(opened)
@@ -105,7 +111,7 @@ def inspect_files(directory: Path, *, synced: bool = True) -> FileCheckResult:
 
 def truncate_torn_batches(directory: Path, *, synced: bool) -> Sequence[Truncation]:
     """Truncate a database's torn writes, and return the truncations. Raises OSError."""
-    truncations = inspect_files(directory, synced=synced).truncations
+    truncations = find_corruption_and_torn_writes(directory, synced=synced).truncations
     for truncation in truncations:
         with truncation.file.open("r+b") as opened:
             opened.truncate(truncation.new_size_bytes)
@@ -152,8 +158,8 @@ def _current_manifest(directory: Path) -> Path | None:
 
 def _describe_missing_file(directory: Path, tables: ManifestFiles) -> str | None:
     """Describe the first missing file that the manifest lists. Returns None if all exist."""
-    log = f"{tables.log_number:06d}.log"
-    if tables.log_number and not (directory / log).exists():
+    log = f"{tables.oldest_unflushed_log_number:06d}.log"
+    if tables.oldest_unflushed_log_number and not (directory / log).exists():
         return f"the log {log}"
     for table in sorted(tables.table_numbers):
         if not any((directory / f"{table:06d}{end}").exists() for end in (".ldb", ".sst")):

@@ -8,7 +8,7 @@ Rules
    database.
 2. Nothing is deleted. The files move to ``damaged-<UTC time>`` inside the same directory, because
    that directory may be the root of a file system.
-3. The new database has a ``ReplacementMarker``. Without it, the node would treat its missing
+3. The new database has a ``ReplacedDatabaseMarker``. Without it, the node would treat its missing
    documents as deleted or never created.
 4. A marker file flags the old database as corrupt. The file is written before the replacement and
    removed after it, so an interrupted replacement is repeated at the next start.
@@ -24,13 +24,13 @@ from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.storage.database import check_key_readable, create_database, lock_database
 from kvnode.storage.disk import (
     BALLAST_FILE_NAME,
-    FILESYSTEM_METADATA_ENTRIES,
+    FILESYSTEM_OWNED_FILE_NAMES,
     sync_directory,
     write_synced,
 )
-from kvnode.storage.identity import Identity, ReplacementMarker
-from kvnode.storage.keys import IDENTITY_KEY, REPLACEMENT_MARKER_KEY
-from kvnode.storage.recovery.mapped import FAULT_FILE_NAME
+from kvnode.storage.identity import Identity, ReplacedDatabaseMarker
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
+from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
 from kvnode.storage.recovery.powercut import Truncation, truncate_torn_batches
 
 #: The marker file, which contains the reason why the database must not be opened again.
@@ -42,17 +42,22 @@ RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
 #: used names with this prefix for a copy that then replaced the database.
 RECOVERY_WORKING_COPY_DIRECTORY: Final = "taking-back"
 #: The files that are not part of the database, and are not moved.
-_NON_DATABASE_FILES: Final = ("LOCK", CORRUPTION_MARKER_NAME, BALLAST_FILE_NAME, FAULT_FILE_NAME)
+_NON_DATABASE_FILES: Final = (
+    "LOCK",
+    CORRUPTION_MARKER_NAME,
+    BALLAST_FILE_NAME,
+    FATAL_SIGNAL_FILE_NAME,
+)
 
 
 def replace_if_corrupt(
     directory: Path, identity: Identity, now_ms: int
-) -> ReplacementMarker | None:
+) -> ReplacedDatabaseMarker | None:
     """If a node's database is corrupt, move it to a subdirectory and create an empty one.
 
-    Returns the new database's ``ReplacementMarker``, or None if the old database is intact. Raises
-    CannotStart if the old database cannot be opened for another reason (rule 1), or if there is no
-    space for a new one.
+    Returns the new database's ``ReplacedDatabaseMarker``, or None if the old database is intact.
+    Raises CannotStart if the old database cannot be opened for another reason (rule 1), or if there
+    is no space for a new one.
     """
     if any(
         (directory / f"{RECOVERY_WORKING_COPY_DIRECTORY}.{state}").exists()
@@ -114,7 +119,7 @@ def _find_corruption(directory: Path) -> str | None:
 
 def _replace_database(
     directory: Path, identity: Identity, now_ms: int, reason: str
-) -> ReplacementMarker:
+) -> ReplacedDatabaseMarker:
     with lock_database(directory):
         mark_corrupt(directory, reason)
         aside = unused_path_for_old_database(directory, now_ms)
@@ -123,8 +128,8 @@ def _replace_database(
             path.rename(aside / path.name)
         sync_directory(aside)
         sync_directory(directory)
-        replaced = ReplacementMarker(now_ms, reason, aside.name)
-        rows = {IDENTITY_KEY: identity.encode(), REPLACEMENT_MARKER_KEY: replaced.encode()}
+        replaced = ReplacedDatabaseMarker(now_ms, reason, aside.name)
+        rows = {IDENTITY_KEY: identity.encode(), REPLACED_DATABASE_MARKER_KEY: replaced.encode()}
         create_database(directory, dict(rows))
         (directory / CORRUPTION_MARKER_NAME).unlink()
         sync_directory(directory)
@@ -142,7 +147,7 @@ def unused_path_for_old_database(directory: Path, now_ms: int) -> Path:
 
 def database_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
-        stays = path.name in _NON_DATABASE_FILES or path.name in FILESYSTEM_METADATA_ENTRIES
+        stays = path.name in _NON_DATABASE_FILES or path.name in FILESYSTEM_OWNED_FILE_NAMES
         if not stays and not path.name.startswith(
             (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_WORKING_COPY_DIRECTORY)
         ):

@@ -12,7 +12,7 @@ import pytest
 
 from kvnode.errors import StoreError
 from kvnode.services.repair.antientropy import AntiEntropy
-from kvnode.services.service import Work
+from kvnode.services.service import RunOutcome
 from tests.simulation.plan import FAULTS, Plan
 
 #: Further seeds to try, after the one that caught the ablation when it was written.
@@ -86,7 +86,7 @@ def without_comparing(patch):
     """Stop anti-entropy, which would repair what the missing safeguard breaks."""
 
     async def idle(self):
-        return Work.IDLE
+        return RunOutcome.IDLE
 
     patch.setattr(AntiEntropy, "run_once", idle)
 

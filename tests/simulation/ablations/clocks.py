@@ -7,7 +7,7 @@ from kvnode.clocks.jumps import Jump
 from kvnode.codec import DELETED, EXPIRING
 from kvnode.coordinator import coordinator, write
 from kvnode.coordinator.write import DocumentWrite, Write
-from kvnode.replica.lifecycle import Admission, Lifecycle
+from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
@@ -37,12 +37,12 @@ _WRONG_START = partial(
 )
 
 
-@instead(Jump, "advance", "I5: |I30: ", _HISTORIES)
+@instead(Jump, "advance_confirmation_wait", "I5: |I30: ", _HISTORIES)
 def jumps_confirmed_at_once(*_):
     """The wall clock is trusted immediately after any jump."""
 
 
-@instead(write, "with_safe_timestamps", "I32: |I18: ", _HISTORIES)
+@instead(write, "adjust_timestamps_after_clock_jump", "I32: |I18: ", _HISTORIES)
 def writes_dated_by_a_suspect_clock(records, *_):
     """A node coordinates writes although its clock has jumped back."""
     return records
@@ -59,15 +59,15 @@ def peer_clocks_not_compared(*_):
     """Clock skew between nodes is never detected."""
 
 
-@instead(ClockGuard, "restore", "downtime", _LEAP)
+@instead(ClockGuard, "restore_saved_state", "downtime", _LEAP)
 def jumps_confirmed_by_a_restart(*_):
     """A node trusts its clock after a restart."""
 
 
-@instead(ClockGuard, "observe_probe", "'a3'", _NEW_DISK)
+@instead(ClockGuard, "record_clock_probe_reply", "'a3'", _NEW_DISK)
 def new_disks_miss_earlier_jumps(self, peer, sent_ms, reply):
     """A node without a checkpoint does not learn of a clock jump that preceded its start."""
-    self.observe(peer, sent_ms, reply.wall_ms)
+    self.record_peer_time(peer, sent_ms, reply.wall_ms)
 
 
 @instead(
@@ -93,39 +93,46 @@ def disregarded_writes_acknowledged(*_):
     return False
 
 
-@instead(Replica, "reset_future_purge_marks", "after .* s still", _FUTURE_MARK)
+@instead(Replica, "reset_future_purge_progress", "after .* s still", _FUTURE_MARK)
 def future_purge_marks_kept(_):
     """A purge mark in the future stays there."""
     return 0
 
 
-@instead(Sweep, "_first_kept_buckets", r"\[\] == ", _DEADLINE)
+@instead(Sweep, "_oldest_time_buckets_to_keep", r"\[\] == ", _DEADLINE)
 def tombstones_swept_before_their_deadline(self, partition, first_retained_ttl_bucket):
     """The sweep removes every tombstone below the purge mark, even before its deadline."""
     state = self._replica.lifecycle.purge_state(partition)
-    return {EXPIRING: first_retained_ttl_bucket, DELETED: 0 if state.fenced else state.purged_up_to}
+    return {
+        EXPIRING: first_retained_ttl_bucket,
+        DELETED: 0 if state.fenced else state.purged_up_to_bucket,
+    }
 
 
-@instead(Lifecycle, "admit", r"== \[\]", _DEADLINE)
+@instead(ExpiryAndPurgePolicy, "classify_incoming_record", r"== \[\]", _DEADLINE)
 def tombstones_dropped_before_their_deadline(self, original, partition, lifetime, vouched):
     """A new tombstone below the purge mark is acknowledged and not stored."""
     is_below = (
-        lifetime.expires_or_purge_at_ms // self.bucket_ms < self.purge_state(partition).purged_up_to
+        lifetime.expires_or_purge_at_ms // self.bucket_ms
+        < self.purge_state(partition).purged_up_to_bucket
     )
     if lifetime.family is DELETED and is_below:
-        return Admission.OBSOLETE
+        return IncomingRecordDecision.OBSOLETE
     return original(self, partition, lifetime, vouched=vouched)
 
 
 @instead(
-    Lifecycle,
+    ExpiryAndPurgePolicy,
     "may_be_purged",
     r"== \[\]",
     partial(test_clocks.test_deleted_document_with_a_future_timestamp_is_not_resurrected, 0),
 )
 def future_documents_treated_as_new(self, partition, lifetime):
     """A rebuilt node keeps a document that is dated after every purged deletion."""
-    return self.admit(partition, lifetime, vouched=False) is Admission.MAYBE_PURGED
+    return (
+        self.classify_incoming_record(partition, lifetime, vouched=False)
+        is IncomingRecordDecision.MAYBE_PURGED
+    )
 
 
 @ablation("a majority of its replicas do not have it", _WATERMARKS)

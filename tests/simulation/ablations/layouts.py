@@ -8,10 +8,10 @@ from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.idempotency import election_verdict
 from kvnode.replica.replica import Replica
 from kvnode.services.layout.phases import LayoutProtocol
-from kvnode.services.layout.transfer import Transfer
+from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.topology.layout import Layout, Phase
+from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.ring import Ring
 from tests.simulation import test_rebalancing, test_rebalancing_safety
 from tests.simulation.ablations import ablation, first_failing, instead
@@ -41,7 +41,7 @@ _ELECTED = (
 _OLD = test_rebalancing.test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout
 
 
-@instead(Ring, "extra_acks", "I3", first_failing(_KNOWN))
+@instead(Ring, "extra_write_acks_during_move", "I3", first_failing(_KNOWN))
 def no_extra_ack_during_rebalancing(self, partition):
     """A write needs only W of the N + 1 replicas of a moving partition."""
     return 0
@@ -51,19 +51,19 @@ def no_extra_ack_during_rebalancing(self, partition):
 def new_replica_read_before_it_is_filled(self, original):
     """Reads query the new replica instead of the old one as soon as a layout change starts."""
     made = original(self)
-    if self.phase is not Phase.FILL:
+    if self.phase is not RebalancePhase.FILL:
         return made
     moves = {
-        partition: msgspec.structs.replace(move, readers=self.new[partition])
-        for partition, move in made.moves.items()
+        partition: msgspec.structs.replace(move, replicas_serving_reads=self.new[partition])
+        for partition, move in made.moving_partitions.items()
     }
-    return msgspec.structs.replace(made, moves=moves)
+    return msgspec.structs.replace(made, moving_partitions=moves)
 
 
 @ablation("I3", first_failing(_LAST))
 def level_phase_repair_skipped(patch):
     """A new replica serves reads without the writes acknowledged while it was being filled."""
-    _without_work(patch, Phase.LEVEL)
+    _without_work(patch, RebalancePhase.LEVEL)
 
 
 @instead(Coordinator, "_write_back_to_quorum", "a later one misses", first_failing(_SHOWN))
@@ -81,13 +81,13 @@ def non_replica_accepts_writes(self, original, *args, **named):
         self._owns_partition = owned
 
 
-@instead(LayoutProtocol, "may_communicate", "I1: absent", first_failing(_OLD))
+@instead(LayoutProtocol, "is_layout_recent_enough_for", "I1: absent", first_failing(_OLD))
 def stale_layout_used_after_restart(self, peer):
     """A node on an old copy of its disk uses the layout that it finds there."""
     return True
 
 
-@instead(Transfer, "__init__", "I3", first_failing(_UNDER_WAY))
+@instead(PartitionTransfer, "__init__", "I3", first_failing(_UNDER_WAY))
 def repair_starts_with_writes_in_flight(self, original, *args, all_finished_earlier_requests):
     """A new replica starts its repair in phase LEVEL while earlier writes are still in flight."""
     original(self, *args, all_finished_earlier_requests=lambda: True)
@@ -96,7 +96,7 @@ def repair_starts_with_writes_in_flight(self, original, *args, all_finished_earl
 @ablation("I23", first_failing(_GIVEN))
 def partition_dropped_without_repair(patch):
     """An old replica drops a partition without first repairing the new replicas from it."""
-    _without_work(patch, Phase.RETIRE)
+    _without_work(patch, RebalancePhase.RETIRE)
 
 
 @instead(Handoff, "_is_stored_locally", "I23", first_failing(_HINTED))
@@ -123,11 +123,11 @@ def ties_decided_while_voters_change(patch):
 
 
 def _without_work(patch, phase):
-    review = Transfer.layout_changed
+    review = PartitionTransfer.layout_changed
 
     def nothing_left(self):
         review(self)
         if self._layout.phase is phase:
             self._repair_peers_by_partition = dict.fromkeys(self._repair_peers_by_partition, ())
 
-    patch.setattr(Transfer, "layout_changed", nothing_left)
+    patch.setattr(PartitionTransfer, "layout_changed", nothing_left)

@@ -6,11 +6,11 @@ from unittest.mock import ANY
 
 from kvnode.codec import Family
 from kvnode.replica.cluster_state import Incarnations
-from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState
+from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.requests import Requester
 from kvnode.services.membership import checkin
-from kvnode.services.membership.checkin import CheckIn
+from kvnode.services.membership.checkin import DiskFreshnessCheckIn
 from kvnode.services.removal.purge import Proposal, Purge, PurgeVoter
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.repair.ledger import RepairLedger
@@ -54,7 +54,10 @@ def purged_without_proof(patch):
 def promises_reported_as_purges(self):
     """A peer that has agreed to a purge counts as one that has purged."""
     every = enumerate(map(self.lifecycle.purge_state, range(self._partitions)))
-    return [[one, state.promised_up_to, state.newest_deleted_ms] for one, state in every]
+    return [
+        [one, state.purge_agreed_up_to_bucket, state.newest_purged_deletion_ms]
+        for one, state in every
+    ]
 
 
 @ablation(
@@ -71,35 +74,41 @@ async def _answer_yes(self, nodes, op, fields):
     return [(node, [None, []]) for node in nodes]
 
 
-@instead(Lifecycle, "admit", "ORPHAN: 1>: 0", first_failing(_BACKUP))
+@instead(ExpiryAndPurgePolicy, "classify_incoming_record", "ORPHAN: 1>: 0", first_failing(_BACKUP))
 def stale_copies_merged(self, partition, ending, vouched):
     """A replica stores stale copies of purged documents as if they were new."""
-    return Admission.STORE
+    return IncomingRecordDecision.STORE
 
 
 @instead(PurgeState, "merge_peer_purge", "which is gone", first_failing(_AWAY))
 def unpromised_purge_adopted(self, bucket, newest_deleted_ms):
     """A node adopts a purge to which it has never agreed."""
-    return self.advance(bucket, newest_deleted_ms) if bucket > self.purged_up_to else self
+    return (
+        self.with_purged_up_to(bucket, newest_deleted_ms)
+        if bucket > self.purged_up_to_bucket
+        else self
+    )
 
 
 @instead(Purge, "_handle_purge_proposal", "it forgot its promise", first_failing(_PROMISED))
 def promise_before_it_is_durable(self, connection, request_id, _, fields):
     """A replica sends its promise before it is durable, so a power loss can erase it."""
-    veto = self._voter.promise(Proposal(*fields[:-1]))
+    veto = self._voter.vote_on_proposal(Proposal(*fields[:-1]))
     connection.reply(request_id, [veto, self.long_absent_nodes()], 0)
 
 
-@instead(Sweep, "_first_kept_buckets", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE))
+@instead(
+    Sweep, "_oldest_time_buckets_to_keep", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE)
+)
 def fenced_tombstones_swept(self, partition, first_retained_ttl_bucket):
     """A fenced replica sweeps tombstones before the other replicas have received them."""
     state = self._replica.lifecycle.purge_state(partition)
-    return {Family.EXPIRING: first_retained_ttl_bucket, Family.DELETED: state.purged_up_to}
+    return {Family.EXPIRING: first_retained_ttl_bucket, Family.DELETED: state.purged_up_to_bucket}
 
 
 @instead(
     Incarnations,
-    "check_in",
+    "record_peer_start_unless_stale",
     r"events\('node.fenced'\)",
     first_failing(partial(_STARTED_OFTEN, wiped=False)),
 )
@@ -122,8 +131,8 @@ def leases_never_expire(answered_s, lease_s):
 
 
 @instead(
-    CheckIn,
-    "_may_still_confirm_checkin",
+    DiskFreshnessCheckIn,
+    "_must_wait_for_peer_confirmation",
     "a majority of its replicas do not have it",
     first_failing(_KNOWS_MORE),
 )
@@ -149,7 +158,7 @@ def purged_by_a_minority(self, region, partition, missing):
     return True
 
 
-@instead(Replica, "purged_up_to", r"\['a\d'\] == \[\]", first_failing(_PUSHED))
+@instead(Replica, "purged_up_to_bucket", r"\['a\d'\] == \[\]", first_failing(_PUSHED))
 def purge_in_transit_ignored(self, document_id):
     """A record from another replica is accepted even if it was purged while in transit."""
     return ANY

@@ -8,7 +8,7 @@ import pytest
 from kvnode.codec import decode
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.idempotency import hold_election
-from kvnode.coordinator.regions import EachRegion, OtherRegions, _RegionResult
+from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator, _RegionResult
 from kvnode.coordinator.write import Write
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.outbox import Outbox
@@ -17,9 +17,9 @@ from kvnode.rpc.handshake import Handshake
 from kvnode.rpc.operations import Op
 from kvnode.services.background import BackgroundServices
 from kvnode.services.regions import repair
-from kvnode.services.regions.links import RegionLinks
+from kvnode.services.regions.links import RegionStateSync
 from kvnode.services.regions.repair import RegionRepair
-from kvnode.services.regions.shipping import Shipping
+from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.removal.purge import Purge
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.rings import Rings
@@ -49,14 +49,14 @@ def outbox_entry_written_after_response(self, original, document_id, record):
     asyncio.get_running_loop().call_later(0.5, original, self, document_id, record)
 
 
-@instead(Shipping, "_send_batch", "I20|still", first_failing(_HOLE))
+@instead(CrossRegionShipper, "_send_batch", "I20|still", first_failing(_HOLE))
 def cursor_moved_when_sent(self, original, target, batch):
     """A batch counts as acknowledged as soon as it is sent."""
-    self._outbox.acknowledge(self._target_region, batch.last_entry)
+    self._outbox.acknowledge(self._target_region, batch.last_outbox_entry)
     return original(self, target, batch)
 
 
-@instead(CoordinatorHandlers, "_store_batch", "I20|still", first_failing(_POWER))
+@instead(CoordinatorHandlers, "_store_cross_region_batch", "I20|still", first_failing(_POWER))
 async def batch_acknowledged_before_it_is_stored(self, pairs, deadline_s):
     """The other region acknowledges a batch before its owners have stored it."""
     for document_id, encoded in pairs:
@@ -112,7 +112,7 @@ class _LastOwner:
         return self._rings.owners_in_region(region, partition)[-1:]
 
 
-@instead(repair, "deliver", "assert", first_failing(_FALLBACK))
+@instead(repair, "deliver_records_to_replicas", "assert", first_failing(_FALLBACK))
 async def outbox_entry_dropped_before_delivery(_merges, records, _deadline_s):
     """A record leaves the outbox even if no replica has stored it."""
     return [None] * len(records)
@@ -134,7 +134,10 @@ def shipped_writes_forwarded(self, original, *args, **named):
 
 
 @instead(
-    OtherRegions, "regions_that_may_have_created", "is absent in the other", first_failing(_FOUND)
+    CrossRegionReader,
+    "regions_that_may_have_created",
+    "is absent in the other",
+    first_failing(_FOUND),
 )
 def local_miss_treated_as_absent(self, document_id):
     """A document that this region lacks gets a 404, even if it may still be in transit."""
@@ -142,7 +145,10 @@ def local_miss_treated_as_absent(self, document_id):
 
 
 @instead(
-    EachRegion, "_send_to_other_regions", "assert|is absent|still", first_failing(_EACH_REGION)
+    EachQuorumCoordinator,
+    "_send_to_other_regions",
+    "assert|is absent|still",
+    first_failing(_EACH_REGION),
 )
 async def each_quorum_acknowledged_early(self, original, op, document_id, fields, *rest):
     """A write at ``each_quorum`` is acknowledged when it is on its way to the other regions."""
@@ -157,7 +163,12 @@ async def each_quorum_acknowledged_early(self, original, op, document_id, fields
     ]
 
 
-@instead(EachRegion, "elect", "both bodies were acknowledged|I9", first_failing(_ASLEEP))
+@instead(
+    EachQuorumCoordinator,
+    "elect_idempotency_key_winner",
+    "both bodies were acknowledged|I9",
+    first_failing(_ASLEEP),
+)
 async def elected_in_one_region_only(self, document_id, fingerprint, deadline_s):
     """At ``each_quorum``, only the coordinator's region votes on conflicting creates."""
     ring = self._rings.by_region[self._region]
@@ -186,17 +197,17 @@ _WHATEVER = test_region_loss.test_region_declared_gone_resurrects_nothing_under_
 @ablation("I22.*know nothing", partial(_CALM, 0))
 def purged_before_all_know_region_is_gone(patch):
     """A purge skips a region that was declared gone before all nodes have learned that."""
-    patch.setattr(RegionLinks, "_send_region_states", lambda self, only=None: None)
-    patch.setattr(RegionLinks, "knows_region_states", lambda self, peer: True)
+    patch.setattr(RegionStateSync, "_send_region_states", lambda self, only=None: None)
+    patch.setattr(RegionStateSync, "peer_agrees_on_region_states", lambda self, peer: True)
 
 
-@instead(RegionLinks, "may_communicate", "nobody takes it|I4|assert", first_failing(_WRONG))
+@instead(RegionStateSync, "may_communicate", "nobody takes it|I4|assert", first_failing(_WRONG))
 def writes_from_gone_region_accepted(self, peer):
     """Writes from a region that was declared gone are stored."""
     return True
 
 
-@instead(RegionLinks, "__init__", "I22.*believes", first_failing(_WRONG))
+@instead(RegionStateSync, "__init__", "I22.*believes", first_failing(_WRONG))
 def gone_region_not_fenced(self, original, context, fence_all):
     """A node does not fence its partitions when its region is declared gone or back."""
     original(self, context, fence_all=lambda: None)
@@ -210,7 +221,7 @@ def returning_region_not_repaired(self, region, since_ms):
 @instead(Replica, "record_from_hints", "I4: back after it was purged", lambda: _WHATEVER(51))
 def hints_of_purged_documents_served(self, _, document_id):
     """A node serves a document from a hint, although it may have been purged since."""
-    return self.hints.merged_record(document_id, 0)
+    return self.hints.merge_hints_for_document(document_id, 0)
 
 
 @instead(
@@ -228,6 +239,6 @@ async def replaced_host_keeps_its_hints(self, original, within_s, dismissed_by):
 @ablation("former-.* goes on", played(random_returns, 0, ["b"]))
 def replaced_hosts_not_detected(patch):
     """Peers check neither address nor process, so a replaced host passes for its replacement."""
-    patch.setattr(AccessRegistry, "address_if_moved", lambda self, node, place: None)
+    patch.setattr(AccessRegistry, "node_address_if_moved", lambda self, node, place: None)
     unsaid = property(lambda self: b"", lambda self, process: None)
     patch.setattr(Handshake, "peer_process_id", unsaid, raising=False)

@@ -14,8 +14,8 @@ import kvnode.node
 import kvnode.replica.replica
 from docservice.client import AsyncClient, wire
 from kvnode.coordinator.context import RequestContext
-from kvnode.coordinator.fast_election import FastElection
-from kvnode.coordinator.keyed import KeyedCreates
+from kvnode.coordinator.fast_election import OneRoundKeyElection
+from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.placement import Placement
 from kvnode.coordinator.quorum import ReadTally, WriteTally
 from kvnode.coordinator.read import Read
@@ -24,12 +24,12 @@ from kvnode.errors import Unavailable
 from kvnode.record import merge
 from kvnode.replica.hints import Hints
 from kvnode.replica.replica import Replica
-from kvnode.replica.votes import Votes
+from kvnode.replica.votes import IdempotencyKeyVotes
 from kvnode.rpc import liveness
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.rpc.timers import DeadlineSweep
+from kvnode.rpc.timers import DeadlineTracker
 from kvnode.rpc.transport import Transport
-from kvnode.services.delivery import deliver
+from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.regions.watermark_tree import WatermarkTree
 from kvnode.services.removal.purge import Purge
 from kvnode.services.repair import handoff
@@ -58,7 +58,7 @@ from tests.support.memory import MemoryEngine
 from tests.unit import test_liveness
 
 
-@instead(Engine, "barrier", "I18: ", played(random_history, 0))
+@instead(Engine, "call_when_durable", "I18: ", played(random_history, 0))
 def acknowledged_before_it_is_durable(self, done, *, deferrable=False):
     """A write is acknowledged at the end of the tick, and not after its commit."""
     self._loop.call_soon(done)
@@ -70,10 +70,10 @@ def torn_writes_treated_as_corruption(*_, **__):
     return []
 
 
-@instead(handoff, "deliver", "I15: ", played(random_history, 1))
+@instead(handoff, "deliver_records_to_replicas", "I15: ", played(random_history, 1))
 async def hint_dropped_without_acknowledgement(*to_whom):
     """A hint counts as delivered once it was sent."""
-    return [None for _ in await deliver(*to_whom)]
+    return [None for _ in await deliver_records_to_replicas(*to_whom)]
 
 
 @instead(
@@ -86,7 +86,7 @@ def newer_hint_dropped_with_the_one_that_was_delivered(
     self, original, target, document_id, value, fate
 ):
     """A hint is released even if a newer write was merged into it during its delivery."""
-    latest = self._engine.latest(hint_key(target, document_id))
+    latest = self._engine.get_including_uncommitted(hint_key(target, document_id))
     return original(self, target, document_id, latest or value, fate)
 
 
@@ -181,7 +181,7 @@ def create_beats_tombstone(a, b):
     return b if b.create is not None and a.create is None else merge(a, b)
 
 
-@instead(KeyedCreates, "_elect_record_to_store", "I8: |I9: |I12: ", played(random_history, 10))
+@instead(IdempotentCreates, "_elect_record_to_store", "I8: |I9: |I12: ", played(random_history, 10))
 async def election_skipped(self, document_id, record, *_):
     """Conflicting creates of a key are merged without an election, even in strong mode."""
     return record
@@ -190,8 +190,8 @@ async def election_skipped(self, document_id, record, *_):
 @ablation("I8: |I9: |I12: ", played(random_history, 10))
 def keys_assumed_unused(patch):
     """A create with a key is written without a lookup of the key or an election."""
-    patch.setattr(KeyedCreates, "needs_election", lambda *_: False)
-    patch.setattr(KeyedCreates, "_is_key_unused_locally", lambda *_: True)
+    patch.setattr(IdempotentCreates, "needs_election", lambda *_: False)
+    patch.setattr(IdempotentCreates, "_is_key_unused_locally", lambda *_: True)
 
 
 _RACE = partial(
@@ -209,7 +209,7 @@ def fast_election_ignores_other_votes(self, original, pairs):
 
 
 @instead(
-    FastElection,
+    OneRoundKeyElection,
     "start",
     "no durable vote",
     first_failing(
@@ -223,8 +223,8 @@ def record_sent_before_the_vote_is_durable(self, original):
 
 
 @instead(
-    KeyedCreates,
-    "_create_after_failed_fast_election",
+    IdempotentCreates,
+    "_retry_create_with_full_election",
     "unavailable|I12: ",
     first_failing(
         test_idempotency_keys.test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost
@@ -236,7 +236,7 @@ async def failed_fast_election_reported_as_not_applied(self, *arguments):
 
 
 @instead(
-    Votes,
+    IdempotencyKeyVotes,
     "cast",
     r"heard \['created', 'created'\]",
     first_failing(
@@ -271,7 +271,7 @@ def unknown_outcome_reported_as_not_applied(patch):
     patch.setattr(kvnode.coordinator.write, "WriteTimeout", Unavailable)
 
 
-@instead(DeadlineSweep, "_sweep", "I27: ", played(random_history, 0))
+@instead(DeadlineTracker, "_sweep", "I27: ", played(random_history, 0))
 def deadlines_not_enforced(self):
     """A request to an unresponsive node never times out."""
 
@@ -331,12 +331,12 @@ def incarnations_not_counted(*arguments):
 )
 def own_pause_blamed_on_peers(patch):
     """A node that was paused treats all its peers as unresponsive."""
-    patch.setattr(liveness, "_PAUSE_THRESHOLD_S", inf)
+    patch.setattr(liveness, "_PROCESS_PAUSE_THRESHOLD_S", inf)
 
 
 @instead(
     Transport,
-    "suspect",
+    "probe_suspect_peers",
     "still connected to a5",
     partial(test_membership.test_hung_node_is_detected_everywhere_within_five_seconds, 0),
 )
@@ -346,7 +346,7 @@ def suspicions_ignored(self, nodes):
 
 @instead(
     Membership,
-    "refute",
+    "refute_suspicion_of_self",
     "member.suspected",
     partial(test_membership.test_one_way_link_failure_causes_no_suspicion, 0),
 )
@@ -399,7 +399,7 @@ def repair_stops_after_one_page(self, original, op, fields, size_bytes=0):
     return nothing
 
 
-@instead(Placement, "adopt", "3 are required", partial(_STANDS_IN, 0))
+@instead(Placement, "switch_to_ring", "3 are required", partial(_STANDS_IN, 0))
 def stale_fallbacks_kept_after_layout_change(self, original, *new):
     """The coordinator keeps using the fallback nodes of the previous layout."""
     before = getattr(self, "_fallbacks_by_partition", {})
@@ -437,7 +437,7 @@ def watermark_sent_before_it_is_durable(patch):
         pass
 
     async def tell(self):
-        replica, self._replica = self._replica, SimpleNamespace(durable=at_once)
+        replica, self._replica = self._replica, SimpleNamespace(wait_until_durable=at_once)
         try:
             await original(self)
         finally:

@@ -7,8 +7,8 @@ from docservice.documents import DocumentService
 from docservice.session import Session
 from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
-from kvnode.coordinator.regions import OtherRegions
-from kvnode.record import SeenVersion, region_tag
+from kvnode.coordinator.regions import CrossRegionReader
+from kvnode.record import VersionSeenByClient, region_name_hash
 from kvnode.rpc.requests import request_with_failover
 from kvnode.topology.rings import Rings
 from tests.simulation import test_sessions
@@ -39,7 +39,7 @@ def deletions_not_kept_in_the_token(self, original, document_id, known):
         original(self, document_id, known)
 
 
-@instead(SeenVersion, "is_satisfied_by", "I14: ", played(random_sessions, 2))
+@instead(VersionSeenByClient, "is_satisfied_by", "I14: ", played(random_sessions, 2))
 def absence_satisfies_the_session(self, original, record):
     """A read returns 404 if a majority lacks the document, even if the session has seen it."""
     return record is None or original(self, record)
@@ -47,7 +47,7 @@ def absence_satisfies_the_session(self, original, record):
 
 @instead(
     Read,
-    "_is_behind_session",
+    "_is_older_than_client_has_seen",
     "not found, though it can be reached",
     partial(
         test_sessions.test_session_read_tries_more_replicas_until_it_finds_the_document, 1, "a1"
@@ -59,7 +59,7 @@ def session_read_stops_at_a_majority(self):
 
 
 @instead(
-    SeenVersion,
+    VersionSeenByClient,
     "is_satisfied_by",
     "DID NOT RAISE",
     partial(test_sessions.test_session_never_reads_the_losing_version_of_a_key_conflict, 0),
@@ -82,7 +82,7 @@ def other_regions_not_asked(self, node):
 
 @instead(
     regions,
-    "region_tag",
+    "region_name_hash",
     "who was asked",
     partial(test_sessions.test_session_read_queries_only_the_region_in_the_token, 0),
 )
@@ -92,7 +92,7 @@ def region_of_the_token_ignored(region):
 
 
 @instead(
-    OtherRegions,
+    CrossRegionReader,
     "_read_regions",
     "not found, though it can be reached",
     partial(
@@ -103,7 +103,7 @@ def region_of_the_token_ignored(region):
 async def only_the_region_of_the_token_asked(self, original, regions, document_id, seen, *rest):
     """Only the region that the token names is asked."""
     if seen is not None:
-        regions = [one for one in regions if region_tag(one) == seen.region]
+        regions = [one for one in regions if region_name_hash(one) == seen.region_hash]
     return await original(self, regions, document_id, seen, *rest)
 
 
@@ -117,7 +117,7 @@ async def only_the_region_of_the_token_asked(self, original, regions, document_i
 def session_not_sent_to_other_region(patch):
     """The other region does not receive the session's state, and reads only one replica."""
     without_comparing(patch)
-    patch.setattr(SeenVersion, "fields", None)
+    patch.setattr(VersionSeenByClient, "rpc_fields", None)
 
 
 @instead(

@@ -8,10 +8,10 @@ from functools import partial
 from kvnode import client
 from kvnode.coordinator import take
 from kvnode.coordinator.take import _TakeAttempt
-from kvnode.replica.probation import Probation
-from kvnode.replica.reservations import Reservations
+from kvnode.replica.probation import TakeVotingProbation
+from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
-from kvnode.services.repair.probation import ProbationReview
+from kvnode.services.repair.probation import TakeVotingProbationReview
 from tests.simulation import test_takes
 from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_history
@@ -30,9 +30,9 @@ def _played(test):
 @ablation("I34: ", played(random_history, 0))
 def reservations_not_exclusive(patch):
     """An owner reserves for, and votes for, every take that arrives before the tombstone."""
-    patch.setattr(Reservations, "_reservation_token", lambda *_: None)
+    patch.setattr(TakeReservations, "_reservation_token", lambda *_: None)
     patch.setattr(
-        Reservations, "_report_vote", lambda self, document_id, token, done, _: done(True)
+        TakeReservations, "_report_vote", lambda self, document_id, token, done, _: done(True)
     )
 
 
@@ -43,13 +43,13 @@ def reservations_not_exclusive(patch):
 def votes_without_a_reservation(patch):
     """An owner votes for a take whose reservation it has lost."""
     patch.setattr(
-        Reservations, "_report_vote", lambda self, document_id, token, done, _: done(True)
+        TakeReservations, "_report_vote", lambda self, document_id, token, done, _: done(True)
     )
 
 
 @instead(
-    Reservations,
-    "consume",
+    TakeReservations,
+    "store_tombstone_and_vote",
     "'unknown' == 'won'",
     _played(
         test_takes.test_take_request_returns_the_document_even_if_a_tombstone_arrives_while_it_runs
@@ -90,11 +90,11 @@ def takes_in_one_region(original, context, document_id):
 )
 def no_extra_vote_while_owners_change(original, context, document_id):
     """Two of the four holders of a moving partition are a majority."""
-    return [one._replace(required=2) for one in original(context, document_id)]
+    return [one._replace(required_votes=2) for one in original(context, document_id)]
 
 
 @instead(
-    Reservations,
+    TakeReservations,
     "reserve",
     _TWO_WINNERS,
     _played(
@@ -106,17 +106,17 @@ def outdated_layouts_accepted(self, original, document_id, token, _, *rest):
     return original(self, document_id, token, self._get_layout_epoch(), *rest)
 
 
-@instead(Probation, "start", _TWO_WINNERS, _REBUILT)
+@instead(TakeVotingProbation, "start", _TWO_WINNERS, _REBUILT)
 def rebuilt_disks_vote_at_once(self, partition):
     """A replica votes as soon as it is rebuilt from any one co-owner."""
 
 
-@instead(Probation, "restore", _TWO_WINNERS, _REBUILT)
+@instead(TakeVotingProbation, "restore", _TWO_WINNERS, _REBUILT)
 def probation_ends_with_a_restart(self):
     """Probation is kept in memory only."""
 
 
-@instead(ProbationReview, "_has_enough_repairs", _TWO_WINNERS, _REBUILT)
+@instead(TakeVotingProbationReview, "_is_repaired_with_enough_replicas", _TWO_WINNERS, _REBUILT)
 def probation_ends_without_repairs(self, partition, after):
     """Probation ends after a fixed time, even if no repair has completed."""
     return True

@@ -51,10 +51,10 @@ from math import inf
 
 import msgspec
 
-from docservice.documents import Created, DocumentDeleted, DocumentNotFound, Found
-from kvnode.errors import KeyDeleted, KeyReused, StoreError
-from kvnode.record import Record, SeenVersion
-from kvnode.store import Stored
+from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
+from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.record import Record, VersionSeenByClient
+from kvnode.store import WriteResult
 from tests.simulation.checker.history import Kind, NoAnswer, Refused
 
 
@@ -103,12 +103,12 @@ def judge_converged(history, stored, evidence, now_s):
             and not created_after(record.create, purged_s, evidence.bounds)
             for record in held
         )
-        if isinstance(op.answer, Created | Found) and lasts and lost:
+        if isinstance(op.answer, CreateSuccess | FoundDocument) and lasts and lost:
             yield Violation("I1", f"lost: {op}", op.document_id)
-        gone = op.won or isinstance(op.answer, Stored | DocumentDeleted)
+        gone = op.won or isinstance(op.answer, WriteResult | DocumentDeleted)
         gone = gone and op.document_id in deleted
         # Deleting an id that can't exist stores no tombstone.
-        is_made_up = isinstance(op.answer, Stored) and not op.answer.acked
+        is_made_up = isinstance(op.answer, WriteResult) and not op.answer.acked
         if gone and live and not expired and not is_made_up:
             yield Violation("I4", f"not deleted everywhere: {op}", op.document_id)
         has_content = any(record is not None and record.create is not None for record in held)
@@ -119,15 +119,15 @@ def judge_converged(history, stored, evidence, now_s):
 def _document(operations, origins, evidence):
     creates = [op for op in operations if op.kind is Kind.CREATE]
     deletes = [op for op in operations if op.may_delete]
-    found = [op for op in operations if isinstance(op.answer, Found)]
+    found = [op for op in operations if isinstance(op.answer, FoundDocument)]
     yield from _takes([op for op in operations if op.won], evidence)
     yield from _absences(creates, deletes, operations, evidence)
     yield from _deletes(deletes, creates, found, evidence)
     yield from _reported_deletions(operations, found, evidence)
     yield from _bodies(creates, found, evidence)
     for op in found:
-        assert isinstance(op.answer, Found)
-        content = op.answer.create.content.decode()
+        assert isinstance(op.answer, FoundDocument)
+        content = op.answer.stored_document.content.decode()
         tried = [
             origin
             for origin in origins.get(content, [])
@@ -142,8 +142,8 @@ def _takes(winners, evidence):
         document_id, bounds = one.document_id, evidence.bounds
         purged_s = evidence.purged_s.get(document_id, inf)
         # After a purge, the key may have a new document.
-        lives = {created_after(op.answer.create, purged_s, bounds) for op in (one, other)}
-        is_reused = True in lives and one.answer.create != other.answer.create
+        lives = {created_after(op.answer.stored_document, purged_s, bounds) for op in (one, other)}
+        is_reused = True in lives and one.answer.stored_document != other.answer.stored_document
         destroyed = evidence.atlas.destroyed_since(document_id, one.invoked_s)
         is_lost = document_id in evidence.atlas.lost or destroyed > bounds.copies // 2
         if not (is_reused or is_lost):
@@ -175,7 +175,10 @@ def _absences(creates, deletes, operations, evidence):
 
 def _expiry(operations, evidence):
     for op in operations:
-        if isinstance(op.answer, Found) and op.invoked_s > expired_s(op.document_id, evidence)[1]:
+        if (
+            isinstance(op.answer, FoundDocument)
+            and op.invoked_s > expired_s(op.document_id, evidence)[1]
+        ):
             yield "I17", f"read after its time had passed: {op}"
 
 
@@ -205,10 +208,10 @@ def _guesses(document_id, operations, evidence):
 def _resurrections(document_id, operations, evidence):
     gone_s = evidence.gone_s.get(document_id)
     for op in operations:
-        if not isinstance(op.answer, Found) or gone_s is None or op.invoked_s <= gone_s:
+        if not isinstance(op.answer, FoundDocument) or gone_s is None or op.invoked_s <= gone_s:
             continue
         purged_s = evidence.purged_s.get(document_id, gone_s)
-        anew = created_after(op.answer.create, purged_s, evidence.bounds)
+        anew = created_after(op.answer.stored_document, purged_s, evidence.bounds)
         if not (anew or evidence.is_misled(op.via, op.invoked_s)):
             yield "I4", f"back after it was purged: {op}"
 
@@ -220,8 +223,8 @@ def _deletes(deletes, creates, found, evidence):
             continue
         purged_s = evidence.purged_s.get(delete.document_id or b"", inf)
         for op in _that_meet(found, delete, evidence):
-            assert isinstance(op.answer, Found)
-            if created_after(op.answer.create, purged_s, evidence.bounds):
+            assert isinstance(op.answer, FoundDocument)
+            if created_after(op.answer.stored_document, purged_s, evidence.bounds):
                 # A create without a response has reused the key for a new document.
                 continue
             left = _left(delete, evidence, op)
@@ -232,7 +235,9 @@ def _deletes(deletes, creates, found, evidence):
             if strict and _after(op, delete):
                 yield "I3", f"still there: {op}, after {delete}"
         for op in _that_meet(creates, delete, evidence):
-            if not op.acknowledged or created_after(op.answer.create, purged_s, evidence.bounds):
+            if not op.acknowledged or created_after(
+                op.answer.stored_document, purged_s, evidence.bounds
+            ):
                 continue
             left = _left(delete, evidence, op)
             if _after(op, delete) and left + op.counted > copies:
@@ -245,7 +250,7 @@ def _reported_deletions(operations, found, evidence):
             continue
         # A session or a clock may report it without any replica.
         is_of_replicas = gone.session is None and gone.document_id not in evidence.expires_ms
-        if gone.options.sloppy or gone.options.each_region or not is_of_replicas:
+        if gone.options.sloppy or gone.options.quorum_in_each_region or not is_of_replicas:
             continue
         purged_s = evidence.purged_s.get(gone.document_id, inf)
         left = gone.options.quorum - evidence.atlas.destroyed_since(gone.document_id, 0)
@@ -253,7 +258,7 @@ def _reported_deletions(operations, found, evidence):
             overlaps = (
                 left + op.heard(op.answer.read_result.response_count) > evidence.bounds.copies
             )
-            is_same_life = not created_after(op.answer.create, purged_s, evidence.bounds)
+            is_same_life = not created_after(op.answer.stored_document, purged_s, evidence.bounds)
             if overlaps and is_same_life and not op.options.sloppy and _after(op, gone):
                 yield "I33", f"back again: {op}, after {gone}"
 
@@ -263,7 +268,7 @@ def _bodies(creates, found, evidence):
         return
     destroyed = evidence.atlas.destroyed_since(creates[0].document_id or b"", 0)
     bounds = evidence.bounds
-    everywhere = all(op.options.each_region for op in creates)
+    everywhere = all(op.options.quorum_in_each_region for op in creates)
     apart = not everywhere and not bounds.together(*(op.via for op in creates))
     if apart or not _strong(creates, bounds.copies, destroyed):
         return
@@ -272,8 +277,8 @@ def _bodies(creates, found, evidence):
     if len(contents) > 1:
         yield "I9", f"several bodies: {'; '.join(map(str, acknowledged))}"
     for op in found:
-        assert isinstance(op.answer, Found)
-        contents.add(op.answer.create.content.decode())
+        assert isinstance(op.answer, FoundDocument)
+        contents.add(op.answer.stored_document.content.decode())
         if len(contents) > 1:
             yield "I8", f"another body: {op}"
             return
@@ -317,7 +322,7 @@ def _may_store(create, evidence):
     return (
         not create.refused
         or isinstance(create.answer, KeyDeleted)
-        or (isinstance(create.answer, KeyReused) and weak)
+        or (isinstance(create.answer, IdempotencyKeyReused) and weak)
     )
 
 
@@ -330,7 +335,7 @@ def _that_meet(operations, other, evidence):
 def _regions_of(operation, evidence):
     """Return the regions in which an operation needed a quorum."""
     region_of, own = evidence.bounds.region_of, evidence.bounds.region_of.get(operation.via)
-    if not operation.options.each_region:
+    if not operation.options.quorum_in_each_region:
         return {own}
     away = evidence.away_between(operation.invoked_s, operation.answered_s or inf)
     return {own, *region_of.values()}.difference(away)
@@ -407,7 +412,7 @@ def judge_sessions(history, evidence):
             if before.document_id == op.document_id is not None:
                 broken = _older(before, op, evidence)
                 if broken:
-                    rule = "I13" if isinstance(before.answer, Found | StoreError) else "I14"
+                    rule = "I13" if isinstance(before.answer, FoundDocument | StoreError) else "I14"
                     yield Violation(rule, f"{broken}: {op}, after {before}", op.document_id)
 
 
@@ -422,10 +427,10 @@ def _older(before, op, evidence):
         if isinstance(op.answer, DocumentNotFound):
             excused = op.document_id in evidence.atlas.lost or (op.answered_s or 0) >= over_s
             return None if excused else "absent"
-        if isinstance(op.answer, Found):
-            create = op.answer.create
-            seen_create = SeenVersion(
-                shown.created_at_ms, shown.checksum[: SeenVersion.CHECKSUM_PREFIX_BYTES]
+        if isinstance(op.answer, FoundDocument):
+            create = op.answer.stored_document
+            seen_create = VersionSeenByClient(
+                shown.created_at_ms, shown.checksum[: VersionSeenByClient.CHECKSUM_PREFIX_BYTES]
             )
             newer = seen_create.is_satisfied_by(Record(create)) or created_after(
                 create, purged_s, evidence.bounds
@@ -434,17 +439,19 @@ def _older(before, op, evidence):
                 create.created_at_ms > shown.created_at_ms + evidence.bounds.life_s * 1000
             )
             return None if newer or another_life else "an older document"
-    gone = isinstance(before.answer, DocumentDeleted | KeyDeleted | Stored)
-    if gone and isinstance(op.answer, Found):
+    gone = isinstance(before.answer, DocumentDeleted | KeyDeleted | WriteResult)
+    if gone and isinstance(op.answer, FoundDocument):
         return (
-            None if created_after(op.answer.create, purged_s, evidence.bounds) else "it was deleted"
+            None
+            if created_after(op.answer.stored_document, purged_s, evidence.bounds)
+            else "it was deleted"
         )
     return None
 
 
 def _shown(operation):
     answer = operation.answer
-    return answer.create if isinstance(answer, Created | Found) else None
+    return answer.stored_document if isinstance(answer, CreateSuccess | FoundDocument) else None
 
 
 def judge_next(history, unwell=(), since_s=0.0):
@@ -469,5 +476,5 @@ def judge_next(history, unwell=(), since_s=0.0):
                 continue
             if earlier.kind is Kind.CREATE and isinstance(op.answer, DocumentNotFound):
                 yield Violation("I29", f"not found: {op}, after {earlier}", op.document_id)
-            if earlier.kind is Kind.DELETE and isinstance(op.answer, Found | Created):
+            if earlier.kind is Kind.DELETE and isinstance(op.answer, FoundDocument | CreateSuccess):
                 yield Violation("I29", f"still there: {op}, after {earlier}", op.document_id)

@@ -12,10 +12,10 @@ from enum import Enum
 
 import msgspec
 
-from docservice.documents import Created, Found
+from docservice.documents import CreateSuccess, FoundDocument
 from kvnode.errors import StoreError
 from kvnode.record import Record
-from kvnode.store import ReadOptions, Stored, WriteOptions
+from kvnode.store import ReadOptions, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId
 
 
@@ -35,7 +35,7 @@ class Kind(Enum):
 
 
 #: What the client was told; None: nothing, or nothing yet.
-Answer = Created | Found | Stored | StoreError | NoAnswer | None
+Answer = CreateSuccess | FoundDocument | WriteResult | StoreError | NoAnswer | None
 
 
 class Operation(msgspec.Struct, eq=False):
@@ -66,7 +66,7 @@ class Operation(msgspec.Struct, eq=False):
     @property
     def acknowledged(self):
         """Whether it succeeded, and the client knows."""
-        return isinstance(self.answer, Created | Found | Stored)
+        return isinstance(self.answer, CreateSuccess | FoundDocument | WriteResult)
 
     @property
     def refused(self):
@@ -93,7 +93,7 @@ class Operation(msgspec.Struct, eq=False):
         At the level ``each_quorum``, the answer has the sum over all regions; each had a quorum.
         """
         stored = self.stored
-        if stored is not None and self.options.each_region:
+        if stored is not None and self.options.quorum_in_each_region:
             return self.options.quorum
         return stored.acked - stored.hints if stored is not None else 0
 
@@ -107,13 +107,13 @@ class Operation(msgspec.Struct, eq=False):
         rule 2).
         """
         stored = self.stored
-        if stored is None or self.options.each_region:
+        if stored is None or self.options.quorum_in_each_region:
             return self.replicas
         return max(0, self.replicas - max(0, stored.required - self.options.quorum))
 
     def heard(self, answered):
         """How many replicas of one region responded to a read."""
-        return self.options.quorum if self.options.each_region else answered
+        return self.options.quorum if self.options.quorum_in_each_region else answered
 
     @property
     def hints(self):
@@ -123,20 +123,20 @@ class Operation(msgspec.Struct, eq=False):
     def stored(self):
         if self.won:
             votes = self.answer.read_result
-            return Stored(votes.record, votes.response_count, votes.required, votes.copies, 0)
-        if not isinstance(self.answer, Created):
-            return self.answer if isinstance(self.answer, Stored) else None
+            return WriteResult(votes.record, votes.response_count, votes.required, votes.copies, 0)
+        if not isinstance(self.answer, CreateSuccess):
+            return self.answer if isinstance(self.answer, WriteResult) else None
         acks = self.answer.acks
-        if isinstance(acks, Stored):
+        if isinstance(acks, WriteResult):
             return acks
         # The creates of a batch may share one object with their acknowledgement counts.
-        record = Record(self.answer.create)
-        return Stored(record, acks.acked, acks.required, acks.copies, acks.hints)
+        record = Record(self.answer.stored_document)
+        return WriteResult(record, acks.acked, acks.required, acks.copies, acks.hints)
 
     def __str__(self):
         until = f"{self.answered_s:.4f}" if self.answered_s is not None else "open"
         asked = f"{self.kind.value} via {self.via} {self.options.quorum}"
-        if self.options.each_region:
+        if self.options.quorum_in_each_region:
             asked += " in each region"
         elif not self.options.sloppy:
             asked += " strict"
@@ -154,12 +154,12 @@ class Operation(msgspec.Struct, eq=False):
     @property
     def _heard(self):
         match self.answer:
-            case Created(acks=stored, replayed=replayed):
+            case CreateSuccess(acks=stored, replayed=replayed):
                 again = "again, " if replayed else ""
                 return f"created, {again}{stored.acked} acked, {stored.hints} of them hints"
-            case Found(create=create, read_result=fetched):
+            case FoundDocument(create=create, read_result=fetched):
                 return f"found {create.content!r}, {fetched.response_count} answered"
-            case Stored(acked=acked, hints=hints):
+            case WriteResult(acked=acked, hints=hints):
                 return f"deleted, {acked} acked, {hints} of them hints"
             case None:
                 return "?"

@@ -58,7 +58,7 @@ class DocsPages:
         kind = CATALOGUE.get(target.removeprefix(PROBLEM_TYPE_PREFIX))
         if kind is None and target not in {ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE}:
             raise RequestRefused(
-                "no-such-page", f"the path is {quote_safely(target)}; /docs lists all paths"
+                "no-such-page", f"{quote_safely(target)} does not exist; /docs lists all paths"
             )
         # HAProxy's `option httpchk` sends this request.
         if method == "OPTIONS" and target == ROOT_ROUTE:

@@ -168,7 +168,8 @@ class Hints:
         Args:
             done: Called with True once the hint is durable, or with False if it was rejected.
             capped: Whether to reject the hint if it exceeds the size limits for hints (rule 2).
-                Pass False if the hint replaces a record that is being removed.
+                Pass False if the hint must be stored, for example because this node is about to
+                remove its own copy of the record.
         """
         key, partition = hint_key(target, document_id), partition_of(document_id, self._partitions)
         try:

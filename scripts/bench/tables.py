@@ -53,8 +53,8 @@ def balancers_table(results: Sequence[Result], plan: Plan, machine: Sequence[str
             column = "us per create" if kind.is_create else "us per read"
             line[column] = median(lanes[THIS_TREE].balancer_cpu_us)
     note = (
-        "Microseconds of the load balancer's own CPU time, in front of three nodes, without TLS; "
-        f"the median of the rounds. {_method(results, plan)}"
+        "The table shows the load balancer's own CPU time in microseconds per request, as the "
+        f"median of all rounds. Three nodes run behind it, without TLS. {_method(results, plan)}"
     )
     return Table("balancers", list(rows.values()), [note, *machine])
 

@@ -127,7 +127,7 @@ def test_subclasses_of_str_and_int_are_accepted(transport, word, number):
     assert client._endpoints._all_endpoints[0].region == "quorum"
 
 
-def test_client_accepts_uuid_objects_as_ids_and_any_iterable_and_replaces_an_empty_key(transport):
+def test_client_accepts_uuid_objects_and_upper_case_ids(transport):
     for call in (
         lambda client: client.get(uuid.UUID(ID)),
         lambda client: client.get(ID.upper()),
@@ -135,9 +135,15 @@ def test_client_accepts_uuid_objects_as_ids_and_any_iterable_and_replaces_an_emp
     ):
         transport.run(call)
     assert [one.document_ids for one in transport.sent] == [(ID,)] * 3
+
+
+def test_create_many_accepts_any_iterable_of_documents(transport):
     transport.run(lambda client: client.create_many(dict.fromkeys(["b", "a", "b"])))
     assert [one["content"] for one in operations_of(transport.sent[-1])] == ["b", "a"]
-    # The client generates a key, so that a retry cannot create a second document.
+
+
+def test_client_generates_an_idempotency_key_if_the_given_one_is_empty(transport):
+    """Without a key, a retry could create a second document."""
     transport.run(lambda client: client.create("a", key=""))
     assert len(transport.sent[-1].headers["Idempotency-Key"]) > 2
     transport.run(lambda client: client.create_many([NewDocument("a", key="")]))

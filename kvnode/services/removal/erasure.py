@@ -183,9 +183,9 @@ class Erasure(ServiceBase):
         return [(slot, self._erasure_marks.range_end_key(slot)) for slot in slots]
 
     async def _rewrite_next_ranges(self, ranges: list[KeyRange]) -> int:
-        """Rewrite the files of the first few key ranges, and remove those ranges from the list.
+        """Erase dropped content from the first few of ``ranges``, by rewriting their files.
 
-        Returns the number of bytes written.
+        These ranges are then removed from ``ranges``. Returns the number of bytes written.
         """
         async with self._rewrite_lock:
             length = count_ranges_to_rewrite_together(ranges, self._replica.size_bytes)

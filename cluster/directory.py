@@ -92,11 +92,11 @@ class ClusterDirectory:
         PATH.
         """
         if self.is_remote:
-            return self._remote_command_style.command_for_cluster(words)
+            return self._remote_command_rewriter.command_for_cluster(words)
         return LocalCommandRewriter(self.root).command_for_cluster(words)
 
     @cached_property
-    def _remote_command_style(self) -> RemoteCommandRewriter:
+    def _remote_command_rewriter(self) -> RemoteCommandRewriter:
         """Cached, because it reads the cluster file and ``command`` may be called many times."""
         nodes: Sequence[NodeSettings] = ()
         # Without a valid file, the advice has a placeholder instead of each host.
@@ -180,7 +180,7 @@ class ClusterDirectory:
     def load_balancer_config_file(self) -> Path:
         return self.root / "run" / "edge.json"
 
-    def path_in_process_command_line(self, name: str) -> Path:
+    def path_identifying_process(self, name: str) -> Path:
         """Return the path by which a process is recognised in a list of command lines.
 
         For a node, this is its data directory. For the load balancer, it is the configuration file.
@@ -232,7 +232,9 @@ class ClusterDirectory:
     def require_local_cluster_for_command(self, verb: WholeClusterCommand) -> None:
         """Raise UsageError, with the remote equivalent of ``stele VERB``, for a remote cluster."""
         if self.is_remote:
-            self.require_local_cluster(self._remote_command_style.advice_for_up_down_or_clean(verb))
+            self.require_local_cluster(
+                self._remote_command_rewriter.advice_for_up_down_or_clean(verb)
+            )
 
     @contextmanager
     def lock_local_cluster(self, *, create: bool = False) -> Iterator[None]:
@@ -357,11 +359,9 @@ class ClusterDirectory:
 
 def _list_entries(directory: Path) -> list[Path]:
     """List a directory, without file system entries such as ``lost+found``."""
-    from kvnode.storage.disk import FILESYSTEM_OWNED_FILE_NAMES
+    from kvnode.storage.disk import SYSTEM_FILE_NAMES
 
-    return sorted(
-        path for path in directory.iterdir() if path.name not in FILESYSTEM_OWNED_FILE_NAMES
-    )
+    return sorted(path for path in directory.iterdir() if path.name not in SYSTEM_FILE_NAMES)
 
 
 def has_database(directory: Path) -> bool:

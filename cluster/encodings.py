@@ -6,7 +6,7 @@ Rules
    so joining them restores the text.
 2. A line that exceeds the size limit is truncated to slightly more than the limit, so callers still
    see that it is too long. Reading continues with the next line. Reading stops if there is no line
-   break within ``LINE_BREAK_SEARCH_BYTES_MAX``.
+   break within ``OVERSIZED_LINE_BYTES_MAX``.
 """
 
 import codecs
@@ -21,7 +21,7 @@ from kvnode.config.encodings import UTF_8, UnreadableFileError
 #: returns a higher limit if the cluster allows large documents.
 INPUT_RECORD_BYTES_MAX: Final = 64 * 1024
 #: Reading fails if an oversized line continues for this many bytes without a line break.
-LINE_BREAK_SEARCH_BYTES_MAX: Final = 16 * 1024 * 1024
+OVERSIZED_LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: A line's number, counted from 1, and its bytes.
 NumberedLine = tuple[int, bytes]
 _SHOWN_VALUE_CHARS_MAX: Final = 40
@@ -114,9 +114,9 @@ def split_lines(
                 continue
             partial_line = line[: limit + 1]
             dropped += len(line) - len(partial_line)
-            if dropped > LINE_BREAK_SEARCH_BYTES_MAX:
+            if dropped > OVERSIZED_LINE_BYTES_MAX:
                 raise UnreadableFileError(
-                    f"no line break within {LINE_BREAK_SEARCH_BYTES_MAX:,} bytes; check that "
+                    f"no line break within {OVERSIZED_LINE_BYTES_MAX:,} bytes; check that "
                     "this is a text file",
                     number,
                 )

@@ -47,7 +47,7 @@ class Interrupted(CommandError):
 
 
 @contextmanager
-def interruptible(
+def translate_keyboard_interrupt(
     message: str = "the processes that this command had started were stopped",
 ) -> Iterator[None]:
     """Turn a KeyboardInterrupt in this context into ``Interrupted`` with this message."""

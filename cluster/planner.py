@@ -35,7 +35,7 @@ _EDGE_PORT_OFFSET, _NODE_PORT_OFFSET = 80, 100
 _REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
 
 
-def format_option_with_make_variable(name: str) -> str:
+def format_option_name(name: str) -> str:
     """Format an option's name for a message, as ``--port-base (PORT_BASE for `make up`)``."""
     return f"--{name.replace('_', '-')} ({name.upper()} for `make up`)"
 
@@ -52,7 +52,7 @@ def plan_cluster(
     if not 1 <= regions <= REGIONS_MAX:
         raise UsageError(
             f"a cluster can have 1 to {REGIONS_MAX} regions, not {regions}. "
-            f"Change {format_option_with_make_variable('regions')}."
+            f"Change {format_option_name('regions')}."
         )
     nodes_max = NODES_MAX // regions
     if not 1 <= nodes <= nodes_max:
@@ -61,7 +61,7 @@ def plan_cluster(
         )
         raise UsageError(
             f"a region can have 1 to {nodes_max} nodes, not {nodes}{because_of_total_limit}. "
-            f"Change {format_option_with_make_variable('nodes')}."
+            f"Change {format_option_name('nodes')}."
         )
     block = _round_up(nodes + 1, _REGION_PORT_STRIDE)
     listener_offset = _round_up(_NODE_PORT_OFFSET + block * regions, _LISTENER_PORT_STRIDE)
@@ -69,7 +69,7 @@ def plan_cluster(
     if not 1 <= port_base <= highest:
         raise UsageError(
             f"with {regions} region(s) of {nodes} node(s) each, the port base must be from 1 to "
-            f"{highest}, not {port_base}. Change {format_option_with_make_variable('port_base')}."
+            f"{highest}, not {port_base}. Change {format_option_name('port_base')}."
         )
     first = port_base + _NODE_PORT_OFFSET
     members = [

@@ -15,13 +15,18 @@ from typing import Any
 import msgspec
 
 from docservice.process import DocumentServiceProcess
-from kvnode.admin.health import INSECURE_WARNING, Check, CheckSeverity, failed_check_messages
+from kvnode.admin.health import (
+    INSECURE_WARNING,
+    CheckSeverity,
+    HealthCheckResult,
+    failed_check_messages,
+)
 from kvnode.admin.listener import Route
 from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.client import ClusterClient
 from kvnode.config.credentials import ProcessCredentials, read_credentials
 from kvnode.errors import ConfigError
-from kvnode.process import ProgramContext, run_program
+from kvnode.process import LogAndSignals, run_program
 from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S
 from kvnode.streams import protect_standard_streams
 from kvnode.topology.rings import build_initial_rings
@@ -94,29 +99,33 @@ def _create_cluster_client(
 
 def _health_checks(
     process: DocumentServiceProcess, is_draining: bool, client: ClusterClient
-) -> list[Check]:
+) -> list[HealthCheckResult]:
     certificates, settings, is_ready = process.certificates, process.settings, client.ready
     certificate_warning = (
         certificates.warning_text(process.clock.wall_ms() / 1000) if certificates else ""
     )
     return [
-        Check("draining", CheckSeverity.UNREADY, "draining" * is_draining),
-        Check(
+        HealthCheckResult("draining", CheckSeverity.UNREADY, "draining" * is_draining),
+        HealthCheckResult(
             "quorum", CheckSeverity.UNREADY, "" if is_ready else "most of the ring is unreachable"
         ),
-        Check("time", CheckSeverity.UNREADY, client.clock_guard.wrong_clock_message),
-        Check("capacity", CheckSeverity.WARNING, process.capacity.shortage_warning_text),
-        Check("certificate", CheckSeverity.WARNING, certificate_warning),
-        Check(
+        HealthCheckResult("time", CheckSeverity.UNREADY, client.clock_guard.wrong_clock_message),
+        HealthCheckResult(
+            "capacity", CheckSeverity.WARNING, process.capacity.shortage_warning_text
+        ),
+        HealthCheckResult("certificate", CheckSeverity.WARNING, certificate_warning),
+        HealthCheckResult(
             "provider",
             CheckSeverity.WARNING,
             certificates.identity_provider_warning() if certificates else "",
         ),
-        Check("openness", CheckSeverity.WARNING, INSECURE_WARNING if settings.insecure else ""),
+        HealthCheckResult(
+            "openness", CheckSeverity.WARNING, INSECURE_WARNING if settings.insecure else ""
+        ),
     ]
 
 
-async def _serve_until_stopped(arguments: argparse.Namespace, program: ProgramContext) -> None:
+async def _serve_until_stopped(arguments: argparse.Namespace, program: LogAndSignals) -> None:
     file, log = arguments.cluster_file, program.log
     credentials = read_credentials(file, None, arguments.secret_file, log)
     host, certificates = _validated_listen_host(arguments, credentials), credentials.certificates
@@ -128,7 +137,7 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: ProgramCo
     client = _create_cluster_client(process, region, file)
     draining, stop = asyncio.Event(), asyncio.Event()
 
-    def health_checks() -> list[Check]:
+    def health_checks() -> list[HealthCheckResult]:
         return _health_checks(process, draining.is_set(), client)
 
     def status() -> dict[str, Any]:

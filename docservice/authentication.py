@@ -16,7 +16,7 @@ from kvnode.security.tokens import (
     TokenRejected,
     TokenRejectionReason,
     TokenUnverifiable,
-    Verifier,
+    TokenVerifier,
 )
 
 _LOG_LINES_PER_S: Final = 5
@@ -55,7 +55,7 @@ class Authenticator:
     """Verifies tokens, and counts and logs the requests that are rejected."""
 
     def __init__(
-        self, verifier: Verifier, access: AccessRegistry, *, clock: Clock, log: Log
+        self, verifier: TokenVerifier, access: AccessRegistry, *, clock: Clock, log: Log
     ) -> None:
         self.verifier, self.access = verifier, access
         self._token_cache = TokenCache(verifier, clock)

@@ -17,8 +17,8 @@ from kvnode.topology.ids import (
     DocumentId,
     PartitionId,
     apply_tenant_mask,
+    id_from_idempotency_key,
     uuid7,
-    uuid8_of_key,
 )
 
 #: New documents in two forms. The first list is for the store, and alternates between a stored id
@@ -43,7 +43,7 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     fail_if_key_exists: bool = False
 
 
-def fits_record_v1(new: NewDocument) -> bool:
+def fits_v1_record_format(new: NewDocument) -> bool:
     """Return whether a document fits version 1 of the record format.
 
     The content must be a ``str`` of at most 2 KiB. The document must have no attributes, and must
@@ -130,9 +130,9 @@ def new_documents(
         if new.key is None:
             document_id = uuid7(now_ms, random_part, PartitionId(partition), partitions)
         else:
-            document_id = uuid8_of_key(cluster_id, tenant, new.key)
+            document_id = id_from_idempotency_key(cluster_id, tenant, new.key)
         attributes = (
-            b"" if fits_record_v1(new) else _encode_new_attributes(new, content, random_part)
+            b"" if fits_v1_record_format(new) else _encode_new_attributes(new, content, random_part)
         )
         fingerprint = bytes(FINGERPRINT_BYTES)
         if attributes or new.key is not None:

@@ -49,18 +49,23 @@ from docservice.consistency import Quorums, consistency_to_quorums
 from docservice.creation import (
     NewDocument,
     NewIdsAndRecords,
-    fits_record_v1,
+    fits_v1_record_format,
     new_documents,
     select_record_builder,
     split_into_batches,
     with_canonical_content,
 )
 from docservice.events import DocumentEventLogger, GetLogFields
-from docservice.session import Session, SessionEntry, deleted_entry, live_entry
+from docservice.session import (
+    Session,
+    SessionEntry,
+    entry_for_deleted_document,
+    entry_for_live_document,
+)
 from docservice.tenants import TenantStore
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
-from kvnode.errors import KeyDeleted, ReadTimeout, StoreError, Unavailable
+from kvnode.errors import IdempotencyKeyDeleted, ReadTimeout, StoreError, Unavailable
 from kvnode.ports import Clock, Entropy
 from kvnode.record import (
     CONTENT_BYTES_MAX,
@@ -79,10 +84,10 @@ from kvnode.store import (
     ReadResult,
     ResultCallback,
     ResultWithAckCounts,
+    UniformWriteResults,
     WriteOptions,
     WriteResult,
     WriteResultOrError,
-    WriteResultsWithSameAcks,
     deleted_or_expired_message,
     single_result_or_raise,
     start_batch_write,
@@ -92,9 +97,9 @@ from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
     creation_time_ms,
+    id_from_idempotency_key,
     mask_of_tenant,
     partition_of_id_tail,
-    uuid8_of_key,
 )
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
 from kvnode.tracing import CURRENT_SPAN
@@ -108,7 +113,7 @@ _get_document_from_item: Final = itemgetter(0)
 DEFAULT_TENANT: Final = ""
 #: The maximum number of cached per-tenant services.
 _CACHED_TENANTS_MAX: Final = 1024
-#: The UUID version of ids that are derived from a key (``uuid8_of_key``).
+#: The UUID version of ids that are derived from a key (``id_from_idempotency_key``).
 _KEY_DERIVED_ID_UUID_VERSION: Final = 8
 
 
@@ -243,7 +248,7 @@ class DocumentService:
         self.default_quorums = self.resolve_quorums()
         self._events = events
         self._wall_ms = clock.wall_ms
-        self._id_of_key = uuid8_of_key if native.core is None else native.core.id_of_key
+        self._id_of_key = id_from_idempotency_key if native.core is None else native.core.id_of_key
         self._build_records = select_record_builder()
         self._local_replica = local_replica if native.core is not None else None
         #: The latency histogram of reads with a quorum of 1, which ``read_local`` updates.
@@ -297,8 +302,9 @@ class DocumentService:
     ) -> None:
         """Create a document, and pass the result or the error to the callback ``done``.
 
-        The store may batch the write with others. After ContentTooLarge, KeyReused or KeyDeleted,
-        nothing was written. After WriteTimeout, the document may or may not be stored.
+        The store may batch the write with others. After ContentTooLarge, KeyReused or
+        IdempotencyKeyDeleted, nothing was written. After WriteTimeout, the document may or may not
+        be stored.
 
         Args:
             session: The client's session, in which the new document is recorded.
@@ -306,10 +312,10 @@ class DocumentService:
         stored_id = None
         if new.key is not None:
             options, stored_id = (
-                _options_for_keyed_create(options),
+                _idempotent_write_options(options),
                 self._store.to_stored_document_id(self.id_of_key(new.key)),
             )
-        if not fits_record_v1(new):
+        if not fits_v1_record_format(new):
             new = with_canonical_content(new)
         creation = new, session, get_log_fields
         if type(new.content) is str:
@@ -339,8 +345,10 @@ class DocumentService:
                 key, or none has a key.
         """
         if wanted and wanted[0].key is not None:
-            options = _options_for_keyed_create(options)
-        wanted = [new if fits_record_v1(new) else with_canonical_content(new) for new in wanted]
+            options = _idempotent_write_options(options)
+        wanted = [
+            new if fits_v1_record_format(new) else with_canonical_content(new) for new in wanted
+        ]
         batches = split_into_batches(wanted)
         writes = (
             self._create_batch(
@@ -378,7 +386,7 @@ class DocumentService:
             rejections = {
                 index: rejection
                 for index, (new, session, _) in enumerate(creations)
-                if (rejection := self._find_error_before_write(new, session)) is not None
+                if (rejection := self._precheck_create(new, session)) is not None
             }
         if rejections:
             creations = [item for index, item in enumerate(creations) if index not in rejections]
@@ -391,7 +399,7 @@ class DocumentService:
             results.insert(index, rejection)
         return results
 
-    def _find_error_before_write(self, new: NewDocument, session: Session) -> StoreError | None:
+    def _precheck_create(self, new: NewDocument, session: Session) -> StoreError | None:
         """Return an error if a create can be rejected without contacting the store, or else None.
 
         There are two such cases. The content is too large, or the client's session shows that the
@@ -399,10 +407,10 @@ class DocumentService:
         """
         if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
-        if new.key is not None and session.packed_entries:
-            entry = session.entry_for(self.id_of_key(new.key))
+        if new.key is not None and session.encoded_entries:
+            entry = session.get_document_entry(self.id_of_key(new.key))
             if entry is not None and entry.deleted and not self._may_be_purged(entry):
-                return KeyDeleted(
+                return IdempotencyKeyDeleted(
                     deleted_or_expired_message(entry.id_reuse_cutoff_ms, self._clock.wall_ms())
                 )
         return None
@@ -437,11 +445,11 @@ class DocumentService:
         """Build the result of each create in a stored batch, add it to its session, and log it."""
         events, now_ms = self._events, self._wall_ms()
         results: list[CreateSuccess | StoreError]
-        if isinstance(stored, WriteResultsWithSameAcks):
+        if isinstance(stored, UniformWriteResults):
             results = [
                 CreateSuccess(document_id, create, stored, False) for document_id, create in built
             ]
-            if events is not None and events.skip_create_logs_if_rate_limited(len(built)):
+            if events is not None and events.throttle_create_logs(len(built)):
                 events = None
         else:
             results = list(map(_to_create_result, built, stored))
@@ -458,11 +466,11 @@ class DocumentService:
                         result.acks,
                         get_log_fields,
                     )
-            elif isinstance(result, KeyDeleted):
+            elif isinstance(result, IdempotencyKeyDeleted):
                 session.add_entry(document_id, self._session_entry_for_deletion(None))
         return results
 
-    async def rewrite_to_quorum(
+    async def ensure_stored_on_quorum(
         self, document_id: DocumentId, create: Create, options: WriteOptions, deadline_s: float
     ) -> None:
         """Store an existing document again, to make sure that a write quorum has it.
@@ -474,7 +482,7 @@ class DocumentService:
             [(self._store.to_stored_document_id(document_id), Record(create))]
         )
         single_result_or_raise(
-            await self._store.create(records, _options_for_keyed_create(options), deadline_s)
+            await self._store.create(records, _idempotent_write_options(options), deadline_s)
         )
 
     def read_local(
@@ -498,11 +506,11 @@ class DocumentService:
         if database is None:
             return None
         started_s = self._clock.monotonic_s()
-        wanted = document_id, session.packed_added_entries, session.packed_received_entries
+        wanted = document_id, session.encoded_new_entries, session.encoded_client_entries
         live = self._native_read_live_document(database, self.id_mask, self._wall_ms(), wanted)
         if live is None or not local_replica.can_read_locally(live[0]):
             return None
-        _, create, session.packed_added_entries = live
+        _, create, session.encoded_new_entries = live
         if self._local_read_histogram is not None:
             self._local_read_histogram.add(self._clock.monotonic_s() - started_s)
         return FoundDocument(create, ReadResult(Record(create), 1, 1, self.copies))
@@ -514,7 +522,7 @@ class DocumentService:
 
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         """
-        entry = session.entry_for(document_id)
+        entry = session.get_document_entry(document_id)
         if entry is not None and entry.deleted and not self._may_be_purged(entry):
             raise DocumentDeleted(
                 self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
@@ -541,9 +549,7 @@ class DocumentService:
         if record is None:
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
-        forbidden = (
-            entry is not None and create is not None and entry.shows_document_was_deleted(create)
-        )
+        forbidden = entry is not None and create is not None and entry.saw_deletion_of(create)
         if create is None or forbidden or record.status(self._clock.wall_ms()) is not Status.ACTIVE:
             seen = self._session_entry_for_deletion(record)
             session.add_entry(document_id, seen)
@@ -579,7 +585,7 @@ class DocumentService:
             )
         now_ms = self._clock.wall_ms()
         record = Record(tombstone=Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase))
-        if await self._is_unused_future_id(document_id, now_ms, deadline_s):
+        if await self._is_unused_future_dated_id(document_id, now_ms, deadline_s):
             stored = WriteResult(record, 0, quorums.write.quorum, self.copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
@@ -602,7 +608,7 @@ class DocumentService:
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         After WriteTimeout the document may be erased although nobody got it.
         """
-        entry = session.entry_for(document_id)
+        entry = session.get_document_entry(document_id)
         if entry is not None and self._may_be_purged(entry):
             entry = None
         if entry is not None and entry.deleted:
@@ -638,7 +644,7 @@ class DocumentService:
             taken.taken_document, ReadResult(record, acked, required, taken.copies)
         )
 
-    async def _is_unused_future_id(
+    async def _is_unused_future_dated_id(
         self, document_id: DocumentId, now_ms: int, deadline_s: float
     ) -> bool:
         """Return whether an id has a future timestamp and no replica has a record for it.
@@ -670,7 +676,7 @@ class DocumentService:
         majority = resolve_quorum("quorum", self.copies)
         required = max(options.quorum, majority)
         strict = msgspec.structs.replace(options, quorum=required, sloppy=False)
-        entry = session.entry_for(document_id)
+        entry = session.get_document_entry(document_id)
         if entry is not None and entry.deleted:
             # The session has seen the delete, but only the replicas have the document to compare.
             session = Session()
@@ -700,24 +706,27 @@ class DocumentService:
             added_rows = self._native_record_in_session(
                 document_id,
                 create,
-                session.packed_added_entries,
-                session.packed_received_entries,
+                session.encoded_new_entries,
+                session.encoded_client_entries,
                 now_ms,
             )
             if added_rows is not None:
-                session.packed_added_entries = added_rows
+                session.encoded_new_entries = added_rows
                 return
         limits = {
             "retention_ms": self._tombstone_retention_ms,
             "clock_skew_ms": self._clock_skew_ms,
         }
         session.add_entry(
-            document_id, live_entry(create, region=self.region_tag, now_ms=now_ms, **limits)
+            document_id,
+            entry_for_live_document(create, region=self.region_tag, now_ms=now_ms, **limits),
         )
 
     def _session_entry_for_deletion(self, record: Record | None) -> SessionEntry:
         now_ms, skew_ms = self._clock.wall_ms(), self._clock_skew_ms
-        return deleted_entry(record, region=self.region_tag, now_ms=now_ms, clock_skew_ms=skew_ms)
+        return entry_for_deleted_document(
+            record, region=self.region_tag, now_ms=now_ms, clock_skew_ms=skew_ms
+        )
 
     def _deleted_error_message(self, document_id: DocumentId, until_ms: int) -> str:
         """Return the error message for a request for a deleted document.
@@ -749,7 +758,7 @@ def _to_create_result(
     return CreateSuccess(document_id, create, result, replayed)
 
 
-def _options_for_keyed_create(options: WriteOptions) -> WriteOptions:
+def _idempotent_write_options(options: WriteOptions) -> WriteOptions:
     return WriteOptions(
         options.quorum, options.sloppy, options.quorum_in_each_region, has_idempotency_key=True
     )

@@ -35,7 +35,7 @@ class DocumentEventLogger:
             LogRateLimiter(lines_per_s),
         )
 
-    def skip_create_logs_if_rate_limited(self, count: int) -> bool:
+    def throttle_create_logs(self, count: int) -> bool:
         """Return whether the log rate limit prevents logging a batch of ``count`` creates.
 
         If it does, the creates are counted as suppressed. The next line that is logged for a create

@@ -14,7 +14,7 @@ from docservice.creation import NewDocument, content_as_bytes
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, DocumentService
 from docservice.events import GetLogFields
 from docservice.session import Session
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import Create
 from kvnode.store import ReadOptions, ResultCallback
 from kvnode.topology.ids import DocumentId
@@ -92,12 +92,12 @@ async def _compare_with_stored(
         create = (await documents.read(document_id, options, deadline_s, session)).stored_document
         if create.checksum != hashlib.sha256(content_as_bytes(new.content)).digest():
             return conflict
-        await documents.rewrite_to_quorum(document_id, create, write, deadline_s)
+        await documents.ensure_stored_on_quorum(document_id, create, write, deadline_s)
     except DocumentNotFound:
         # Another put has won the vote, and is not stored yet.
         return conflict
     except DocumentDeleted as deleted:
-        return KeyDeleted(str(deleted))
+        return IdempotencyKeyDeleted(str(deleted))
     except Exception as error:  # noqa: BLE001 (``done`` gets it)
         return error
     return UnchangedPutResult(document_id, create)

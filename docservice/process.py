@@ -18,7 +18,7 @@ from docservice.http.serving import serve_documents
 from docservice.redis.metrics import RedisMetrics
 from docservice.redis.serving import serve_redis
 from docservice.service import Service
-from kvnode.admin.health import Check
+from kvnode.admin.health import HealthCheckResult
 from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
 from kvnode.admin.metrics.families import MetricCollector, counter
 from kvnode.admin.metrics.process import process_metrics
@@ -30,14 +30,14 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.capacity.limits import (
     MemoryMonitor,
     cap_connections_to_file_limit,
+    overflow_connection_limit,
     raise_file_limit,
-    spare_connections_for_rejecting,
 )
 from kvnode.errors import CannotStart
-from kvnode.process import SHUTDOWN_GRACE_S, ProgramContext
+from kvnode.process import SHUTDOWN_GRACE_S, LogAndSignals
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.certificates import Certificates
-from kvnode.security.tokens import Verifier
+from kvnode.security.tokens import TokenVerifier
 from kvnode.services.jobs import Jobs
 from kvnode.store import DocumentStore, LocalReplica
 from kvnode.system import SystemClock, SystemEntropy, tune_garbage_collector
@@ -61,7 +61,7 @@ class DocumentServiceProcess:
 
     def __init__(
         self,
-        program: ProgramContext,
+        program: LogAndSignals,
         settings: ClusterSettings,
         secret: bytes,
         certificates: Certificates | None,
@@ -84,7 +84,7 @@ class DocumentServiceProcess:
             self.settings.http,
             self.clock.monotonic_s,
             MemoryMonitor().available_bytes,
-            rejection_slots_max=spare_connections_for_rejecting(
+            rejection_slots_max=overflow_connection_limit(
                 self.settings, open_files_max, tables=tables
             ),
         )
@@ -107,7 +107,7 @@ class DocumentServiceProcess:
         region: str,
         host: str,
         ports: tuple[int, int],
-        checks: Callable[[], list[Check]],
+        checks: Callable[[], list[HealthCheckResult]],
         routes: Sequence[Route],
         home: Path,
         drain: Callable[[], None],
@@ -144,7 +144,7 @@ class DocumentServiceProcess:
             if certificates is not None:
                 if provider is not None:
                     certificates.identity_provider_warning = lambda: provider.key_fetch_warning
-                verifier = Verifier(self.secret, settings.cluster_id, provider)
+                verifier = TokenVerifier(self.secret, settings.cluster_id, provider)
                 authenticator = Authenticator(verifier, access, clock=self.clock, log=self.log)
                 operators = OperatorAuthenticator(
                     settings, self.secret, verifier, access, self.clock
@@ -192,7 +192,7 @@ class DocumentServiceProcess:
                 host, ports[1], listener.log_failed_handshake
             )
             tune_garbage_collector()
-            self.signals.begin_serving(
+            self.signals.install_event_loop_handlers(
                 settings.edge.drain_s,
                 drain=drain,
                 stop=stop,

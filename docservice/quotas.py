@@ -97,7 +97,7 @@ class QuotaAccount:
         self._byte_bucket = _TokenBucket(quota.bytes_per_s, "bytes", now_s)
         self._has_rate_limit = bool(quota.requests_per_s or quota.bytes_per_s)
 
-    def admit(self) -> None:
+    def admit_request(self) -> None:
         """Count one request against the quota, or raise QuotaExceeded if the quota is used up."""
         if self._has_rate_limit:
             now_s = self._clock.monotonic_s()
@@ -105,15 +105,15 @@ class QuotaAccount:
                 self._request_bucket.seconds_until_token(now_s) > 0
                 or self._byte_bucket.seconds_until_token(now_s) > 0
             ):
-                raise self._count_and_build_rejection(now_s)
+                raise self._record_rejection(now_s)
         self._usage.request_count += 1
         self._request_bucket.available_tokens -= 1
 
     def charge(self, size: int, requests: int = 0) -> None:
         """Deduct ``size`` bytes from the tenant's quota.
 
-        ``requests`` is the number of requests to deduct in addition to the one that ``admit``
-        counted. A bulk request uses it for its operations.
+        ``requests`` is the number of requests to deduct in addition to the one that
+        ``admit_request`` counted. A bulk request uses it for its operations.
         """
         usage = self._usage
         usage.byte_count += size
@@ -122,7 +122,7 @@ class QuotaAccount:
             usage.request_count += requests
             self._request_bucket.available_tokens -= requests
 
-    def _count_and_build_rejection(self, now_s: float) -> QuotaExceeded:
+    def _record_rejection(self, now_s: float) -> QuotaExceeded:
         self._usage.rejected_request_count += 1
         bucket = max(
             self._request_bucket,

@@ -124,7 +124,7 @@ class Service:
         caller, grant, account = cached
         if scope is not None and scope not in grant.scopes:
             self.require_scope(caller, scope)
-        account.admit()
+        account.admit_request()
         return caller
 
     def require_scope(self, caller: Caller, scope: Scope) -> None:

@@ -54,9 +54,9 @@ _SHA256_BLOCK_BYTES: Final = 64
 _UINT32_SECONDS_MAX: Final = 2**32 - 1
 #: The binary layout of one entry in a token: the document id, then the fields of ``SessionEntry``.
 _ENTRY_STRUCT: Final = Struct(">16s?2sIQQ3s")
-_PACKED_ENTRIES_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_STRUCT.size
+_ENCODED_ENTRIES_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_STRUCT.size
 #: How many bytes of older entries can be kept when a new entry is added.
-_OLDER_ENTRIES_BYTES_MAX: Final = _PACKED_ENTRIES_BYTES_MAX - _ENTRY_STRUCT.size
+_OLDER_ENTRIES_BYTES_MAX: Final = _ENCODED_ENTRIES_BYTES_MAX - _ENTRY_STRUCT.size
 
 
 class InvalidToken(Exception):
@@ -96,7 +96,7 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         seen_create = self.seen_version
         return seen_create is not None and not seen_create.is_satisfied_by(record)
 
-    def shows_document_was_deleted(self, create: Create) -> bool:
+    def saw_deletion_of(self, create: Create) -> bool:
         """Return whether a read must hide ``create``, because the client has seen it deleted.
 
         A newer document that reuses the same idempotency key is not hidden.
@@ -104,7 +104,7 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return self.deleted and create.created_at_ms <= self.id_reuse_cutoff_ms
 
 
-def live_entry(
+def entry_for_live_document(
     create: Create, *, region: bytes, now_ms: int, retention_ms: int, clock_skew_ms: int
 ) -> SessionEntry:
     """Build the session entry for a live document that the client has read or created."""
@@ -117,7 +117,7 @@ def live_entry(
     )
 
 
-def deleted_entry(
+def entry_for_deleted_document(
     record: Record | None, *, region: bytes, now_ms: int, clock_skew_ms: int
 ) -> SessionEntry:
     """Build the session entry for a document that the client deleted or found deleted.
@@ -167,46 +167,46 @@ class Session(msgspec.Struct, gc=False, eq=False):
     """
 
     #: The encoded entries from the client's token, newest first.
-    packed_received_entries: bytes = b""
+    encoded_client_entries: bytes = b""
     #: The encoded entries that the current request has added, newest first. The native core calls
     #: them "noted".
-    packed_added_entries: bytes = b""
+    encoded_new_entries: bytes = b""
 
-    def entry_for(self, document_id: bytes) -> SessionEntry | None:
+    def get_document_entry(self, document_id: bytes) -> SessionEntry | None:
         """Return the session's entry for a document, or None if it has none."""
-        for rows in (self.packed_added_entries, self.packed_received_entries):
+        for rows in (self.encoded_new_entries, self.encoded_client_entries):
             if rows and (at := _find_entry_offset(rows, document_id)) >= 0:
                 return _unpack_entry(rows, at)
         return None
 
     def add_entry(self, document_id: bytes, entry: SessionEntry) -> None:
         """Record whether a document is live or deleted, for the session token of the response."""
-        before = self.entry_for(document_id)
+        before = self.get_document_entry(document_id)
         if before is not None:
             entry = merge_entries(before, entry)
-        row, rest = _pack_entry(document_id, entry), self.packed_added_entries
-        self.packed_added_entries = (
+        row, rest = _pack_entry(document_id, entry), self.encoded_new_entries
+        self.encoded_new_entries = (
             row + _without_entry(rest, document_id)[:_OLDER_ENTRIES_BYTES_MAX] if rest else row
         )
 
     def merge(self, other: Self) -> None:
         """Merge the entries of another token from the same request into this session."""
         entries: dict[bytes, SessionEntry] = {}
-        for rows in (self.packed_received_entries, other.packed_received_entries):
+        for rows in (self.encoded_client_entries, other.encoded_client_entries):
             for at in range(0, len(rows), _ENTRY_STRUCT.size):
                 document_id, entry = rows[at : at + DOCUMENT_ID_BYTES], _unpack_entry(rows, at)
                 before = entries.get(document_id)
                 entries[document_id] = entry if before is None else merge_entries(before, entry)
         newest = sorted(entries.items(), key=lambda item: (-item[1].observed_at_s, item[0]))
-        self.packed_received_entries = b"".join(_pack_entry(*item) for item in newest)
+        self.encoded_client_entries = b"".join(_pack_entry(*item) for item in newest)
 
     @property
-    def packed_entries(self) -> bytes:
+    def encoded_entries(self) -> bytes:
         """The encoded entries for the response's session token, newest first, up to ENTRIES_MAX."""
-        rows, added_rows = self.packed_received_entries, self.packed_added_entries
+        rows, added_rows = self.encoded_client_entries, self.encoded_new_entries
         for at in range(0, len(added_rows), _ENTRY_STRUCT.size):
             rows = _without_entry(rows, added_rows[at : at + DOCUMENT_ID_BYTES])
-        return (added_rows + rows)[:_PACKED_ENTRIES_BYTES_MAX]
+        return (added_rows + rows)[:_ENCODED_ENTRIES_BYTES_MAX]
 
 
 class SessionTokenCodec:
@@ -225,10 +225,10 @@ class SessionTokenCodec:
         """Encode a session as a token."""
         if self._native_codec is not None:
             token: str = self._native_codec.write(
-                session.packed_added_entries, session.packed_received_entries
+                session.encoded_new_entries, session.encoded_client_entries
             )
             return token
-        body = MAGIC + session.packed_entries
+        body = MAGIC + session.encoded_entries
         return b2a_base64(body + self._hmac_tag(body), newline=False).decode()
 
     def read(self, tokens: str) -> Session:

@@ -30,17 +30,17 @@ from kvnode.errors import StoreError
 from kvnode.log import Log
 from kvnode.record import CONTENT_BYTES_MAX, V1_CONTENT_BYTES_MAX, Record, Status, merge
 from kvnode.replica.access import AccessRegistry
-from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope, Signer, Verifier
+from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.store import (
     BatchWriteFunction,
     ReadOptions,
     ReadResult,
     ResultCallback,
     TakeResult,
+    UniformWriteResults,
     WriteOptions,
     WriteResult,
     WriteResultOrError,
-    WriteResultsWithSameAcks,
     check_repeated_idempotency_key,
     start_batch_write,
 )
@@ -117,7 +117,7 @@ class MemoryStore:
         results = [self._create(*pair, options) for pair in records]
         first = results[0]
         if isinstance(first, WriteResult) and not first.hints:
-            alike = WriteResultsWithSameAcks(records, first.acked, first.required, first.copies)
+            alike = UniformWriteResults(records, first.acked, first.required, first.copies)
             if list(alike) == results:
                 return alike
         return results
@@ -249,7 +249,7 @@ async def _run_http_server(secure: bool, documents: DocumentSettings) -> AsyncIt
     clock, entropy, log = _AdjustableClock(), SystemEntropy(), _new_logger()
     secret, cluster_id = entropy.random_bytes(32), entropy.random_bytes(16).hex()
     settings = ClusterSettings(cluster_id=cluster_id, documents=documents, node=())
-    verifier = Verifier(secret, cluster_id)
+    verifier = TokenVerifier(secret, cluster_id)
     # Tokens follow the real time, so that they outlive ``advance``.
     authenticator = Authenticator(verifier, AccessRegistry(), clock=SystemClock(), log=log)
     service = Service(
@@ -274,7 +274,7 @@ async def _run_http_server(secure: bool, documents: DocumentSettings) -> AsyncIt
     )
     url, now_s = Url(f"http://127.0.0.1:{listener.port}"), clock.wall_ms() // 1000
     grant = Grant("test", "", frozenset(Scope), now_s, now_s + TOKEN_LIFETIME_MAX_S)
-    url.token = Signer(secret, cluster_id).sign(grant)
+    url.token = TokenSigner(secret, cluster_id).sign(grant)
     url._clock = clock  # noqa: SLF001 (a subclass of str has no constructor for it)
     try:
         yield url

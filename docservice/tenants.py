@@ -22,10 +22,10 @@ from kvnode.store import (
     ReadOptions,
     ReadResult,
     TakeResult,
+    UniformWriteResults,
     WriteOptions,
     WriteResult,
     WriteResultOrError,
-    WriteResultsWithSameAcks,
 )
 from kvnode.topology.ids import apply_tenant_mask, format_document_id
 from kvnode.tracing import CURRENT_SPAN, OpenSpan, use_span
@@ -81,7 +81,7 @@ class TenantStore:
         results = await creating
         if self._metrics is not None:
             count, seconds = self._latency_histogram("create", options), self._now_s() - started_s
-            if isinstance(results, WriteResultsWithSameAcks):
+            if isinstance(results, UniformWriteResults):
                 count.add_all([seconds] * len(results))
             else:
                 for result in results:

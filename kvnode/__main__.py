@@ -26,12 +26,12 @@ from kvnode.config.nodefile import credentials_owner_name
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock
 from kvnode.log import Log
 from kvnode.node import Node
-from kvnode.process import ProgramContext, run_program
+from kvnode.process import LogAndSignals, run_program
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import COALESCING_INTERVAL_S, TimerCoalescer
 from kvnode.storage.database import error_message_of, is_corruption, is_disk_full_error
 from kvnode.storage.disk import DiskGuard
-from kvnode.storage.identity import Identity
+from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.mapped import (
     SIGBUS_MESSAGE,
@@ -46,7 +46,7 @@ from kvnode.storage.recovery.replacement import (
     truncate_torn_writes,
 )
 from kvnode.streams import protect_standard_streams
-from kvnode.system import SystemClock, node_signals_blocked
+from kvnode.system import SystemClock, block_signals_during_startup
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import StorageSettings
 from kvnode.views.nodes import DrainState
@@ -76,7 +76,7 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
 
 
 def _open_storage_engine(
-    directory: Path, identity: Identity, storage: StorageSettings, disk: DiskGuard, log: Log
+    directory: Path, identity: DatabaseIdentity, storage: StorageSettings, disk: DiskGuard, log: Log
 ) -> LevelDBEngine:
     """Open the node's database, or replace it with an empty one if it is corrupt.
 
@@ -138,7 +138,7 @@ def _open_storage_engine(
 
 
 def _recover_database(
-    directory: Path, identity: Identity, storage: StorageSettings, log: Log
+    directory: Path, identity: DatabaseIdentity, storage: StorageSettings, log: Log
 ) -> None:
     """Recover from a crash, or replace a corrupt database. Raises CannotStart."""
     _check_sstables_after_crash(directory, log)
@@ -188,7 +188,7 @@ def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
     mark_corrupt(directory, reason)
     if not before:
         log.error("database.damaged", detail=f"restarting with an empty database: {reason}")
-        with node_signals_blocked():
+        with block_signals_during_startup():
             os.execv(sys.executable, sys.orig_argv)  # noqa: S606 (the command that is running)
 
 
@@ -216,7 +216,7 @@ def _build_node(
     settings, log = process.settings, process.log
     own = find_node(settings, arguments.node)
     directory, storage = arguments.directory, settings.storage
-    identity = Identity.new(settings, own.id)
+    identity = DatabaseIdentity.new(settings, own.id)
     disk = DiskGuard(
         directory, ballast_bytes=storage.ballast_bytes, low_bytes=storage.disk_low_bytes
     )
@@ -238,7 +238,7 @@ def _build_node(
     )
 
 
-async def _run_node(arguments: argparse.Namespace, program: ProgramContext) -> None:
+async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> None:
     if not arguments.node:
         raise ConfigError(
             f"{arguments.cluster_file} is not a node file, so it does not say which node to run. "

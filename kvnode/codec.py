@@ -238,7 +238,7 @@ _FLAGS_OFFSET: Final = 5
 assert _FLAGS_OFFSET + _FLAGS_AND_TIMESTAMPS_STRUCT.size == HEADER_BYTES
 
 
-class Family(IntEnum):
+class LifetimeFamily(IntEnum):
     """Whether a record is permanent, has a TTL, or is deleted. The numbers are stored on disk."""
 
     #: A document that has no TTL and has not been deleted.
@@ -248,13 +248,13 @@ class Family(IntEnum):
 
 
 #: Module-level aliases, because looking up an enum member is ten times slower in Python 3.11.
-LASTING, EXPIRING, DELETED = Family
+LASTING, EXPIRING, DELETED = LifetimeFamily
 
 
-class Lifetime(msgspec.Struct, frozen=True, gc=False):
+class RecordLifetime(msgspec.Struct, frozen=True, gc=False):
     """When a record was created and deleted, and when it expires or may be purged."""
 
-    family: Family
+    family: LifetimeFamily
     #: The expiry time (EXPIRING) or purge time (DELETED); 0 for LASTING.
     expires_or_purge_at_ms: int
     #: When the document was created; 0 if only its tombstone is known.
@@ -263,15 +263,15 @@ class Lifetime(msgspec.Struct, frozen=True, gc=False):
     deleted_at_ms: int
 
 
-def lifetime_of(encoded: bytes) -> Lifetime:
+def lifetime_of(encoded: bytes) -> RecordLifetime:
     """Read the timestamps of an encoded record. The record must already have passed ``verify``."""
     flags, created_at_ms, expires_at_ms, deleted_at_ms, purge_at_ms = (
         _FLAGS_AND_TIMESTAMPS_STRUCT.unpack_from(encoded, _FLAGS_OFFSET)
     )
     if flags & _FLAG_TOMBSTONE:
-        return Lifetime(DELETED, purge_at_ms, created_at_ms, deleted_at_ms)
+        return RecordLifetime(DELETED, purge_at_ms, created_at_ms, deleted_at_ms)
     family = EXPIRING if expires_at_ms else LASTING
-    return Lifetime(family, expires_at_ms, created_at_ms, 0)
+    return RecordLifetime(family, expires_at_ms, created_at_ms, 0)
 
 
 def time_bucket_of(now_ms: int, bucket_ms: int) -> int:

@@ -60,7 +60,7 @@ class Unavailable(StoreError):
         self.detail, self.acked, self.required = detail, acked, required
 
 
-class NotMember(Unavailable):
+class NotActiveMember(Unavailable):
     """This node coordinates no writes, because it is joining or leaving its region."""
 
     #: The code in RPC responses, which makes the sender fail over to another node. Clients get the
@@ -68,10 +68,10 @@ class NotMember(Unavailable):
     rpc_code: ClassVar[str] = "not-member"
 
 
-class ClockWrong(NotMember):
+class ClockWrong(NotActiveMember):
     """This node's clock is too unreliable for the request (``kvnode.clocks.guard``).
 
-    A document service fails over to another node, as it does for ``NotMember``.
+    A document service fails over to another node, as it does for ``NotActiveMember``.
     """
 
 
@@ -119,7 +119,7 @@ class IdempotencyVoteNotGranted(StoreError):
     retryable = True
 
 
-class KeyDeleted(StoreError):
+class IdempotencyKeyDeleted(StoreError):
     """The idempotency key's document has been deleted or has expired."""
 
     code = "deleted"
@@ -132,7 +132,7 @@ class ReplicaFenced(StoreError):
     retryable = True
 
 
-class NotOwner(StoreError):
+class NotPartitionOwner(StoreError):
     """This node is not a replica of the document's partition. The sender has a different layout."""
 
     code = "not-owner"

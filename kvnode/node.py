@@ -27,15 +27,15 @@ from math import inf
 from typing import Final
 
 from kvnode.capacity.capacity import Capacity
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.handlers import CoordinatorHandlers
-from kvnode.coordinator.placement import Latencies, Placement
+from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.coordinator.regions import CrossRegionReader
 from kvnode.log import Log, LogRateLimiter
 from kvnode.ports import Clock, Disk, Entropy
 from kvnode.replica.access import AccessRegistry
-from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation, restore_layouts
+from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation, load_layouts_from_disk
 from kvnode.replica.conflicts import Conflict, conflict_to_dict
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.replica import Replica
@@ -47,7 +47,7 @@ from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.rpc.transport import Transport
 from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S, Certificates
-from kvnode.security.tokens import Signer
+from kvnode.security.tokens import TokenSigner
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.background import BackgroundServices, create_background_rate_limiter
 from kvnode.services.context import ServiceContext
@@ -55,23 +55,23 @@ from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChanges
 from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.services.membership.checkin import (
-    LEASE_TO_TOMBSTONE_RETENTION_RATIO,
-    DiskFreshnessCheckIn,
+    LEASE_FRACTION_OF_RETENTION,
+    StaleDiskDetector,
 )
-from kvnode.services.membership.clocks import ClockWatch
+from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.membership.dismissal import ReplacedNodeShutdown
 from kvnode.services.membership.gossip import Gossip
 from kvnode.services.membership.neighbours import StartupDialDelayPolicy
-from kvnode.services.membership.upgrade import Upgrade
-from kvnode.services.regions.links import RegionStateSync
-from kvnode.services.regions.reachability import Reachability
+from kvnode.services.membership.upgrade import RollingUpgrade
+from kvnode.services.regions.links import GoneRegionTracker
+from kvnode.services.regions.reachability import ReachabilityTracker
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.repair.tree_reader import TreeReader
+from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.runner import PeriodicService, Runner
 from kvnode.services.service import Service
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import (
-    Identity,
+    DatabaseIdentity,
     begin_incarnation,
     increase_incarnation,
     pop_replaced_database_marker,
@@ -156,9 +156,9 @@ class Node:
         self._started_at_s = -inf
 
     @property
-    def token_signer(self) -> Signer:
+    def token_signer(self) -> TokenSigner:
         """The signer of client tokens. All nodes use the same key."""
-        return Signer(self._secret, self.settings.cluster_id)
+        return TokenSigner(self._secret, self.settings.cluster_id)
 
     @property
     def cluster_secret_fingerprint(self) -> str:
@@ -194,19 +194,19 @@ class Node:
         incarnation_id = self.entropy.random_bytes(INCARNATION_ID_BYTES)
         identity = await self._begin_incarnation(incarnation_id)
         self.disk.refresh_free_space()
-        restore_layouts(self._engine, self.rings)
+        load_layouts_from_disk(self._engine, self.rings)
         # Time 0 keeps all entries. They are expired later, once the clock has been checked.
-        self.access.restore(0)
+        self.access.load_from_disk(0)
         self._build_components(identity, incarnation_id)
-        if not self.replica.restore():
+        if not self.replica.load_from_disk():
             self.log.warning("trees.rebuilt", reason="they don't match their stored total")
-            await self.replica.rebuild_trees()
+            await self.replica.rebuild_merkle_trees()
         self.background.ledger.layout_changed()
         self.replica.incarnations.detect_copied_disk(
-            self.disk.copy_detection_id(), self.clock.wall_ms(), identity.incarnation
+            self.disk.database_file_identity(), self.clock.wall_ms(), identity.incarnation
         )
         gone = self.replica.region_states.gone_regions
-        self.replica.outbox.restore(is_new=identity.incarnation == 1, gone=gone)
+        self.replica.outbox.load_from_disk(is_new=identity.incarnation == 1, gone=gone)
         await self._fence_if_database_replaced()
         self.dismissal.check_if_node_was_replaced()
         self._started_at_s = self.clock.monotonic_s()
@@ -269,10 +269,10 @@ class Node:
         await self._engine.close()
         self.log.info("node.stopped")
 
-    async def _begin_incarnation(self, incarnation_id: bytes) -> Identity:
+    async def _begin_incarnation(self, incarnation_id: bytes) -> DatabaseIdentity:
         """Verify that the database belongs to this node, and durably record this start in it."""
         durable = asyncio.get_running_loop().create_future()
-        expected = Identity(
+        expected = DatabaseIdentity(
             self.settings.cluster_id, self.own_settings.id, self.settings.replication.partitions
         )
         identity = begin_incarnation(
@@ -291,10 +291,10 @@ class Node:
         await self.replica.wait_until_durable()
         self.log.warning("node.fenced", reason=f"its database is new: {replaced.reason}")
 
-    def _build_components(self, identity: Identity, incarnation_id: bytes) -> None:
+    def _build_components(self, identity: DatabaseIdentity, incarnation_id: bytes) -> None:
         settings, ring = self.settings, self.rings.by_region[self.region]
         zones = self.rings.layouts[self.region].zones
-        latencies = Latencies()
+        latencies = PeerLatencyEstimator()
         self.transport = self._new_transport(incarnation_id)
         self.placement = Placement(
             ring, self.own_settings.node_id, zones, self.is_up, latencies.estimate_s_by_node
@@ -308,7 +308,7 @@ class Node:
             regions=self.rings.other_regions(self.own_settings.node_id),
             on_conflict=self._log_key_conflict,
         )
-        requests = RequestContext(
+        requests = CoordinatorContext(
             node=self.own_settings.node_id,
             rings=self.rings,
             placement=self.placement,
@@ -318,7 +318,7 @@ class Node:
             clock=self.clock,
             copies=min(ring.copies, len(zones)),
         )
-        self.reachability = Reachability(
+        self.reachability = ReachabilityTracker(
             self.rings, self.own_settings.node_id, self.clock.wall_ms()
         )
         #: For each other region, the time up to which its writes have arrived here.
@@ -339,7 +339,7 @@ class Node:
         self, context: ServiceContext, increase_incarnation: Callable[[int], None]
     ) -> None:
         #: Compares this node's clock with its peers' clocks.
-        self.clocks = ClockWatch(context, self.watermarks)
+        self.clocks = ClockSkewMonitor(context, self.watermarks)
         self.access.certainly_passed_s = lambda: (
             self.replica.clock_guard.earliest_possible_now_ms() / 1000
         )
@@ -348,20 +348,19 @@ class Node:
         )
         self.access_sync = AccessRegistrySync(context, self.access)
         self.access.change_callbacks.append(self._apply_address_overrides)
-        self.upgrade = Upgrade(context)
+        self.upgrade = RollingUpgrade(context)
         ledger = RepairLedger(context)
         #: Blocks communication with regions that an operator has declared permanently lost.
-        self.region_links = RegionStateSync(context, fence_all=ledger.fence_all)
+        self.region_links = GoneRegionTracker(context, fence_all=ledger.fence_all)
         #: Stops this node if another host has replaced it, or if its peers reject its id.
         self.dismissal = ReplacedNodeShutdown(
             context, self.access, self.certificates, fence_all=ledger.fence_all
         )
         #: Has other replicas confirm that this node's disk is not an old copy.
-        self.checkin = DiskFreshnessCheckIn(
+        self.checkin = StaleDiskDetector(
             context,
             increase_incarnation=increase_incarnation,
-            lease_s=LEASE_TO_TOMBSTONE_RETENTION_RATIO
-            * self.settings.lifecycle.tombstone_retention_s,
+            lease_s=LEASE_FRACTION_OF_RETENTION * self.settings.lifecycle.tombstone_retention_s,
             grace_s=PEER_CONNECT_GRACE_S,
         )
         #: Exchanges layouts with peers, and advances a layout change through its phases.
@@ -391,7 +390,7 @@ class Node:
         self._request_tasks = RequestTasks()
         coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._request_tasks)
         components = (
-            *(ReplicaHandlers(self.replica), TreeReader(self.replica), coordinated),
+            *(ReplicaHandlers(self.replica), MerkleTreeReader(self.replica), coordinated),
             *(self.gossip, self.checkin, self.region_links, self.access_sync, self.layouts),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
             self.upgrade,
@@ -446,7 +445,7 @@ class Node:
             entropy=self.entropy,
             log=self.log,
             is_node_up=self.is_up,
-            is_down_past_tombstone_retention=self._is_down_beyond_tombstone_retention,
+            is_down_past_tombstone_retention=self._is_down_longer_than_retention,
             set_writes_allowed=self._set_writes_allowed,
         )
 
@@ -465,7 +464,7 @@ class Node:
             return False
         return self.rings.region_of[node] != self.region or node in self.gossip.membership.up
 
-    def _is_down_beyond_tombstone_retention(self, node: NodeId) -> bool:
+    def _is_down_longer_than_retention(self, node: NodeId) -> bool:
         """Return whether a node has been unreachable for longer than the tombstone retention."""
         if self.transport.connected(node):
             return False

@@ -69,7 +69,7 @@ class Disk(Protocol):
     #: Whether free space is so low that creates must be rejected.
     is_low_on_space: bool
 
-    def copy_detection_id(self) -> bytes:
+    def database_file_identity(self) -> bytes:
         """Return an identifier that changes when the node's files are copied.
 
         It is empty if the file system offers no way to detect a copy.

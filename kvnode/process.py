@@ -12,7 +12,8 @@ Rules
    the log is a terminal, SIGHUP means that the terminal was closed, and acts like SIGINT.
 4. SIGUSR2 is logged and ignored.
 5. Before a process starts serving, a termination signal makes it exit immediately. The other
-   signals are blocked until their handlers are installed (``kvnode.system.node_signals_blocked``).
+   signals are blocked until their handlers are installed
+   (``kvnode.system.block_signals_during_startup``).
 
 Python ignores SIGPIPE, so writing to a closed connection or pipe raises an ordinary error.
 """
@@ -26,7 +27,7 @@ from typing import Any, Final, NamedTuple
 
 import uvloop
 
-from kvnode.admin.events import EventRing
+from kvnode.admin.events import EventRingBuffer
 from kvnode.errors import CannotStart
 from kvnode.log import Log, LogFile, create_process_logger
 from kvnode.system import TERMINATION_SIGNALS, SystemEntropy, exit_immediately
@@ -59,7 +60,7 @@ class Signals:
             signal.signal(number, self._handle_during_startup)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, handled)
 
-    def begin_serving(
+    def install_event_loop_handlers(
         self,
         drain_s: float,
         *,
@@ -111,19 +112,19 @@ class Signals:
             self._log_file.reopen()
 
 
-class ProgramContext(NamedTuple):
+class LogAndSignals(NamedTuple):
     """The log and the signal handling that ``run_program`` passes to a server."""
 
     log: Log
     #: The latest lines of the log.
-    recent_log_events: EventRing
+    recent_log_events: EventRingBuffer
     signals: Signals
 
 
 def run_program(
     kind: str,
     name: str,
-    serve: Callable[[ProgramContext], Coroutine[Any, Any, None]],
+    serve: Callable[[LogAndSignals], Coroutine[Any, Any, None]],
     *,
     refusal: type[Exception],
 ) -> int:
@@ -137,7 +138,7 @@ def run_program(
         refusal: An exception type that, like CannotStart, is logged as a start-up error without a
             traceback.
     """
-    events = EventRing(SystemEntropy().random_bytes(4).hex())
+    events = EventRingBuffer(SystemEntropy().random_bytes(4).hex())
     file = LogFile()
     log = create_process_logger(events.append, file, **{kind: name})
     stopped, refused, failed = f"{kind}.stopped", f"{kind}.refused", f"{kind}.failed"
@@ -146,7 +147,7 @@ def run_program(
         log.info(stopped, detail=f"{signal_name} arrived during start-up")
         exit_immediately(0)
 
-    program = ProgramContext(log, events, Signals(log, file, exit_during_startup))
+    program = LogAndSignals(log, events, Signals(log, file, exit_during_startup))
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(serve(program))

@@ -16,7 +16,7 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from kvnode.codec import decode_verified, encode
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import Create, Record, Status, VersionSeenByClient
 from kvnode.topology.ids import PartitionId
 from kvnode.work import start
@@ -44,7 +44,7 @@ class ReadOptions(msgspec.Struct, frozen=True):
     version_seen_by_client: VersionSeenByClient | None = None
     #: The peer request that a failed ``LocalReplica.confirm_with_peer`` has already sent. This
     #: read reuses it.
-    already_sent_peer_request: object = None
+    peer_request_to_reuse: object = None
 
 
 class WriteOptions(msgspec.Struct, frozen=True, gc=False):
@@ -142,7 +142,7 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
         return self.flat[2 * index], decode_verified(self.flat[2 * index + 1])
 
 
-class WriteResultsWithSameAcks(Sequence[WriteResult]):
+class UniformWriteResults(Sequence[WriteResult]):
     """The results of a batch write in which every record was stored unchanged.
 
     All records have the same acknowledgement counts, so the counts are kept only once.
@@ -164,7 +164,7 @@ class WriteResultsWithSameAcks(Sequence[WriteResult]):
 
 
 #: A result that has the acknowledgement counts ``acked``, ``required``, ``copies`` and ``hints``.
-ResultWithAckCounts = WriteResult | WriteResultsWithSameAcks
+ResultWithAckCounts = WriteResult | UniformWriteResults
 #: The outcome of one write in a batch. An error is returned here instead of being raised.
 WriteResultOrError = WriteResult | StoreError
 #: A function that reads a document as ``DocumentStore.read`` does, perhaps from fewer nodes.
@@ -242,16 +242,16 @@ def check_repeated_idempotency_key(held: Record, fingerprint: bytes, now_ms: int
     has the deleted content.
 
     Raises:
-        KeyDeleted: The key's document was deleted or has expired.
+        IdempotencyKeyDeleted: The key's document was deleted or has expired.
         IdempotencyKeyReused: The key's document has a different body.
     """
     if held.tombstone is not None:
-        raise KeyDeleted(deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms))
+        raise IdempotencyKeyDeleted(deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms))
     assert held.create is not None
     if held.create.fingerprint != fingerprint:
         raise IdempotencyKeyReused("the key was already used with a different body")
     if held.status(now_ms) is not Status.ACTIVE:
-        raise KeyDeleted(deleted_or_expired_message(held.create.expires_at_ms, now_ms))
+        raise IdempotencyKeyDeleted(deleted_or_expired_message(held.create.expires_at_ms, now_ms))
     return held.create
 
 
@@ -331,7 +331,7 @@ class DocumentStore(Protocol):
         If ``options.keyed`` is set, the ids come from idempotency keys, so a document may already
         exist. If its body is the same, the existing record is written again, so that a retry also
         reaches the write quorum. If its body differs, the result is IdempotencyKeyReused. If it is
-        deleted or expired, the result is KeyDeleted.
+        deleted or expired, the result is IdempotencyKeyDeleted.
 
         WriteTimeout means that too few replicas acknowledged in time, so the outcome is unknown.
 

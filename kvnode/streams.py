@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 _STDIN, _STDOUT, _STDERR = range(3)
 #: Characters that the terminal's encoding lacks are printed as escapes, without an exception.
-_ENCODING_ERRORS: Final = "backslashreplace"
+_ENCODING_ERROR_HANDLER: Final = "backslashreplace"
 
 
-class _PipeTolerantFile(io.FileIO):
+class _BrokenPipeSafeFile(io.FileIO):
     """A file that silently drops writes once its pipe is broken.
 
     Any other failure, such as a full disk, is raised only once. Otherwise flushing the buffers at
@@ -68,9 +68,9 @@ def _wrap_stream(original: TextIO | None, descriptor: int) -> TextIO:
     if original is not None:
         original.flush()
     return io.TextIOWrapper(
-        io.BufferedWriter(_PipeTolerantFile(descriptor, "w", closefd=False)),
+        io.BufferedWriter(_BrokenPipeSafeFile(descriptor, "w", closefd=False)),
         encoding=original.encoding if original else "utf-8",
-        errors=_ENCODING_ERRORS,
+        errors=_ENCODING_ERROR_HANDLER,
         line_buffering=os.isatty(descriptor) or descriptor == _STDERR,
     )
 

@@ -39,7 +39,7 @@ def exit_immediately(code: int) -> NoReturn:
 
 
 @contextmanager
-def node_signals_blocked() -> Iterator[None]:
+def block_signals_during_startup() -> Iterator[None]:
     """Block the signals that a starting node would mishandle. Start or ``exec`` a node inside.
 
     A node needs almost a second to install its handlers, and then unblocks the signals

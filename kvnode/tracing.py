@@ -46,10 +46,10 @@ SPAN_CONTEXT_BYTES: Final = TRACE_ID_BYTES + SPAN_ID_BYTES
 SPAN_CONTEXTS_PER_MESSAGE_MAX: Final = 256
 #: The limits on spans in each of a ``TraceStore``'s two buffers, and in one trace.
 SPANS_PER_BUFFER_MAX: Final = 8192
-TRACE_SPANS_MAX: Final = 512
+SPANS_PER_TRACE_MAX: Final = 512
 #: Room for the contexts of about 2,000 outbox entries. A region that is down for a day must not
 #: exhaust memory.
-_OUTBOX_SPAN_CONTEXTS_BYTES_MAX: Final = 48 * 1024
+_SPAN_CONTEXT_CACHE_BYTES_MAX: Final = 48 * 1024
 #: Smaller offsets between the clocks are ignored, because the wall clock is read in milliseconds.
 _CLOCK_OFFSET_TOLERANCE_US: Final = 2000
 
@@ -172,7 +172,7 @@ class Tracer:
         self.entropy = entropy
         self.store = TraceStore()
         #: The context of the span that appended each outbox entry, by sequence number.
-        self.outbox_span_contexts: RecentCache[bytes] = RecentCache(_OUTBOX_SPAN_CONTEXTS_BYTES_MAX)
+        self.outbox_span_contexts: RecentCache[bytes] = RecentCache(_SPAN_CONTEXT_CACHE_BYTES_MAX)
         #: Called with every finished span.
         self.export: Callable[[Span], None] | None = None
         self.slow_threshold_s = settings.slow_ms / 1000
@@ -203,14 +203,14 @@ class Tracer:
             gap = max(1, round(self.entropy.uniform(0.5 * mean_gap, 1.5 * mean_gap)))
             yield (True,)
 
-    def allows_new_trace(self) -> bool:
+    def may_start_trace(self) -> bool:
         """Return whether the rate limit allows a new trace.
 
         The limit also applies to traces that a client requests.
         """
         return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
 
-    def allows_unsampled_span(self) -> bool:
+    def may_record_slow_or_failed_span(self) -> bool:
         """Return whether the rate limit allows one more span for a request that was not sampled.
 
         Such a span is recorded afterwards if the request was slow or failed.
@@ -290,8 +290,8 @@ class TraceStore:
 
     The number of spans is limited; each takes about 0.5 KB. New traces go into a first buffer,
     which evicts its oldest trace when it is full. An evicted trace with a failed or slow span moves
-    to a second buffer, where only other such traces can displace it. At most TRACE_SPANS_MAX spans
-    are kept per trace, because a bulk request can have very many.
+    to a second buffer, where only other such traces can displace it. At most SPANS_PER_TRACE_MAX
+    spans are kept per trace, because a bulk request can have very many.
     """
 
     def __init__(self) -> None:
@@ -310,7 +310,7 @@ class TraceStore:
         )
         if keep and buffer is self._recent_traces:
             self._trace_ids_to_retain.add(span.trace_id)
-        if len(self.spans_of_trace(span.trace_id)) >= TRACE_SPANS_MAX:
+        if len(self.spans_of_trace(span.trace_id)) >= SPANS_PER_TRACE_MAX:
             return
         for trace_id, spans in buffer.put(span.trace_id, [span]).items():
             if buffer is self._recent_traces and trace_id in self._trace_ids_to_retain:
@@ -336,7 +336,7 @@ class TraceStore:
 
 
 #: The limit on spans in a response to TRACES. More would not fit in a frame.
-RESPONSE_SPANS_MAX: Final = 1000
+SPANS_PER_RESPONSE_MAX: Final = 1000
 #: The limit on trace ids in one TRACES request.
 TRACE_IDS_PER_REQUEST_MAX: Final = 200
 
@@ -359,15 +359,15 @@ def find_requested_spans(tracer: Tracer, fields: list[Any]) -> list[Span]:
     found = [tracer.store.spans_of_trace(trace_id) for trace_id in trace_ids]
     if document_id:
         found += tracer.store.traces_of_document(format_document_id(document_id))
-    return [span for spans in found for span in spans][:RESPONSE_SPANS_MAX]
+    return [span for spans in found for span in spans][:SPANS_PER_RESPONSE_MAX]
 
 
-def spans_to_wire(spans: Iterable[Span]) -> list[Any]:
+def encode_spans(spans: Iterable[Span]) -> list[Any]:
     plain: list[Any] = list(msgspec.to_builtins(list(spans), builtin_types=(bytes,)))
     return [plain]
 
 
-def spans_from_wire(fields: list[Any]) -> list[Span]:
+def decode_spans(fields: list[Any]) -> list[Span]:
     """Decode the spans in a TRACES response. Return an empty list if it is malformed."""
     try:
         return msgspec.convert(fields, tuple[list[Span]])[0]

@@ -153,7 +153,7 @@ class _NodeConnection(http.client.HTTPSConnection):
             raise WrongNode(f"{peer} responded at the address of {self._node.id}")
 
 
-class Rejected(CommandError):
+class RequestRejected(CommandError):
     """The node rejected the request. The message is the node's reason, with no final period."""
 
 
@@ -218,7 +218,7 @@ def open_response(
             if reason and TLS_REQUIRED_RESPONSE.endswith(f"{reason}\n".encode()):
                 raise AccessDenied(node, "it takes only TLS")
             if response.status in _REJECTION_STATUSES:
-                raise Rejected(reason)
+                raise RequestRejected(reason)
             reason = reason[:_AUTH_ERROR_TEXT_CHARS_MAX].rstrip(".") or str(response.status)
             raise AccessDenied(node, f"it does not accept this operator: {reason}")
         yield response

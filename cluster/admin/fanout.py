@@ -22,7 +22,7 @@ _CONCURRENCY_MAX: Final = 128
 # Many nodes ---------------------------------------------------------------------------------------
 
 
-class Unreachable(CommandError):
+class ClusterUnreachable(CommandError):
     """No node responds."""
 
     default_exit_code = EXIT_UNREACHABLE
@@ -76,7 +76,7 @@ def send_admin_request(
     return first_response([node], post(f"/admin/{path}", response_type, body, method))
 
 
-def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Unreachable:
+def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> ClusterUnreachable:
     """Build the error to raise when no node has responded.
 
     ``reasons`` are the errors of the individual requests. If any request reached a different
@@ -84,14 +84,16 @@ def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Un
     """
     for reason in reasons:
         if isinstance(reason, WrongCluster):
-            return Unreachable(
+            return ClusterUnreachable(
                 f"{reason}. Pass the right cluster directory with --var DIR, or give one of the "
                 "clusters different ports."
             )
         if isinstance(reason, AccessDenied):
-            return Unreachable(f"{reason}; {advice_for_rejection(reason.reason)}.")
+            return ClusterUnreachable(f"{reason}; {advice_for_rejection(reason.reason)}.")
     tried = ", ".join(node.id for node in nodes)
-    return Unreachable(f"no node responds (tried {tried}). Check the cluster with `stele status`.")
+    return ClusterUnreachable(
+        f"no node responds (tried {tried}). Check the cluster with `stele status`."
+    )
 
 
 def try_request(node: NodeSettings, request: Request[_Result]) -> _Result | NoResponse:

@@ -17,13 +17,13 @@ from rich.progress import Progress
 
 from cluster.admin import api, routes
 from cluster.admin.fanout import Responses
-from cluster.errors import interruptible
+from cluster.errors import translate_keyboard_interrupt
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list
 from kvnode.views.layout import LayoutView, count_moved_replicas, describe_phase
-from kvnode.views.nodes import JobView
+from kvnode.views.nodes import AdminJobProgress
 
 _POLL_INTERVAL_S: Final = 0.2
 #: A description, the units completed, and the total.
@@ -33,7 +33,7 @@ JobProgress = tuple[str, int, int]
 def _show_progress(console: Console, advice: str, poll: Callable[[], JobProgress | None]) -> None:
     """Show a progress bar until ``poll`` returns None. Ctrl-C prints ``advice``."""
     progress = Progress(console=console, transient=True, disable=not console.is_terminal)
-    with interruptible(f"the nodes continue in the background; {advice}"), progress:
+    with translate_keyboard_interrupt(f"the nodes continue in the background; {advice}"), progress:
         task = progress.add_task("")
         while job_progress := poll():
             description, done, total = job_progress
@@ -104,9 +104,9 @@ def follow_layout_change(
 
 def follow_jobs(
     nodes: Sequence[NodeSettings],
-    jobs: dict[str, JobView],
+    jobs: dict[str, AdminJobProgress],
     console: Console,
-    describe: Callable[[JobView], str],
+    describe: Callable[[AdminJobProgress], str],
 ) -> list[str]:
     """Show progress until the jobs finish, and return the nodes that stopped responding.
 
@@ -116,8 +116,8 @@ def follow_jobs(
     """
     unresponsive = list[str]()
 
-    def fetch_job(node: NodeSettings, timeout_s: float) -> JobView:
-        return api.get(f"/admin/jobs/{jobs[node.id].id}", JobView)(node, timeout_s)
+    def fetch_job(node: NodeSettings, timeout_s: float) -> AdminJobProgress:
+        return api.get(f"/admin/jobs/{jobs[node.id].id}", AdminJobProgress)(node, timeout_s)
 
     def poll_progress() -> JobProgress | None:
         known = {name: job for name, job in jobs.items() if name not in unresponsive}

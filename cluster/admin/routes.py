@@ -10,7 +10,7 @@ from kvnode.views.backup import AccessEntry
 from kvnode.views.layout import LayoutView
 from kvnode.views.nodes import (
     DocumentReplicasView,
-    HintsView,
+    HintedHandoffView,
     NodeStatus,
     Quota,
     Readiness,
@@ -27,15 +27,15 @@ from kvnode.views.traces import TracesView
 
 readiness_request = get("/readyz", Readiness)
 #: The hints that the node holds for other nodes.
-hints_request = get("/admin/hints", HintsView)
+fetch_hinted_handoff_status = get("/admin/hints", HintedHandoffView)
 #: The replicas of each partition.
-ring_request = get("/admin/ring", RingView)
+fetch_ring = get("/admin/ring", RingView)
 #: The node's view of every region's layout.
 layout_request = get("/admin/layout", LayoutView)
 #: The node's view of regions that were declared gone or readmitted.
-region_states_request = get("/admin/regions", RegionsView)
+fetch_region_states = get("/admin/regions", RegionsView)
 #: Issued and revoked tokens, and tenant quotas.
-tokens_and_quotas_request = get("/admin/tokens", TokensAndQuotasView)
+fetch_tokens_and_quotas = get("/admin/tokens", TokensAndQuotasView)
 
 
 def fetch_node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) -> NodeStatus:

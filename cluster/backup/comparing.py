@@ -94,7 +94,7 @@ _LISTED_MISSING_IDS_MAX: Final = 10
 
 
 @dataclass
-class Comparison:
+class BackupComparison:
     """Compares some partitions of a backup with the cluster.
 
     Each record that the backup lacks is passed to ``write_record_json``.
@@ -234,7 +234,7 @@ class Comparison:
         hinted: defaultdict[str, list[BackupRow]] = defaultdict(list)
         for node, trees in (await self._fetch_trees(leaves=False)).items():
             for tree in trees:
-                if tree.has_hints:
+                if tree.has_hinted_writes:
                     with self._catch_node_failure(node):
                         async for page in self._fetch_pages(
                             node, HintedWritesRequest(tree.partition)
@@ -609,7 +609,7 @@ async def compare_with_cluster(
 
     for first in range(0, manifest.partitions, _PARTITIONS_PER_COMPARISON):
         partitions = range(first, min(first + _PARTITIONS_PER_COMPARISON, manifest.partitions))
-        comparison = Comparison(nodes, index, partitions, count_difference)
+        comparison = BackupComparison(nodes, index, partitions, count_difference)
         await comparison.run()
         differences.lost += len(comparison.lost_ids)
         differences.doubtful += len(comparison.incomplete_partitions())

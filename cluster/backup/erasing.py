@@ -281,7 +281,7 @@ class _ObsoleteContentRemover:
         for tree_range, records in read_tree_ranges(self._storage, index):
             writer.add({tree_range: self._records_to_keep(tree_range, records)})
         name = _next_file_revision_name(index.name, INDEX_SUFFIX)
-        return write_file(self._storage, name, writer.content())
+        return write_file(self._storage, name, writer.to_bytes())
 
     def _records_to_keep(
         self, tree_range: MerkleTreeRange, records: RecordDigests

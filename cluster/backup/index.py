@@ -30,7 +30,7 @@ from functools import reduce
 from operator import xor
 from typing import Final, NamedTuple
 
-from cluster.backup.manifest import BackupFile, BackupLayer, deletes_backed_up_until_lookup
+from cluster.backup.manifest import BackupFile, BackupLayer, make_delete_cutoff_lookup
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, MerkleTreeRange
 
@@ -64,7 +64,7 @@ class Index:
         self._entries_by_partition: dict[int, dict[MerkleTreeRange, _TreeRangeEntry]] = {}
         #: A function that takes a partition, and returns the time up to which the backup has every
         #: delete in that partition.
-        self.deletions_complete_to_ms = deletes_backed_up_until_lookup(layers)
+        self.deletions_complete_to_ms = make_delete_cutoff_lookup(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
             for tree_range, entry in _read_entries(storage, part.index):
                 entries = self._entries_by_partition.setdefault(tree_range.partition, {})
@@ -235,7 +235,7 @@ class IndexWriter:
                 [_ID_AND_DIGEST_STRUCT.pack(*record) for record in records.items()]
             )
 
-    def content(self) -> bytes:
+    def to_bytes(self) -> bytes:
         return _RANGE_COUNT_STRUCT.pack(len(self)) + self._packed_ranges + self._packed_records
 
 

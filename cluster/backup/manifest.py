@@ -147,7 +147,7 @@ def checksum_file(name: str, file: IO[bytes]) -> BackupFile:
     return BackupFile(name, file.tell(), digest.hexdigest())
 
 
-def deletes_backed_up_until_lookup(layers: Sequence[BackupLayer]) -> Callable[[int], int]:
+def make_delete_cutoff_lookup(layers: Sequence[BackupLayer]) -> Callable[[int], int]:
     """Return a function that maps a partition to the time up to which its deletes are backed up.
 
     The time is in Unix milliseconds. It is 0 if no backup run has read the partition completely.

@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.admin import api
-from cluster.admin.api import NoResponse, Rejected
+from cluster.admin.api import NoResponse, RequestRejected
 from cluster.admin.fanout import Responses
 from cluster.backup.restoring import RestoreError
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -96,7 +96,7 @@ class NodeConnectionPool(AbstractContextManager["NodeConnectionPool"]):
         try:
             body_bytes = await self._post(node, "/admin/restore", msgspec.json.encode(batch))
             return msgspec.json.decode(body_bytes, type=RestoreResult)
-        except Rejected as error:
+        except RequestRejected as error:
             raise RestoreError(f"{node} rejected the documents: {error}") from error
         except (NoResponse, msgspec.MsgspecError) as error:
             reason = f"{node} does not respond ({error})"
@@ -109,7 +109,7 @@ class NodeConnectionPool(AbstractContextManager["NodeConnectionPool"]):
         try:
             body_bytes = await self._post(name, _BACKUP_API_PATH, msgspec.msgpack.encode(request))
             return msgspec.msgpack.decode(body_bytes, type=response_type)
-        except Rejected as error:
+        except RequestRejected as error:
             # The node is up and may accept the next request, so it is not skipped.
             raise NodeFailed(f"{name}: {error}") from error
         except (NoResponse, msgspec.MsgspecError) as error:

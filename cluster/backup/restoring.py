@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from cluster.backup.manifest import deletes_backed_up_until_lookup
+from cluster.backup.manifest import make_delete_cutoff_lookup
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
@@ -51,7 +51,7 @@ class RestoreError(Exception):
     """A restore cannot continue. The message gives the reason, with no final period."""
 
 
-class RestoreItem(msgspec.Struct, frozen=True):
+class RecordToRestore(msgspec.Struct, frozen=True):
     """A document or tombstone to restore.
 
     The backup has every delete that happened in the document's partition before
@@ -64,24 +64,24 @@ class RestoreItem(msgspec.Struct, frozen=True):
 
 def documents_then_tombstones(
     backup: Backup,
-) -> tuple[Iterator[RestoreItem], Iterator[RestoreItem]]:
+) -> tuple[Iterator[RecordToRestore], Iterator[RecordToRestore]]:
     """Return two iterators over a backup: (live documents, tombstones). Restore them in order.
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """
-    complete_to = deletes_backed_up_until_lookup(backup.manifest.layers)
+    complete_to = make_delete_cutoff_lookup(backup.manifest.layers)
 
-    def restore_items(*, deleted: bool) -> Iterator[RestoreItem]:
+    def restore_items(*, deleted: bool) -> Iterator[RecordToRestore]:
         for line in backup.newest_records():
             if (line.deleted_at_ms is not None) is deleted:
-                yield RestoreItem(
-                    line, complete_to(_partition_of_line(line, backup.manifest.partitions))
+                yield RecordToRestore(
+                    line, complete_to(_partition_of_record(line, backup.manifest.partitions))
                 )
 
     return restore_items(deleted=False), restore_items(deleted=True)
 
 
-def _partition_of_line(line: BackupLine, partitions: int) -> int:
+def _partition_of_record(line: BackupLine, partitions: int) -> int:
     document_id = parse_document_id(line.id)
     if document_id is None:
         raise RestoreError(
@@ -91,7 +91,7 @@ def _partition_of_line(line: BackupLine, partitions: int) -> int:
 
 
 def batch_by_replicas(
-    items: Iterable[RestoreItem], owners: Sequence[Sequence[str]]
+    items: Iterable[RecordToRestore], owners: Sequence[Sequence[str]]
 ) -> Iterator[tuple[Sequence[str], RestoreBatch]]:
     """Group consecutive documents that have the same replicas into batches.
 
@@ -103,7 +103,7 @@ def batch_by_replicas(
     length = 0
     for item in items:
         batch_key = (
-            tuple(owners[_partition_of_line(item.backup_record, len(owners))]),
+            tuple(owners[_partition_of_record(item.backup_record, len(owners))]),
             item.deletes_backed_up_until_ms,
         )
         line = item.backup_record
@@ -134,19 +134,19 @@ class Restorer:
     #: The restore fails after this long without progress.
     retry_for_s: float
     #: The fraction of the time for which a node is kept busy (1 = no throttling).
-    throttle_duty_cycle: float = 1.0
+    busy_time_fraction: float = 1.0
     #: The sum of the results of all delivered batches.
     combined_result: RestoreResult = field(default_factory=RestoreResult)
     #: By node, the time until which it is avoided after a failed batch.
     _avoid_node_until_s: dict[str, float] = field(default_factory=dict)
     _last_progress_at_s: float = 0.0
 
-    async def run(self, *phases: Iterable[RestoreItem]) -> None:
+    async def run(self, *phases: Iterable[RecordToRestore]) -> None:
         """Send all documents, finishing each phase before the next. Raises RestoreError."""
         nodes = len({node for replicas in self.replicas_by_partition for node in replicas})
         concurrency = (
             min(_BATCHES_IN_FLIGHT_PER_NODE * nodes, _CONCURRENCY_MAX)
-            if self.throttle_duty_cycle == 1
+            if self.busy_time_fraction == 1
             else 1
         )
         for phase in phases:
@@ -173,7 +173,7 @@ class Restorer:
                 self.combined_result.add(response)
                 self.report_progress(len(batch.lines))
                 # Throttle, to leave the nodes time for clients.
-                await asyncio.sleep((now_s - started_s) * (1 / self.throttle_duty_cycle - 1))
+                await asyncio.sleep((now_s - started_s) * (1 / self.busy_time_fraction - 1))
                 return
             if response.is_disk_full:
                 raise RestoreError(f"{response.reason}: free some space, or add nodes")

@@ -29,7 +29,12 @@ from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
-from cluster.backup.storage import ALL_LAYER_DIRECTORY_SUFFIXES, BackupError, Locked, RemoteStorage
+from cluster.backup.storage import (
+    ALL_LAYER_DIRECTORY_SUFFIXES,
+    BackupError,
+    BackupLocked,
+    RemoteStorage,
+)
 
 LOCK_TTL_S: Final = 90.0
 _LOCK_RENEWAL_INTERVAL_S: Final = 10.0
@@ -169,7 +174,7 @@ class S3(RemoteStorage):
         now_s = written_s.pop(own_lock)
         for name, at_s in written_s.items():
             if now_s - at_s <= LOCK_TTL_S:
-                raise Locked
+                raise BackupLocked
             self._delete(name)
 
     def _renew_lock_periodically(self, name: str, released: threading.Event) -> None:

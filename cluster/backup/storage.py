@@ -24,7 +24,7 @@ from tempfile import TemporaryFile
 from typing import IO, Final
 
 from cluster.errors import EXIT_USAGE, CommandError
-from kvnode.storage.disk import FILESYSTEM_OWNED_FILE_NAMES, replace_file, sync_directory
+from kvnode.storage.disk import SYSTEM_FILE_NAMES, replace_file, sync_directory
 
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
@@ -41,7 +41,7 @@ class BackupError(CommandError):
     default_exit_code = EXIT_USAGE
 
 
-class Locked(Exception):
+class BackupLocked(Exception):
     """Another process holds the backup's lock."""
 
 
@@ -127,7 +127,7 @@ class DirectoryStorage(Storage):
         replace_file(self.path / name, content)
 
     def top_level_names(self) -> set[str]:
-        return {path.name for path in self.path.iterdir()} - FILESYSTEM_OWNED_FILE_NAMES
+        return {path.name for path in self.path.iterdir()} - SYSTEM_FILE_NAMES
 
     def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         kept_layers = {name.partition("/")[0] for name in keep}
@@ -155,7 +155,7 @@ class DirectoryStorage(Storage):
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
-                raise Locked from error
+                raise BackupLocked from error
             except OSError as error:
                 raise BackupError(
                     f"{self} can't be locked ({error.strerror}); mount the share with locking "
@@ -207,7 +207,7 @@ class RemoteStorage(Storage):
         self._cached_offset_and_size_by_name[name] = start, self._cache_file.tell() - start
 
 
-class TarStream(RemoteStorage):
+class TarStreamStorage(RemoteStorage):
     """A new backup, written to a tar stream. ``finish`` appends the manifest."""
 
     def __init__(self, archive: tarfile.TarFile) -> None:

@@ -31,7 +31,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.comparing import Comparison
+from cluster.backup.comparing import BackupComparison
 from cluster.backup.erasing import remove_obsolete_content
 from cluster.backup.index import Index
 from cluster.backup.locations import Location, storage_at
@@ -48,7 +48,7 @@ from cluster.backup.storage import (
     ALL_LAYER_DIRECTORY_SUFFIXES,
     LAYER_DIRECTORY_SUFFIX,
     BackupError,
-    Locked,
+    BackupLocked,
     Storage,
 )
 from cluster.backup.writing import LayerWriter, PartitionGroupBuffer, layers_to_merge, merge_layers
@@ -177,7 +177,7 @@ async def _read_partition_group(
     nodes: NodeConnectionPool, index: Index, storage: Storage, partitions: range
 ) -> PartitionGroupBuffer:
     group = PartitionGroupBuffer(storage.temp_directory, partitions.stop)
-    comparison = Comparison(nodes, index, partitions, group.write)
+    comparison = BackupComparison(nodes, index, partitions, group.write)
     try:
         for _ in range(_READ_ATTEMPTS):
             await comparison.run()
@@ -284,7 +284,7 @@ async def _backup_write_lock(storage: Storage) -> AsyncIterator[None]:
             try:
                 held.enter_context(storage.lock())
                 break
-            except Locked as error:
+            except BackupLocked as error:
                 if loop.time() >= deadline_s:
                     raise BackupError(
                         f"another backup to {storage} is in progress. Try again when it has "

@@ -100,9 +100,9 @@ class PartitionGroupBuffer:
         self._buffers[partition] += text + b"\n"
         self._buffered_bytes += len(text)
         if self._buffered_bytes >= _ZSTD_FRAME_INPUT_BYTES:
-            self._compress_buffers_to_spool()
+            self._spill_buffers_to_temp_file()
 
-    def _compress_buffers_to_spool(self) -> None:
+    def _spill_buffers_to_temp_file(self) -> None:
         for partition, lines in self._buffers.items():
             frame = zstd.compress(lines)
             self._frame_offsets_and_lengths[partition].append((self._spool.tell(), len(frame)))
@@ -113,7 +113,7 @@ class PartitionGroupBuffer:
     def drain_compressed_frames(self) -> Iterator[bytes]:
         """Yield the buffered lines as compressed zstd frames, and then close this group."""
         if self._frame_offsets_and_lengths:
-            self._compress_buffers_to_spool()
+            self._spill_buffers_to_temp_file()
             for partition, frames in sorted(self._frame_offsets_and_lengths.items()):
                 for offset, length in frames:
                     self._spool.seek(offset)
@@ -232,7 +232,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
                 file.write(zstd.compress(b""))
             data = commit_file(self.storage, self._part_name + DATA_FILE_SUFFIX, file)
         index = write_file(
-            self.storage, self._part_name + INDEX_SUFFIX, self._index_writer.content()
+            self.storage, self._part_name + INDEX_SUFFIX, self._index_writer.to_bytes()
         )
         self.size_bytes += data.bytes + index.bytes
         partitions = self._first_partition, self.next_partition - 1

@@ -25,18 +25,18 @@ from cluster.backup.locations import is_url, storage_at
 from cluster.backup.manifest import BackupLayer, Manifest
 from cluster.backup.nodes import NodeConnectionPool
 from cluster.backup.reading import open_backup
-from cluster.backup.storage import Storage, TarStream
+from cluster.backup.storage import Storage, TarStreamStorage
 from cluster.backup.taking import BackupRunResult, take_backup
 from cluster.commands.options import Invocation
-from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
+from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.terminal import create_console, print_stderr, print_text, progress_bars
 from kvnode.config.commands import quote_path
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.backup import encode_backup_time_entry
+from kvnode.views.backup import encode_last_backup_time
 from kvnode.views.formatting import format_count, format_size, format_time
 
 #: The target that means standard output.
-_STDOUT_TARGET: Final = "-"
+_STDOUT_PATH: Final = "-"
 _VERIFY_SUBCOMMAND: Final = "verify"
 _RESUME_ADVICE: Final = "run the same command to continue"
 #: The advice when temporary files cannot be written.
@@ -79,7 +79,7 @@ def backup(
         _verify_backup(call, storage_at(arguments[-1]), live=live)
         return
     started_s, settings = time.monotonic(), call.settings
-    if arguments[-1] == _STDOUT_TARGET:
+    if arguments[-1] == _STDOUT_PATH:
         # Standard output carries the backup, so messages go to standard error.
         call.is_json, call.console = False, create_console(stderr=True)
         target, result = _back_up_to_stdout(settings, call.console)
@@ -91,16 +91,16 @@ def backup(
     if layer.is_complete:
         # Record the backup in the cluster, so that `stele doctor` can warn when it is old.
         request = routes.restore_tokens_and_quotas_request(
-            [encode_backup_time_entry(layer.complete_to_ms)]
+            [encode_last_backup_time(layer.complete_to_ms)]
         )
         try:
             fanout.first_response(settings.node, request)
-        except (api.Rejected, fanout.Unreachable) as error:
+        except (api.RequestRejected, fanout.ClusterUnreachable) as error:
             print_stderr(f"stele: cannot record this backup for `stele doctor`: {error}")
     if result.erased_record_count and (warning := target.retained_copies_warning()):
         print_stderr(f"stele: {warning}.")
     _print_result(
-        call, result, str(target) if arguments[-1] == _STDOUT_TARGET else arguments[-1], started_s
+        call, result, str(target) if arguments[-1] == _STDOUT_PATH else arguments[-1], started_s
     )
 
 
@@ -117,7 +117,7 @@ def _back_up_to_stdout(
             explain_write_errors(Path(gettempdir()), TEMP_FILE_WRITE_ERROR_ADVICE),
             tarfile.open(fileobj=pipe, mode="w|") as archive,
         ):
-            stream = TarStream(archive)
+            stream = TarStreamStorage(archive)
             result = run_backup(settings, stream, console)
             stream.finish()
             return stream, result
@@ -145,7 +145,7 @@ def run_backup(
 ) -> BackupRunResult:
     """Back up a cluster, with a progress bar. ``interrupt_advice`` is printed after Ctrl-C."""
     with (
-        interruptible(interrupt_advice),
+        translate_keyboard_interrupt(interrupt_advice),
         NodeConnectionPool(settings) as nodes,
         progress_bars(console) as start_bar,
     ):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster.commands.options import Invocation, Reporter, parse_address
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
-from cluster.edge.policy import EdgeTlsFiles
+from cluster.edge.policy import LoadBalancerTlsFiles
 from cluster.errors import EXIT_USAGE, CommandError, UsageError
 from cluster.planner import plan_cluster
 from cluster.terminal import print_json
@@ -126,7 +126,7 @@ def configure_edge(
                 "the load balancer of a secure cluster needs a TLS certificate for clients. Pass "
                 "--certificate and --key."
             )
-        secure = EdgeTlsFiles(ca, certificate, key or certificate)
+        secure = LoadBalancerTlsFiles(ca, certificate, key or certificate)
     if balancer == "envoy":
         print_json(envoy_configuration(settings, secure=secure))
         return

@@ -97,13 +97,13 @@ def _send_erase_request(nodes: Sequence[NodeSettings], request: EraseRequest) ->
     """Send the request to the first node that accepts it. Raises Rejected, Unreachable."""
     send = api.post("/admin/erase", ErasureReceipt, request)
     errors: list[api.NoResponse] = []
-    rejections: list[api.Rejected] = []
+    rejections: list[api.RequestRejected] = []
     for node in nodes:
         try:
             return send(node, _REQUEST_TIMEOUT_S)
         except api.NoResponse as error:
             errors.append(error)
-        except api.Rejected as error:
+        except api.RequestRejected as error:
             # The node may be leaving its region, or have a wrong clock.
             rejections.append(error)
     raise rejections[0] if rejections else fanout.unreachable_error(nodes, *errors)

@@ -10,13 +10,13 @@ from typing import Annotated, Any, Final
 import typer
 
 from cluster.admin import api, fanout
-from cluster.admin.api import NoResponse, Rejected
+from cluster.admin.api import NoResponse, RequestRejected
 from cluster.commands.options import (
-    ConfigOption,
     Invocation,
     OptionalNodesArgument,
     Reporter,
     ReuseClusterIdentityOption,
+    SettingsFileOption,
     WaitOption,
 )
 from cluster.commands.service import DEFAULT_NODE_FILE
@@ -36,8 +36,8 @@ from cluster.hosts.plan import (
     Host,
     parse_certificate_names,
     parse_host_spec,
-    plan_conversion_to_secure,
     plan_secure_cluster,
+    plan_secure_cluster_from_local,
 )
 from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import find_node, read_cluster_file
@@ -90,7 +90,7 @@ def new(
             "traffic between nodes, and 2000 higher for the admin API and metrics."
         ),
     ] = PORT_BASE_DEFAULT,
-    config: ConfigOption = None,
+    config: SettingsFileOption = None,
     source: Annotated[
         Path | None,
         typer.Option(
@@ -135,7 +135,7 @@ def new(
                 "--like."
             )
         old = ClusterDirectory(source)
-        settings, hosts = plan_conversion_to_secure(old.settings(), specs, port_base=port_base)
+        settings, hosts = plan_secure_cluster_from_local(old.settings(), specs, port_base=port_base)
         secret = read_secret(old.secret_file).hex()
     elif specs:
         identity = (
@@ -326,7 +326,7 @@ def renew(
         request = api.post("/admin/certificate", dict[str, Any], new)
         try:
             request(find_node(settings, node), fanout.TIMEOUT_S)
-        except (Rejected, NoResponse) as error:
+        except (RequestRejected, NoResponse) as error:
             unreachable.append(node)
             advice = f"retry with `stele renew {node}`, or copy the new node file to its host"
             call.report(f"{node} still has its old certificate: {error}; {advice}")

@@ -61,7 +61,7 @@ def show_ring(
     owners: dict[str, Sequence[Sequence[str]]] = {}
 
     def request(node: NodeSettings, timeout_s: float) -> RingView:
-        found = routes.ring_request(node, timeout_s)
+        found = routes.fetch_ring(node, timeout_s)
         for ring in found.all_regions.values():
             # Nearly all nodes return the same ring, so keep only one copy of it in memory.
             ring.owners = owners.setdefault(ring.digest, ring.owners)
@@ -166,7 +166,7 @@ def show_hints(call: Invocation, show_all: ShowAllNodesOption = False) -> None:
 
     Exits with code 1 if a node does not respond.
     """
-    responses = Responses(call.settings.node, routes.hints_request)
+    responses = Responses(call.settings.node, routes.fetch_hinted_handoff_status)
     limit = LARGE_CLUSTER_THRESHOLD * len(responses.received) if show_all else tables.ROWS_MAX
     table = tables.hints_table(responses.received, limit)
     findings = [

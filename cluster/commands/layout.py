@@ -8,7 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from cluster.admin import jobs, routes
-from cluster.admin.fanout import Responses, Unreachable, send_admin_request
+from cluster.admin.fanout import ClusterUnreachable, Responses, send_admin_request
 from cluster.commands.options import (
     Invocation,
     NodeArgument,
@@ -39,7 +39,7 @@ from kvnode.views.layout import (
     uneven_load_note,
     zone_loss_warning,
 )
-from kvnode.views.nodes import JobView
+from kvnode.views.nodes import AdminJobProgress
 
 _WATCH_INTERVAL_S: Final = 1.0
 _MemberCounts = TypeVar("_MemberCounts", bound=MemberPartitionCounts)
@@ -173,7 +173,7 @@ def stage(
 def plan(call: Invocation, region: RegionOption = None) -> None:
     """Preview how much data the staged layout change would move."""
     view = send_admin_request(
-        _node_storing_staged_change(call.settings, region), "layout/plan", LayoutPlanView
+        _find_node_with_staged_layout(call.settings, region), "layout/plan", LayoutPlanView
     )
     extra_columns: dict[str, Callable[[Sequence[MemberPartitionCounts]], str]] = {
         "gains": lambda group: f"{sum(member.partitions_gained for member in group):,}",
@@ -198,10 +198,10 @@ def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = Tru
 
     The change cannot be cancelled. It continues even if nodes restart.
     """
-    first = _node_storing_staged_change(call.settings, region)
+    first = _find_node_with_staged_layout(call.settings, region)
     view = send_admin_request(first, "layout/plan", LayoutPlanView)
     _warn_about_zone_imbalance(call, view.nodes)
-    send_admin_request(first, "layout/commit", JobView, {"epoch": view.epoch})
+    send_admin_request(first, "layout/commit", AdminJobProgress, {"epoch": view.epoch})
     call.report(f"region {view.region}: moving {_describe_rebalance_plan(view)}")
     _follow_layout_change(call, view.region, view.epoch, wait=wait)
 
@@ -212,7 +212,7 @@ def revert(call: Invocation, region: RegionOption = None) -> None:
     Nodes that `stele layout stage --add` has started keep running, but do not join the cluster.
     """
     staged = send_admin_request(
-        _node_storing_staged_change(call.settings, region), "layout/revert", StagedChanges
+        _find_node_with_staged_layout(call.settings, region), "layout/revert", StagedChanges
     )
     call.report("discarded the staged change")
     call.print_final_result(staged)
@@ -244,7 +244,7 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
             ]
             first = jobs.layout_change_initiator(settings, region)
             _warn_about_zone_imbalance(call, [replace(found_member, leaving=True), *staying])
-            job = send_admin_request(first, f"nodes/{node}/leave", JobView)
+            job = send_admin_request(first, f"nodes/{node}/leave", AdminJobProgress)
             call.report(f"{node} is leaving region {region}: moving {job.total} replicas")
         _follow_layout_change(call, region, view.own_region_layout.epoch, wait=wait)
     if wait or found_member is None:
@@ -320,7 +320,7 @@ def check_region(settings: ClusterSettings, region: str) -> str:
     return region
 
 
-def _node_storing_staged_change(settings: ClusterSettings, region: str | None) -> NodeSettings:
+def _find_node_with_staged_layout(settings: ClusterSettings, region: str | None) -> NodeSettings:
     """Return the node that stores a region's staged (not yet committed) layout change.
 
     If ``region`` is None, all regions are searched. Raises UsageError if more than one of them has
@@ -342,7 +342,7 @@ def _node_storing_staged_change(settings: ClusterSettings, region: str | None) -
     if staged:
         return staged[0]
     if responses.errors:
-        raise Unreachable(
+        raise ClusterUnreachable(
             "cannot check for staged changes, because there is no response from "
             f"{', '.join(responses.errors)}. Start the nodes that are down, or choose another "
             "region with --region."

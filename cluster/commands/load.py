@@ -20,7 +20,13 @@ from cluster.commands.access import client_options, find_usable_nodes, parse_con
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
 from cluster.commands.put import MediaTypeOption, attributes_for_media_type, content_limit_bytes
 from cluster.commands.restore import load_exported_documents_with_ids
-from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, Interrupted, UsageError, interruptible
+from cluster.errors import (
+    EXIT_DEGRADED,
+    EXIT_USAGE,
+    Interrupted,
+    UsageError,
+    translate_keyboard_interrupt,
+)
 from cluster.loading import sending
 from cluster.loading.documents import RejectedInputs
 from cluster.loading.files import find_input_files
@@ -180,7 +186,7 @@ def load(
         limit,
         attributes_for_media_type(media_type),
     )
-    with interruptible("nothing was stored"), ExitStack() as opened:
+    with translate_keyboard_interrupt("nothing was stored"), ExitStack() as opened:
         sources = find_input_files(files, getattr(sys.stdin, "buffer", None))
         for source in sources:
             opened.callback(source.close)

@@ -8,15 +8,15 @@ import typer
 from cluster import directory
 from cluster.admin import api
 from cluster.commands.options import (
-    ConfigOption,
     Invocation,
     ProcessNamesArgument,
     ReuseClusterIdentityOption,
+    SettingsFileOption,
 )
 from cluster.commands.status import print_start_or_stop_result
 from cluster.commands.tables import AutoFitTable, Printable, http_api_url
 from cluster.directory import ClusterDirectory
-from cluster.errors import interruptible
+from cluster.errors import translate_keyboard_interrupt
 from cluster.hosts.files import read_cluster_id_and_secret
 from cluster.local import balancer, launch, survey
 from cluster.local.startup import StartingProcess
@@ -41,7 +41,7 @@ def up(
         int | None,
         typer.Option(help="Number of regions, from 1 to 8, when creating a cluster (default: 2)."),
     ] = None,
-    config: ConfigOption = None,
+    config: SettingsFileOption = None,
     like: ReuseClusterIdentityOption = None,
 ) -> None:
     """Start a local cluster, creating it if necessary.
@@ -182,7 +182,9 @@ def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:
 
     If the user presses Ctrl-C, the message explains how to start the nodes again.
     """
-    with interruptible(f"run `stele start {' '.join(nodes)}` to start the stopped nodes"):
+    with translate_keyboard_interrupt(
+        f"run `stele start {' '.join(nodes)}` to start the stopped nodes"
+    ):
         launch.stop(call.var, nodes, call.console, kill=False)
 
 

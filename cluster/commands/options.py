@@ -75,13 +75,13 @@ class Reporter:
         if self.is_json:
             print_json(value)
         else:
-            from cluster.commands.tables import show
+            from cluster.commands.tables import print_renderables
 
             parts = (
                 self.var.add_cluster_option_to_commands(part) if isinstance(part, str) else part
                 for part in output_parts
             )
-            show(self.console, *parts)
+            print_renderables(self.console, *parts)
         if exit_code:
             raise typer.Exit(int(exit_code))
 
@@ -261,7 +261,7 @@ NodeOption = Annotated[
     ),
 ]
 WaitOption = Annotated[bool, typer.Option(help="Wait until the operation has finished.")]
-ConfigOption = Annotated[
+SettingsFileOption = Annotated[
     Path | None,
     typer.Option(help="TOML file with settings that override the defaults.", metavar="FILE"),
 ]

@@ -135,7 +135,7 @@ def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView
     notified_nodes = [node for node in settings.node if node.id in responses.received]
     deadline_s = time.monotonic() + _GOSSIP_TIMEOUT_S
     while True:
-        views = Responses(notified_nodes, routes.region_states_request).received.values()
+        views = Responses(notified_nodes, routes.fetch_region_states).received.values()
         unaware = list(
             dict.fromkeys(name for view in views for name in view.nodes_unaware_of_gone_regions)
         )

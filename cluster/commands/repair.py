@@ -22,13 +22,13 @@ from cluster.commands.options import (
     check_document_id,
 )
 from cluster.commands.status import print_start_or_stop_result
-from cluster.errors import CommandError, interruptible
+from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import launch, processes
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
 from cluster.terminal import print_stderr
 from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
-from kvnode.views.nodes import JobView, Readiness
+from kvnode.views.nodes import AdminJobProgress, Readiness
 
 
 def replace(
@@ -54,7 +54,7 @@ def replace(
     unready: Sequence[StartingProcess] = ()
     if in_place:
         for node in directory.nodes_by_name(call.var, nodes):
-            job = {node.id: send_admin_request(node, f"nodes/{node.id}/replace", JobView)}
+            job = {node.id: send_admin_request(node, f"nodes/{node.id}/replace", AdminJobProgress)}
             if follow_jobs([node], job, call.console, lambda _: "(partitions)"):
                 raise unreachable_error([node])
             call.report(f"{node.id} was rebuilt from its peers: {job[node.id].total} partitions")
@@ -78,7 +78,7 @@ def repair(
     compared with all its peers, so the command waits for a peer that is down.
     """
     selected = call.select_nodes(names=nodes)
-    responses = Responses(selected, api.post("/admin/repair", JobView))
+    responses = Responses(selected, api.post("/admin/repair", AdminJobProgress))
     jobs, unreachable = responses.received, list(responses.errors)
     findings = [
         make_finding("silent", name, why=str(error)) for name, error in responses.errors.items()
@@ -146,7 +146,7 @@ def drain(
             f"{arguments}`, or undo it with `stele drain --back {arguments}`"
         )
         jobs = {
-            node.id: send_admin_request(node, f"nodes/{node.id}/drain", JobView)
+            node.id: send_admin_request(node, f"nodes/{node.id}/drain", AdminJobProgress)
             for node in selected
         }
         if wait:
@@ -162,7 +162,7 @@ def drain(
     print_start_or_stop_result(call, is_unfinished=bool(unready))
 
 
-def _describe_drain_progress(job: JobView) -> str:
+def _describe_drain_progress(job: AdminJobProgress) -> str:
     if job.undelivered_writes:
         return f"({format_count(job.undelivered_writes, 'write')} to hand over)"
     if job.active_client_addresses:
@@ -191,7 +191,7 @@ def trust(
             f"if you trust the data of {node}, documents that were deleted while {node} was "
             f"offline may come back. To proceed, run `stele trust --yes {node}`."
         )
-    if count := send_admin_request(selected, "trust", JobView).total:
+    if count := send_admin_request(selected, "trust", AdminJobProgress).total:
         partitions = format_count(count, "partition")
         call.report(f"{node} serves {partitions} again; its peers rebuild from it")
     else:
@@ -251,7 +251,7 @@ def _recover_databases(call: Invocation) -> None:
         )
     if any(processes.find(var, name) for name in recoverable):
         stop_for_restart(call, list(recoverable))
-    with interruptible(), var.lock_local_cluster():
+    with translate_keyboard_interrupt(), var.lock_local_cluster():
         for node in directory.nodes_by_name(var, list(recoverable)):
             initialise_nodes(var, [node], var.cluster_file, "--take-back")
         for name, directories in recoverable.items():

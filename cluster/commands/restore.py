@@ -14,14 +14,19 @@ import msgspec
 import typer
 
 from cluster.admin import routes
-from cluster.admin.api import Rejected
-from cluster.admin.fanout import Unreachable, first_response
+from cluster.admin.api import RequestRejected
+from cluster.admin.fanout import ClusterUnreachable, first_response
 from cluster.backup.exporting import read_exported_lines
 from cluster.backup.locations import is_url
 from cluster.backup.manifest import Manifest
 from cluster.backup.nodes import NodeConnectionPool, fetch_backup_info
 from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
-from cluster.backup.restoring import RestoreError, RestoreItem, Restorer, documents_then_tombstones
+from cluster.backup.restoring import (
+    RecordToRestore,
+    RestoreError,
+    Restorer,
+    documents_then_tombstones,
+)
 from cluster.backup.storage import INDEX_SUFFIX
 from cluster.commands.backup import (
     TEMP_FILE_WRITE_ERROR_ADVICE,
@@ -31,7 +36,7 @@ from cluster.commands.backup import (
     warn_if_incomplete,
 )
 from cluster.commands.options import Invocation, path
-from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
+from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.loading.files import InputFile
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.config.encodings import UnreadableFileError
@@ -46,7 +51,7 @@ from kvnode.views.backup import (
 #: Standard input or output.
 STDIN_OR_STDOUT_PATH: Final = Path("-")
 #: The fraction of the time for which ``--gently`` keeps a node busy.
-_THROTTLED_DUTY_CYCLE: Final = 0.25
+_THROTTLED_BUSY_TIME_FRACTION: Final = 0.25
 #: The labels for the counts in ``RestoreResult``.
 _RESULT_COUNTER_LABELS: Final = {
     "restored": "documents restored",
@@ -115,7 +120,7 @@ def restore(
         # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _restore_revocations_and_quotas(settings, manifest.access)
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
-        share = _THROTTLED_DUTY_CYCLE if gently else 1.0
+        share = _THROTTLED_BUSY_TIME_FRACTION if gently else 1.0
         total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
     _print_result(
         call,
@@ -140,7 +145,7 @@ def load_exported_documents_with_ids(
     _check_record_version_supported(
         first_response(call.settings.node, fetch_backup_info), max(versions, default=1)
     )
-    items = (RestoreItem(line, 0) for line in read_exported_lines(sources))
+    items = (RecordToRestore(line, 0) for line in read_exported_lines(sources))
     total = send_documents(call, [items], versions.total(), retry_for_s=retry_for_s)
     _print_result(call, total, started_s)
     return EXIT_DEGRADED if total.skipped_as_possibly_deleted else 0
@@ -230,7 +235,7 @@ def _restore_revocations_and_quotas(
         entries = access[start : start + ACCESS_ENTRIES_PER_REQUEST_MAX]
         try:
             first_response(settings.node, routes.restore_tokens_and_quotas_request(entries))
-        except (Rejected, Unreachable) as error:
+        except (RequestRejected, ClusterUnreachable) as error:
             print_stderr(
                 "stele: cannot restore token revocations and tenant quotas "
                 f"({str(error).rstrip('.')}). If the nodes run an older release than this "
@@ -242,7 +247,7 @@ def _restore_revocations_and_quotas(
 
 def send_documents(
     call: Invocation,
-    phases: Iterable[Iterable[RestoreItem]],
+    phases: Iterable[Iterable[RecordToRestore]],
     count: int,
     *,
     retry_for_s: float,
@@ -255,10 +260,10 @@ def send_documents(
         count: The total number of documents, for the progress bar.
         share: The fraction of the time for which a node is kept busy (1 = no throttling).
     """
-    owners = first_response(call.settings.node, routes.ring_request).owners
+    owners = first_response(call.settings.node, routes.fetch_ring).owners
     advice = "restored documents are kept; run the same command to continue"
     with (
-        interruptible(advice),
+        translate_keyboard_interrupt(advice),
         NodeConnectionPool(call.settings) as nodes,
         progress_bars(call.console) as start_bar,
     ):
@@ -268,7 +273,7 @@ def send_documents(
             nodes.send_restore_batch,
             advance,
             retry_for_s=retry_for_s,
-            throttle_duty_cycle=share,
+            busy_time_fraction=share,
         )
         try:
             asyncio.run(restorer.run(*phases))

@@ -9,7 +9,7 @@ import typer
 from rich.text import Text
 
 from cluster.admin import api, routes
-from cluster.admin.fanout import Responses, Unreachable
+from cluster.admin.fanout import ClusterUnreachable, Responses
 from cluster.commands.options import (
     Invocation,
     NodeOption,
@@ -25,7 +25,7 @@ from cluster.commands.tables import (
     http_api_url,
     node_table,
     print_findings,
-    show,
+    print_renderables,
 )
 from cluster.directory import ClusterDirectory
 from cluster.hosts import members
@@ -155,7 +155,7 @@ def _settings_and_certificate_findings(
 ) -> Iterator[Finding]:
     if responding := [view.node for view in views if view.status]:
         # Nodes of older releases do not report their settings.
-        with suppress(Unreachable):
+        with suppress(ClusterUnreachable):
             yield from settings_mismatch_findings(
                 Responses(responding, routes.fetch_node_settings).received
             )
@@ -194,7 +194,7 @@ def _watch_status(
                 print_json(status_json(call.var, snapshot), one_line=True)
                 return
             with page.capture() as output:
-                show(page, *format_status(call.var, snapshot, show_all=show_all))
+                print_renderables(page, *format_status(call.var, snapshot, show_all=show_all))
             draw(Text.from_ansi(output.get()))
 
         watch(refresh, _WATCH_INTERVAL_S)

@@ -47,7 +47,7 @@ _SEVERITY_COLOURS: Final = {
     Severity.WARNING: "yellow",
     Severity.NOTE: "dim",
 }
-#: Anything that ``show`` can print.
+#: Anything that ``print_renderables`` can print.
 Printable = RenderableType | tables.Table
 _Item = TypeVar("_Item")
 
@@ -177,7 +177,7 @@ def format_min_max_range(numbers: Iterable[float]) -> str:
     return f"{least:,g}" if least == most else f"{least:,g}-{most:,g}"
 
 
-def show(console: Console, *parts: Printable) -> None:
+def print_renderables(console: Console, *parts: Printable) -> None:
     """Print strings, tables and other renderables in order."""
     for part in parts:
         if isinstance(part, str):

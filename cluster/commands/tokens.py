@@ -14,7 +14,7 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.files import ClusterFiles
 from cluster.terminal import print_stderr
-from kvnode.security.identity import operator_name_in_revocation_list
+from kvnode.security.identity import operator_revocation_key
 from kvnode.security.tokens import Scope
 from kvnode.views.nodes import Quota, TokensAndQuotasView
 
@@ -42,7 +42,7 @@ def revoke_operator(call: Invocation, name: OperatorNameArgument) -> None:
     All existing credentials files for NAME stop working.
     """
     access = _send_token_or_quota_request(
-        call, routes.revoke_token_request(operator_name_in_revocation_list(name))
+        call, routes.revoke_token_request(operator_revocation_key(name))
     )
     call.print_final_result(access, f"the files of operator {name} are now revoked")
 
@@ -80,7 +80,7 @@ def list_tokens(call: Invocation) -> None:
     is not stored. Tokens issued by nodes of earlier releases are not listed.
     """
     _print_tokens_and_quotas(
-        call, _send_token_or_quota_request(call, routes.tokens_and_quotas_request)
+        call, _send_token_or_quota_request(call, routes.fetch_tokens_and_quotas)
     )
 
 

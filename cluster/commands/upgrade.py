@@ -5,7 +5,7 @@ from typing import Final
 
 from cluster.admin import api, fanout, routes
 from cluster.admin.api import Request
-from cluster.admin.fanout import Responses, Unreachable, first_response
+from cluster.admin.fanout import ClusterUnreachable, Responses, first_response
 from cluster.commands.options import Invocation
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.topology.settings import NodeSettings
@@ -69,7 +69,7 @@ def _send_upgrade_request(call: Invocation, request: Request[UpgradeView]) -> Up
     reachable = [node for node in nodes if node.id in running]
     try:
         return first_response(reachable, lambda node, _: request(node, _TIMEOUT_S))
-    except Unreachable:
+    except ClusterUnreachable:
         if not all(map(_lacks_upgrade_endpoint, reachable)):
             raise
     outdated = [

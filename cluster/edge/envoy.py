@@ -10,7 +10,7 @@ from typing import Final
 
 from cluster.edge import policy
 from cluster.edge.envoy_replies import JsonObject, error_response_rewrite_rules, header_matcher
-from cluster.edge.policy import EdgeTlsFiles, is_dns_name
+from cluster.edge.policy import LoadBalancerTlsFiles, is_dns_name
 from kvnode.config import ports
 from kvnode.config.ports import LoadBalancerListener
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
@@ -42,7 +42,7 @@ _OUTLIER_DETECTION: Final[JsonObject] = {
     "interval": _format_duration(policy.HEALTH_CHECK_INTERVAL_S),
     "base_ejection_time": _format_duration(policy.EJECTION_DURATION_S),
     "max_ejection_time": _format_duration(policy.EJECTION_DURATION_S),
-    "max_ejection_percent": policy.EJECTED_PERCENT_MAX,
+    "max_ejection_percent": policy.EJECTED_NODES_PERCENT_MAX,
     # A node whose connections fail stays ejected for the full time, even if its checks succeed.
     "successful_active_health_check_uneject_host": False,
 }
@@ -51,7 +51,7 @@ _OUTLIER_DETECTION: Final[JsonObject] = {
 def envoy_configuration(
     settings: ClusterSettings,
     nodes_files: Mapping[str, str] | None = None,
-    secure: EdgeTlsFiles | None = None,
+    secure: LoadBalancerTlsFiles | None = None,
 ) -> JsonObject:
     """Return Envoy's bootstrap configuration for a cluster.
 
@@ -97,7 +97,7 @@ def envoy_endpoint_discovery_config(settings: ClusterSettings, region: str) -> J
 
 
 def _listener(
-    settings: ClusterSettings, listener: LoadBalancerListener, secure: EdgeTlsFiles | None
+    settings: ClusterSettings, listener: LoadBalancerListener, secure: LoadBalancerTlsFiles | None
 ) -> JsonObject:
     chain: JsonObject = {"filters": [_http_connection_manager(settings, listener)]}
     if secure:
@@ -203,7 +203,7 @@ def _routes(settings: ClusterSettings, listener: LoadBalancerListener) -> Iterat
         "retry_policy": _retry_policy(
             "connect-failure,reset,refused-stream,retriable-status-codes",
             retriable_status_codes=[policy.UNAVAILABLE_ERROR["status"]],
-            per_try_timeout=_format_duration(policy.HEDGE_AFTER_S),
+            per_try_timeout=_format_duration(policy.HEDGED_REQUEST_DELAY_S),
         ),
         "hedge_policy": {"hedge_on_per_try_timeout": True},
     }
@@ -245,7 +245,7 @@ def _retry_policy(on: str, **more: object) -> JsonObject:
 
 
 def _upstream_cluster(
-    settings: ClusterSettings, region: str, secure: EdgeTlsFiles | None
+    settings: ClusterSettings, region: str, secure: LoadBalancerTlsFiles | None
 ) -> JsonObject:
     """Return the Envoy cluster for a region: its nodes, with all other nodes as a fallback."""
     per_node = policy.connections_per_node(settings)

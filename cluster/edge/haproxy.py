@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cluster.edge import policy
-from cluster.edge.policy import EdgeTlsFiles, ErrorBody, is_dns_name
+from cluster.edge.policy import ErrorBody, LoadBalancerTlsFiles, is_dns_name
 from docservice.http.problems import MEDIA_TYPE
 from kvnode.config import ports
 from kvnode.config.ports import LoadBalancerListener
@@ -61,7 +61,9 @@ _PREAMBLE: Final = """\
 """
 
 
-def haproxy_configuration(settings: ClusterSettings, secure: EdgeTlsFiles | None = None) -> str:
+def haproxy_configuration(
+    settings: ClusterSettings, secure: LoadBalancerTlsFiles | None = None
+) -> str:
     """Return the text of haproxy.cfg for a cluster.
 
     Args:
@@ -94,7 +96,7 @@ def haproxy_configuration(settings: ClusterSettings, secure: EdgeTlsFiles | None
 Section = tuple[str, list[str]]
 
 
-def _defaults_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> Section:
+def _defaults_section(settings: ClusterSettings, secure: LoadBalancerTlsFiles | None) -> Section:
     http = settings.http
     verified = []
     if secure:
@@ -150,7 +152,7 @@ def _health_check_lines(settings: ClusterSettings, path: str) -> list[str]:
 
 
 def _frontend_section(
-    settings: ClusterSettings, listener: LoadBalancerListener, secure: EdgeTlsFiles | None
+    settings: ClusterSettings, listener: LoadBalancerListener, secure: LoadBalancerTlsFiles | None
 ) -> Section:
     tls = f" ssl crt {_quote_path(secure.certificate)} alpn h2,http/1.1" if secure else ""
     here = policy.backend_name(listener.region)
@@ -214,7 +216,7 @@ def _no_server_up_acl(backend: str) -> str:
     return f"{{ nbsrv({backend}) lt 1 }}"
 
 
-def _statistics_section(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> Section:
+def _statistics_section(settings: ClusterSettings, secure: LoadBalancerTlsFiles | None) -> Section:
     bind_address = policy.statistics_bind_address(settings, secure)
     return "frontend statistics", [
         f"bind {host_and_port(bind_address, settings.edge.admin_port)}",

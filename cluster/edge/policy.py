@@ -56,7 +56,7 @@ HEALTH_CHECK_FAILURES_MAX: Final = 2
 CONNECT_TIMEOUT_S: Final = 0.5
 #: If the first node has not responded after this time, an idempotent request also goes to a second
 #: node.
-HEDGE_AFTER_S: Final = 0.5
+HEDGED_REQUEST_DELAY_S: Final = 0.5
 RETRIES_MAX: Final = 2
 RETRY_BUDGET_PERCENT: Final = 25
 #: This many concurrent retries are always allowed, because a share of low traffic would round to
@@ -66,7 +66,7 @@ RETRY_BUDGET_CONCURRENCY_MIN: Final = 64
 FAILURES_BEFORE_EJECTION: Final = 5
 EJECTION_DURATION_S: Final = 3.0
 #: At most this share of nodes is ejected. If all are slow, ejecting most would make things worse.
-EJECTED_PERCENT_MAX: Final = 50
+EJECTED_NODES_PERCENT_MAX: Final = 50
 #: The load balancer waits this much longer than a node's deadline.
 RESPONSE_TIMEOUT_MARGIN_S: Final = 1.0
 
@@ -100,7 +100,7 @@ PREFLIGHT_RESPONSE_HEADERS: Final = {
 ErrorBody = dict[str, Any]
 
 
-class EdgeTlsFiles(msgspec.Struct, frozen=True):
+class LoadBalancerTlsFiles(msgspec.Struct, frozen=True):
     """The TLS files that the load balancer of a secure cluster needs, as paths on its machine."""
 
     #: The certificate of the cluster's authority.
@@ -175,7 +175,7 @@ def is_dns_name(host: str) -> bool:
     return not (is_ip_address(host) or is_loopback(host))
 
 
-def statistics_bind_address(settings: ClusterSettings, secure: EdgeTlsFiles | None) -> str:
+def statistics_bind_address(settings: ClusterSettings, secure: LoadBalancerTlsFiles | None) -> str:
     """Return the address of the statistics listener, which is loopback in a secure cluster."""
     return "127.0.0.1" if secure else settings.edge.host
 

@@ -39,13 +39,18 @@ from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credential
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.identity import VALID_NAME_HELP_TEXT, Credentials, RedactedRepr, is_valid_name
+from kvnode.security.identity import (
+    VALID_NAME_HELP_TEXT,
+    RedactedRepr,
+    TlsCredentials,
+    is_valid_name,
+)
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.expiry import CertificateWarning, expiry_warning
 
 if TYPE_CHECKING:
-    from kvnode.security.authority import Authority
+    from kvnode.security.authority import CertificateAuthority
 
 CA_KEY_FILE: Final = "ca.key"
 CA_CERTIFICATE_FILE: Final = "ca.crt"
@@ -65,7 +70,7 @@ class SigningKey(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_field
 
     def issue_node_credentials(
         self, settings: ClusterSettings, node: NodeSettings, listen: str, names: Iterable[str]
-    ) -> Credentials:
+    ) -> TlsCredentials:
         """Issue a node's credentials. ``names`` are extra host names for its certificate."""
         hosts, now_s = [node.host, *names], time.time()
         return self._certificate_authority.issue_credentials(
@@ -81,11 +86,11 @@ class SigningKey(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_field
         return TrustBundle(self.certificate, (host_credentials,))
 
     @property
-    def _certificate_authority(self) -> "Authority":
+    def _certificate_authority(self) -> "CertificateAuthority":
         # Imported on demand, because that takes longer than most commands take to run.
-        from kvnode.security.authority import Authority  # noqa: PLC0415
+        from kvnode.security.authority import CertificateAuthority  # noqa: PLC0415
 
-        return Authority(self.certificate, self.key)
+        return CertificateAuthority(self.certificate, self.key)
 
 
 def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
@@ -119,9 +124,9 @@ def create_cluster_directory(
     draft = Path(mkdtemp(prefix=f"{root.name}-", dir=root.parent))
     try:
         if signing is None:
-            from kvnode.security.authority import new_authority  # noqa: PLC0415 (as above)
+            from kvnode.security.authority import new_certificate_authority  # noqa: PLC0415 (as above)
 
-            authority = new_authority(settings.cluster_id, root.name, now_s=time.time())
+            authority = new_certificate_authority(settings.cluster_id, root.name, now_s=time.time())
             signing = SigningKey(authority.certificate, authority.key, secret)
         text = (
             "# The cluster's CA key. Anyone who has it can admit nodes and operators.\n"
@@ -253,10 +258,10 @@ class ClusterFiles:
     def write_node_file(self, settings: ClusterSettings, host: Host) -> Path:
         """Write the node file for a new or replaced host, and return its path."""
         return _write_node_file(
-            self.root, settings, self.signing_key(), host, self.host_names_in_all_certificates()
+            self.root, settings, self.signing_key(), host, self.shared_certificate_host_names()
         )
 
-    def host_names_in_all_certificates(self) -> set[str]:
+    def shared_certificate_host_names(self) -> set[str]:
         """Return the host names that are in every node's certificate, such as a load balancer's."""
         from kvnode.security.authority import certificate_hosts  # noqa: PLC0415 (as above)
 
@@ -271,13 +276,13 @@ class ClusterFiles:
 
     def renew_node_certificates(
         self, nodes: Sequence[NodeSettings], names: Iterable[str] | None = None
-    ) -> Mapping[str, Credentials]:
+    ) -> Mapping[str, TlsCredentials]:
         """Issue new credentials for nodes, and write them to their hosts' files.
 
         ``names`` are the extra host names for the certificates. None keeps the current ones.
         """
         signing, settings = self.signing_key(), self._directory.settings()
-        names = self.host_names_in_all_certificates() if names is None else names
+        names = self.shared_certificate_host_names() if names is None else names
         files = self.node_files()
         listen_addresses = {
             credentials.name: credentials.listen

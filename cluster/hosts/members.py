@@ -23,11 +23,11 @@ from msgspec.structs import asdict, replace
 from rich.console import Console
 
 from cluster.admin import api, jobs, routes
-from cluster.admin.fanout import Responses, Unreachable, first_response, send_admin_request
+from cluster.admin.fanout import ClusterUnreachable, Responses, first_response, send_admin_request
 from cluster.admin.jobs import fetch_current_layout, fetch_layout_views, newest_layout_view
 from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory, has_database, nodes_by_name
-from cluster.errors import CommandError, UsageError, interruptible
+from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles
 from cluster.hosts.plan import Host, HostSpec, plan_host_replacement, plan_new_host
 from cluster.local import balancer, launch, processes, startup
@@ -38,7 +38,7 @@ from kvnode.config.ports import node_ports
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.layout import LayoutPlanView, LayoutView, StagedChanges
-from kvnode.views.nodes import JobView, NodeAddress, TokensAndQuotasView
+from kvnode.views.nodes import AdminJobProgress, NodeAddress, TokensAndQuotasView
 from kvnode.views.pasting import host_part_of_node_id
 
 #: How long ``admit_nodes`` retries a commit while the node that initiates layout changes has not
@@ -65,7 +65,7 @@ def add_local_nodes(
     var: ClusterDirectory, specs: Sequence[HostSpec], console: Console
 ) -> list[NodeSettings]:
     """Add nodes to a local cluster's file, create their databases and start them."""
-    with interruptible(), var.lock_local_cluster():
+    with translate_keyboard_interrupt(), var.lock_local_cluster():
         settings, nodes = var.settings(), list[NodeSettings]()
         launch.check_not_started_elsewhere(
             var, nodes_by_name(var, [*Responses(settings.node, readiness_request).received])
@@ -153,7 +153,7 @@ def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -
     while True:
         epoch = send_admin_request(first, "layout/plan", LayoutPlanView).epoch
         try:
-            send_admin_request(first, "layout/commit", JobView, {"epoch": epoch})
+            send_admin_request(first, "layout/commit", AdminJobProgress, {"epoch": epoch})
         except CommandError:
             # The first member may not have connected to the new node yet.
             if time.monotonic() >= deadline_s:
@@ -210,7 +210,7 @@ def sync_config_files_from_nodes(
     settings = var.settings()
     try:
         nodes = _nodes_with_current_addresses(settings, responding)
-    except Unreachable:
+    except ClusterUnreachable:
         return False
     updates, changed = list[str](), dict[str, dict[str, Any]]()
     if moved := [f"{node.id} is at {node.host}" for node in nodes if node not in settings.node]:
@@ -245,9 +245,9 @@ def _nodes_with_current_addresses(
     ) -> tuple[LayoutView, TokensAndQuotasView, list[str]]:
         layout, access = (
             routes.layout_request(node, timeout_s),
-            routes.tokens_and_quotas_request(node, timeout_s),
+            routes.fetch_tokens_and_quotas(node, timeout_s),
         )
-        return layout, access, routes.region_states_request(node, timeout_s).gone_regions
+        return layout, access, routes.fetch_region_states(node, timeout_s).gone_regions
 
     layout, access, gone = first_response(responding, fetch)
     nodes = {node.id: node for node in settings.node}
@@ -274,7 +274,7 @@ def _changed_settings(
         reports = Responses(
             responding[:LARGE_CLUSTER_THRESHOLD], routes.fetch_node_settings
         ).received.values()
-    except Unreachable:
+    except ClusterUnreachable:
         # Nodes of older releases do not report their settings.
         return
     for table, values in settings.values_by_section.items():
@@ -316,7 +316,7 @@ def remove_nodes_from_cluster_files(
         for name in names:
             var.pid_file(name).unlink(missing_ok=True)
             print_text(console, f"removed {name} from {var.cluster_file}")
-        launch.archive_old_data(var, names, console)
+        launch.archive_node_data(var, names, console)
         balancer.update_load_balancer_nodes(var, updated)
 
 
@@ -363,16 +363,16 @@ def _fetch_layouts_or_explain_failure(settings: ClusterSettings, region: str) ->
     """
     try:
         return fetch_layout_views(settings, region)
-    except Unreachable as error:
+    except ClusterUnreachable as error:
         if len(settings.region_names) == 1:
             raise
         lost = f"If region {region} is permanently lost, run `stele region gone {region}` first."
-        raise Unreachable(f"{error} {lost}") from error
+        raise ClusterUnreachable(f"{error} {lost}") from error
 
 
 def fetch_gone_regions(settings: ClusterSettings) -> list[str]:
     """Return the regions that any node reports as declared gone (permanently lost)."""
     if len(settings.region_names) == 1:
         return []
-    views = Responses(settings.node, routes.region_states_request).received.values()
+    views = Responses(settings.node, routes.fetch_region_states).received.values()
     return list(dict.fromkeys(region for view in views for region in view.gone_regions))

@@ -173,7 +173,7 @@ def plan_secure_cluster(
     ), hosts
 
 
-def plan_conversion_to_secure(
+def plan_secure_cluster_from_local(
     settings: ClusterSettings, specs: Sequence[HostSpec], *, port_base: int = PORT_BASE_DEFAULT
 ) -> tuple[ClusterSettings, list[Host]]:
     """Return the settings and hosts for converting a local cluster into a secure one.

@@ -51,7 +51,7 @@ _READ_BLOCK_BYTES: Final = 64 * 1024
 SHORT_DIGEST_BYTES: Final = 12
 #: Packs the first occurrence of an idempotency key: the document's digest, the number of its source
 #: file, its line number and its object number.
-_KEY_FIRST_OCCURRENCE_STRUCT: Final = struct.Struct(f"<{SHORT_DIGEST_BYTES}sIQQ")
+_DIGEST_AND_POSITION_STRUCT: Final = struct.Struct(f"<{SHORT_DIGEST_BYTES}sIQQ")
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 #: The limit on how much of a pipe is spooled to disk.
 _SPOOL_BYTES_MAX: Final = 8 * 1024**3
@@ -235,9 +235,9 @@ def read_deduplicated_documents(
                 item.content_as_bytes, item.ttl_seconds, attributes=item.attributes
             )
         )
-        occurrence = _KEY_FIRST_OCCURRENCE_STRUCT.pack(body, numbers[file], *where)
+        occurrence = _DIGEST_AND_POSITION_STRUCT.pack(body, numbers[file], *where)
         first = seen.setdefault(short_digest(key), occurrence)
-        first_body, number, *where = _KEY_FIRST_OCCURRENCE_STRUCT.unpack(first)
+        first_body, number, *where = _DIGEST_AND_POSITION_STRUCT.unpack(first)
         if first == occurrence:
             yield item
         elif first_body == body:

@@ -83,7 +83,7 @@ _FORTUNE_FILE_EXTENSIONS: Final = ("", ".txt", ".u8", ".fortune", ".fortunes")
 _JSON_START_PATTERN: Final = re.compile(rb'\{\s*["}]|\[\s*(?:\{|\]|\Z)')
 #: Matches a comment in TeX, Erlang, MATLAB, Prolog or PostScript. A file with such a comment is not
 #: detected as a fortune file.
-_SOURCE_CODE_PERCENT_COMMENT_PATTERN: Final = re.compile(rb"%(?:%|[ \t]+\S)")
+_PERCENT_COMMENT_PATTERN: Final = re.compile(rb"%(?:%|[ \t]+\S)")
 _JSON_ARRAY_START_PATTERN: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 
 
@@ -122,7 +122,9 @@ def _read_any_format(
             yield from jsonfiles.read_objects(name, all_blocks, options.content_column, limit)
         case InputFormat.CSV | InputFormat.TSV:
             separators = (
-                tables.CSV_SEPARATORS if file_format is InputFormat.CSV else tables.TSV_SEPARATORS
+                tables.CSV_DELIMITER_CANDIDATES
+                if file_format is InputFormat.CSV
+                else tables.TSV_DELIMITER_CANDIDATES
             )
             candidates = [options.column_separator] if options.column_separator else separators
             header = tables.find_header(head.splitlines(), candidates, options.content_column)
@@ -160,7 +162,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
     if (
         has_separator
         and _extension(name) in _FORTUNE_FILE_EXTENSIONS
-        and not any(map(_SOURCE_CODE_PERCENT_COMMENT_PATTERN.match, lines))
+        and not any(map(_PERCENT_COMMENT_PATTERN.match, lines))
     ):
         return InputFormat.FORTUNE
     if _starts_with_csv_header(body):
@@ -196,7 +198,9 @@ def _strip_leading_comments(lines: list[bytes]) -> bytes:
 def _starts_with_csv_header(body: bytes) -> bool:
     """Return whether the first line is a CSV header with ``content`` and other known columns."""
     first = body.splitlines()[0].decode(errors="replace") if body else ""
-    candidates = [{*tables.column_names(first, separator)} for separator in tables.CSV_SEPARATORS]
+    candidates = [
+        {*tables.column_names(first, separator)} for separator in tables.CSV_DELIMITER_CANDIDATES
+    ]
     known = {*DOCUMENT_FIELDS, *FIELD_ALIASES}
     return any("content" in names and len(names) > 1 and names <= known for names in candidates)
 

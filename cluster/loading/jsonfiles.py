@@ -54,11 +54,11 @@ _DOCUMENT_TOO_LONG_MESSAGE: Final = "longer than {:,} bytes, more than the clust
 _READ_AHEAD_MULTIPLE_OF_SIZE_LIMIT: Final = 4
 _ERROR_EXCERPT_CHARS: Final = 20
 #: The limit on ignored fields that are reported per file. Every object could have new ones.
-_IGNORED_FIELDS_REPORTED_MAX: Final = 100
+_IGNORED_FIELD_WARNINGS_MAX: Final = 100
 _LEADING_COMMENTS_PATTERN: Final = re.compile(r"(?:\s*(?:#|//)[^\r\n]*)*")
 _TRAILING_COMMA_PATTERN: Final = re.compile(r",\s*}")
 #: The characters allowed between objects. Concatenated files may have a byte-order mark there.
-_BETWEEN_OBJECTS_PATTERN: Final = re.compile(r"[\s,\[\]\ufeff]*")
+_OBJECT_SEPARATOR_PATTERN: Final = re.compile(r"[\s,\[\]\ufeff]*")
 
 
 def is_complete_object(line: bytes) -> bool:
@@ -115,7 +115,7 @@ def read_objects(
     line += count_line_breaks(text[:offset])
     reported: set[str] = set()
     while True:
-        start = _offset_after_match(_BETWEEN_OBJECTS_PATTERN, text, offset)
+        start = _offset_after_match(_OBJECT_SEPARATOR_PATTERN, text, offset)
         gap, syntax_error = text[offset:start], ""
         line += count_line_breaks(gap)
         arrays += gap.count("[") - gap.count("]")
@@ -169,7 +169,7 @@ class _DuplicateJsonKey(NamedTuple):
     field: str
 
 
-def _build_dict_or_report_duplicate_key(
+def _detect_duplicate_keys_hook(
     pairs: list[tuple[str, object]],
 ) -> dict[str, object] | _DuplicateJsonKey:
     fields = dict(pairs)
@@ -179,7 +179,7 @@ def _build_dict_or_report_duplicate_key(
     return _DuplicateJsonKey(next(name for name in names if names.count(name) > 1))
 
 
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_build_dict_or_report_duplicate_key)
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_detect_duplicate_keys_hook)
 
 
 def _decode_value(text: str, offset: int) -> tuple[object, int]:
@@ -230,9 +230,9 @@ def _documents_from_json_value(
     columns = KeyAndTtlColumns.from_names(value, field or "content")
     item = _document_from_object(position, value, field, columns, attributes, is_base64=is_base64)
     for name in columns.ignored_columns if isinstance(item, Document) else ():
-        if name not in reported and len(reported) <= _IGNORED_FIELDS_REPORTED_MAX:
+        if name not in reported and len(reported) <= _IGNORED_FIELD_WARNINGS_MAX:
             reported.add(name)
-            more = ", and perhaps others," * (len(reported) > _IGNORED_FIELDS_REPORTED_MAX)
+            more = ", and perhaps others," * (len(reported) > _IGNORED_FIELD_WARNINGS_MAX)
             yield SkippedInput(position, f"the field {format_value(name)}{more} is not stored")
     yield item
 

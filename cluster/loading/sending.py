@@ -57,7 +57,7 @@ _REJECTION_MESSAGES: Final = {
     "content-too-large": "the cluster rejects the document as too large",
 }
 #: The messages, by problem code, for a document that was stored but cannot be read back.
-_READ_BACK_MESSAGE_BY_ERROR_CODE: Final = {
+_READ_BACK_ERROR_MESSAGES: Final = {
     "not-found": "not found",
     "deleted": "deleted in the meantime",
 }
@@ -90,7 +90,7 @@ class InputScan:
 
     input_files: Sequence[InputFile]
     options: InputOptions
-    report_skipped: Callable[[str], None]
+    on_skipped_input: Callable[[str], None]
     _first_occurrence_by_key: dict[bytes, bytes] = field(default_factory=dict)
     document_count: int = 0
     #: The number of documents that equal an earlier one.
@@ -114,7 +114,7 @@ class InputScan:
                     self.rejections.add(item)
                     self.unreadable_file_count += isinstance(item, UnreadableFile)
                 case SkippedInput():
-                    self.report_skipped(f"skipped {item.position}: {item.description}")
+                    self.on_skipped_input(f"skipped {item.position}: {item.description}")
 
     def reread_documents(self) -> Iterator[Document]:
         """Read the files again, and yield the same documents as the first pass."""
@@ -218,7 +218,7 @@ class Loader:
         elif reason := _REJECTION_MESSAGES.get(_api_error_code(error)):
             self.rejections.add(RejectedInput(document.position, reason))
         else:
-            raise self._fatal_error(error)
+            raise self._to_load_error(error)
 
     def _verify_read_back(
         self,
@@ -231,8 +231,8 @@ class Loader:
                 self.verified_count += 1
                 return
             problem = "the content differs"
-        elif _api_error_code(result) not in _READ_BACK_MESSAGE_BY_ERROR_CODE:
-            raise self._fatal_error(result)
+        elif _api_error_code(result) not in _READ_BACK_ERROR_MESSAGES:
+            raise self._to_load_error(result)
         else:
             expires_at = created.delete_at
             if (
@@ -241,7 +241,7 @@ class Loader:
             ):
                 self.expired_count += 1
                 return
-            problem = _READ_BACK_MESSAGE_BY_ERROR_CODE[_api_error_code(result)]
+            problem = _READ_BACK_ERROR_MESSAGES[_api_error_code(result)]
         self.read_back_failures.add(
             RejectedInput(document.position, f"{created.id} read back: {problem}")
         )
@@ -250,7 +250,7 @@ class Loader:
         """Return the id of the document that was stored with this key, if any."""
         return self._id_by_key_digest.get(short_digest(idempotency_key))
 
-    def _fatal_error(self, error: stele.SteleError) -> LoadError:
+    def _to_load_error(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
             message = f"no node has responded for {self.retry_timeout_s:g} s ({error})"
             return LoadError(message, EXIT_UNREACHABLE)

@@ -34,8 +34,8 @@ from cluster.loading.documents import (
 )
 from kvnode.config.encodings import UnreadableFileError
 
-CSV_SEPARATORS: Final = (",", ";", "\t", "|")
-TSV_SEPARATORS: Final = ("\t", ",", ";", "|")
+CSV_DELIMITER_CANDIDATES: Final = (",", ";", "\t", "|")
+TSV_DELIMITER_CANDIDATES: Final = ("\t", ",", ";", "|")
 #: Common names for a content column. If the first row of a single-column table is one of these
 #: words, that row is treated as the header rather than as a document.
 _CONTENT_COLUMN_NAMES: Final = ("text", "body", "message", "document", "quote", "value", "note")

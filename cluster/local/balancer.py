@@ -152,7 +152,7 @@ def fetch_load_balancer_state(
 
 def nodes_in_rotation(settings: ClusterSettings) -> list[str]:
     """Return the nodes that Envoy routes to, in the cluster file's order. Raises NoResponse."""
-    edge = _load_balancer_as_node_settings(settings, settings.edge.admin_port)
+    edge = _load_balancer_as_dummy_node(settings, settings.edge.admin_port)
     request = get("/clusters?format=json", dict[str, list[dict[str, Any]]])
     first = backend_name(settings.region_names[0])
     # Envoy sets a flag for each reason not to use a node.
@@ -170,13 +170,13 @@ def nodes_in_rotation(settings: ClusterSettings) -> list[str]:
 
 def fetch_load_balancer_readiness(settings: ClusterSettings, timeout_s: float) -> Readiness:
     """Query whether the load balancer can serve requests. Raises NoResponse."""
-    edge = _load_balancer_as_node_settings(settings, load_balancer_listeners(settings)[0].port)
+    edge = _load_balancer_as_dummy_node(settings, load_balancer_listeners(settings)[0].port)
     with open_response(edge, READY_PATH, timeout_s) as response:
         ready = response.status == http.HTTPStatus.OK
     return Readiness(ready=ready, reasons=[] if ready else ["no node accepts requests"])
 
 
-def _load_balancer_as_node_settings(settings: ClusterSettings, port: int) -> NodeSettings:
+def _load_balancer_as_dummy_node(settings: ClusterSettings, port: int) -> NodeSettings:
     """Return dummy node settings with the load balancer's address, for the admin API client."""
     host = settings.edge.host
     return NodeSettings(

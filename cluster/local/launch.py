@@ -23,12 +23,12 @@ from rich.console import Console
 from cluster.admin.api import AccessDenied, NoResponse
 from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory, nodes_by_name
-from cluster.errors import CommandError, interruptible
+from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import balancer, processes, startup
 from cluster.local.startup import StartingProcess
 from cluster.local.supervisor import supervise
 from cluster.local.survey import check_databases_exist, explain_stuck_startup
-from cluster.planner import format_option_with_make_variable, number_in_node_name, plan_cluster
+from cluster.planner import format_option_name, number_in_node_name, plan_cluster
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import apply_config_file
 from kvnode.config.commands import quote_path
@@ -60,7 +60,7 @@ def up(
     On any error, the processes that this call started are stopped again.
     """
     var.require_local_cluster_for_command("up")
-    with interruptible(), var.lock_local_cluster(create=True):
+    with translate_keyboard_interrupt(), var.lock_local_cluster(create=True):
         if var.has_cluster():
             settings = var.settings()
             _check_options_match_existing_cluster(var, settings, given, config, identity)
@@ -73,7 +73,7 @@ def up(
             edge = load_balancer_ports(settings) if balancer.find_envoy() else ()
             processes.check_ports_free(
                 [*node_ports(settings.node), *redis_ports(settings, settings.node), *edge],
-                f"choose other ports with {format_option_with_make_variable('port_base')}",
+                f"choose other ports with {format_option_name('port_base')}",
             )
             with console.status(f"creating {len(settings.node)} databases"):
                 initialise = partial(startup.initialise_nodes, var, settings.node)
@@ -133,7 +133,7 @@ def process_names_to_run(settings: ClusterSettings, console: Console) -> list[st
 def start(var: ClusterDirectory, names: Sequence[str], console: Console) -> list[StartingProcess]:
     """Start nodes or the load balancer by name, and return the processes that are not ready yet."""
     with (
-        interruptible(),
+        translate_keyboard_interrupt(),
         var.lock_local_cluster(),
         start_with_rollback(var, names, console) as started,
     ):
@@ -149,7 +149,7 @@ def restart_with_empty_databases(
     The old files are kept in a subdirectory. The wait ends early if there is no progress or the
     user presses Ctrl-C. Returns the nodes that are not ready yet.
     """
-    with interruptible(), var.lock_local_cluster():
+    with translate_keyboard_interrupt(), var.lock_local_cluster():
         settings, nodes = var.settings(), nodes_by_name(var, names)
         if len(nodes) == len(settings.node):
             ids = " ".join(node.id for node in nodes)
@@ -163,7 +163,7 @@ def restart_with_empty_databases(
                 f"discarded, run `stele stop {' '.join(running)}` first."
             )
         _check_and_prepare_start(var, settings, [node.id for node in nodes])
-        archive_old_data(var, [node.id for node in nodes], console)
+        archive_node_data(var, [node.id for node in nodes], console)
         startup.initialise_nodes(var, nodes, var.cluster_file, "--replace")
         with start_with_rollback(var, [node.id for node in nodes], console) as started:
             unready = startup.wait_until_ready(
@@ -181,7 +181,7 @@ def restart_with_empty_databases(
         return unready
 
 
-def archive_old_data(var: ClusterDirectory, names: Iterable[str], console: Console) -> None:
+def archive_node_data(var: ClusterDirectory, names: Iterable[str], console: Console) -> None:
     """Move each node's files into a timestamped subdirectory, and print its path."""
     timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     for name in names:
@@ -224,7 +224,7 @@ def stop_and_delete_cluster(var: ClusterDirectory, console: Console) -> None:
     var.require_local_cluster_for_command("clean")
     with var.lock_local_cluster():
         var.check_not_mounted()
-        with interruptible("nothing was removed"):
+        with translate_keyboard_interrupt("nothing was removed"):
             stopped = _stop_processes(
                 var,
                 {*processes.running_processes(var), *var.process_names_with_pid_file()},
@@ -251,7 +251,7 @@ def _check_options_match_existing_cluster(
         "port_base": first.http_port - 100 - number_in_node_name(first.id),
     }
     mismatches = [
-        f"{format_option_with_make_variable(name)} set to {value}, not {given[name]}"
+        f"{format_option_name(name)} set to {value}, not {given[name]}"
         for name, value in actual.items()
         if given[name] not in (None, value)
     ]

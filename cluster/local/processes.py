@@ -194,7 +194,7 @@ def find(var: ClusterDirectory, name: str) -> Process | None:
 
     Raises ProcessInaccessible.
     """
-    path = var.path_in_process_command_line(name)
+    path = var.path_identifying_process(name)
     for pid in (file_lock_holder_pid(path / "LOCK"), read_pid_file(var, name)):
         if pid is not None and os.fsencode(path) in command_line(pid):
             return Process(pid, path)
@@ -276,7 +276,7 @@ def python_command(module: str, *arguments: str) -> list[str]:
 
 
 def _node_command_arguments(var: ClusterDirectory, node: str) -> list[str]:
-    return ["--node", node, "--directory", str(var.path_in_process_command_line(node))]
+    return ["--node", node, "--directory", str(var.path_identifying_process(node))]
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:

@@ -29,7 +29,7 @@ from rich.text import Text
 from cluster.admin.api import NoResponse
 from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory
-from cluster.errors import CommandError, interruptible
+from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import processes
 from cluster.local.processes import Process, storage_tool_command_line
 from kvnode.topology.settings import NodeSettings
@@ -47,7 +47,7 @@ _PROBE_TIMEOUT_S: Final = 2.0
 _PROGRESS_REPORT_INTERVAL_S: Final = 10.0
 #: Until a process first responds, it counts as progressing whenever it has used this much more CPU
 #: time.
-_CPU_TIME_COUNTED_AS_PROGRESS_S: Final = 0.25
+_PROGRESS_CPU_TIME_MIN_S: Final = 0.25
 #: Once a starting process has used this much CPU time, further CPU use no longer counts as startup
 #: progress, because the process is probably in an endless loop.
 _STARTUP_CPU_TIME_MAX_S: Final = 120.0
@@ -77,7 +77,7 @@ class StartingProcess:
     #: Whether the node responds but is not a member of its region.
     is_not_cluster_member: bool = False
 
-    def startup_state_fingerprints(self) -> set[str]:
+    def progress_markers(self) -> set[str]:
         """Return strings that describe the process's startup state.
 
         The caller compares them between polls. A new string means that the startup is progressing.
@@ -90,7 +90,7 @@ class StartingProcess:
         signs = {f"{self.id} {self.unready_reason}", f"{self.id} logs {line}"}
         if self.unready_reason == NO_RESPONSE_YET_MESSAGE:
             used_s = min(self.process.cpu_time_s(), _STARTUP_CPU_TIME_MAX_S)
-            signs.add(f"{self.id} has used {used_s // _CPU_TIME_COUNTED_AS_PROGRESS_S}")
+            signs.add(f"{self.id} has used {used_s // _PROGRESS_CPU_TIME_MIN_S}")
         return signs
 
     def poll_readiness(self) -> None:
@@ -176,7 +176,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
             # On a full disk the pid file stays empty, and the node is found by its database lock.
             recorded_pid = processes.read_pid_file(var, name)
             process = (
-                Process(recorded_pid, var.path_in_process_command_line(name))
+                Process(recorded_pid, var.path_identifying_process(name))
                 if recorded_pid
                 else processes.find(var, name)
             )
@@ -236,10 +236,7 @@ def wait_until_ready(
             ]
             now_s = time.monotonic()
             if extend_on_progress and (
-                new := {
-                    sign for process in pending for sign in process.startup_state_fingerprints()
-                }
-                - seen
+                new := {sign for process in pending for sign in process.progress_markers()} - seen
             ):
                 seen |= new
                 deadline_s = now_s + timeout_s
@@ -282,7 +279,7 @@ def wait_for_remote_nodes(
         StartingProcess(node.id, None, Path(), 0, partial(readiness_request, node))
         for node in nodes
     ]
-    with interruptible(advice):
+    with translate_keyboard_interrupt(advice):
         pending = wait_until_ready(
             remote,
             _REMOTE_START_TIMEOUT_S,

@@ -41,7 +41,7 @@ from kvnode.config.clusterfile import apply_config_file, read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
-from kvnode.system import TERMINATION_SIGNALS, node_signals_blocked
+from kvnode.system import TERMINATION_SIGNALS, block_signals_during_startup
 from kvnode.topology.settings import LOAD_BALANCER_NAME
 
 #: The first restart delay. It doubles up to the maximum, and is reset once the process has run for
@@ -192,7 +192,7 @@ def _find_or_start_process(var: ClusterDirectory, name: str, last_exit: str) -> 
 
         child = processes.spawn(load_balancer_command(var), log)
     else:
-        with node_signals_blocked():
+        with block_signals_during_startup():
             child = processes.spawn(processes.node_command(var, name), log)
     try:
         # Do not create the file: if a command has just removed it, the process must stop.
@@ -272,14 +272,14 @@ def supervise_host_nodes(file: Path, directory: Path, config: Path | None = None
     }
     if len(commands) == 1:
         (command,) = commands.values()
-        with node_signals_blocked():
+        with block_signals_during_startup():
             os.execv(command[0], command)  # noqa: S606 (this interpreter)
 
     def start(name: str, last_exit: str) -> subprocess.Popen[bytes]:
         if last_exit:
             sys.stderr.write(restart_log_line(name, last_exit))
         # Use a separate process group, or Ctrl-C in a terminal would reach the node twice.
-        with node_signals_blocked():
+        with block_signals_during_startup():
             return subprocess.Popen(commands[name], process_group=0)  # noqa: S603 (the same)
 
     return asyncio.run(Supervisor(lambda: commands, start).run())

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from cluster.admin import findings, routes
 from cluster.admin.api import AccessDenied, NoResponse, Request, WrongCluster
-from cluster.admin.fanout import Responses, Unreachable, map_in_threads, unreachable_error
+from cluster.admin.fanout import ClusterUnreachable, Responses, map_in_threads, unreachable_error
 from cluster.admin.routes import fetch_node_status
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError
@@ -58,13 +58,13 @@ def query_nodes(
         raise unreachable_error(nodes, *reasons)
     if brief:
         # One node per region provides the full member list.
-        with suppress(Unreachable):
+        with suppress(ClusterUnreachable):
             full_statuses = Responses(_nodes_with_newest_ring(views), fetch_node_status).received
             views = [
                 replace(view, status=full_statuses.get(view.node.id, view.status)) for view in views
             ]
     ids, gone = members_by_region(views), regions_declared_gone(views)
-    return [_correct_node_state_from_peers(view, views, ids, gone) for view in views]
+    return [_infer_unresponsive_node_state(view, views, ids, gone) for view in views]
 
 
 def _nodes_with_newest_ring(views: Sequence[NodeView]) -> list[NodeSettings]:
@@ -112,7 +112,7 @@ def _query_node(
     return node_view_from_status(node, status, process)
 
 
-def _correct_node_state_from_peers(
+def _infer_unresponsive_node_state(
     view: NodeView,
     views: Sequence[NodeView],
     members: Mapping[str, Sequence[str]],
@@ -195,10 +195,8 @@ def _replicas_by_region(
     settings: ClusterSettings, views: Sequence[NodeView]
 ) -> dict[str, ReplicasByPartition]:
     try:
-        rings = list(
-            Responses(_nodes_with_newest_ring(views), routes.ring_request).received.values()
-        )
-    except Unreachable:
+        rings = list(Responses(_nodes_with_newest_ring(views), routes.fetch_ring).received.values())
+    except ClusterUnreachable:
         return {}
     return {region: newest_ring(region, rings).owners for region in settings.region_names}
 
@@ -260,9 +258,9 @@ def explain_stuck_startup(var: ClusterDirectory, settings: ClusterSettings) -> s
     if not any(finding.code.startswith("copies-") for finding in findings):
         return ""
     # Recovery comes first, because `stele trust` would abandon the recoverable data.
-    return _message_of_first_finding_with_code(
-        var, findings, "recoverable"
-    ) or _message_of_first_finding_with_code(var, findings, "copies-")
+    return _first_finding_message(var, findings, "recoverable") or _first_finding_message(
+        var, findings, "copies-"
+    )
 
 
 def check_databases_exist(
@@ -271,13 +269,11 @@ def check_databases_exist(
     """Raise CommandError if a named node has no database, or another cluster uses the ports."""
     missing = _disk_findings(var, query_nodes(var, settings.node))
     relevant = (finding for finding in missing if not {*names}.isdisjoint(finding.nodes))
-    if reason := _message_of_first_finding_with_code(var, relevant, "no-database"):
+    if reason := _first_finding_message(var, relevant, "no-database"):
         raise CommandError(f"{reason}.")
 
 
-def _message_of_first_finding_with_code(
-    var: ClusterDirectory, findings: Iterable[Finding], code: str
-) -> str:
+def _first_finding_message(var: ClusterDirectory, findings: Iterable[Finding], code: str) -> str:
     return next(
         (
             str(describe_finding(finding, var))

@@ -56,7 +56,7 @@ else:
 
 #: The server gets this share of an attempt's timeout, so that its own timeout response arrives
 #: before the client gives up.
-_SERVER_TIMEOUT_TO_ATTEMPT_TIMEOUT_RATIO: Final = 0.9
+_SERVER_TIMEOUT_FRACTION: Final = 0.9
 #: Keeps the timeout of an attempt finite when the deadline is infinite.
 _ATTEMPT_TIMEOUT_S_MAX: Final = 86_400.0
 _log = logging.getLogger("stele.client")
@@ -470,7 +470,7 @@ class ClientCore(ABC):
         maybe_applied = False
         untrusted = 0
         previous: SteleError | None = None
-        id_low_bits = self._partition_bits_of_document_id(request)
+        id_low_bits = self._routing_key(request)
         for retry in count():
             endpoint, ready_in_s = self._endpoints.choose(self._now(), tried, id_low_bits)
             if ready_in_s and self._now() + ready_in_s < deadline_s:
@@ -505,7 +505,7 @@ class ClientCore(ABC):
                     raise error from failure.__cause__
         raise AssertionError("unreachable: the retry loop returns or raises")
 
-    def _partition_bits_of_document_id(self, request: Request) -> int | None:
+    def _routing_key(self, request: Request) -> int | None:
         """Return the last 16 bits of the requested document's id, which select its partition.
 
         Returns None for a bulk request, or if no server has sent routing information yet.
@@ -586,9 +586,7 @@ class ClientCore(ABC):
             request = replace(request, connect_timeout_s=connect_s)
         if self._region is not None:
             headers["Stele-Region"] = endpoint.region
-        headers["Stele-Timeout-Ms"] = str(
-            max(int(timeout_s * _SERVER_TIMEOUT_TO_ATTEMPT_TIMEOUT_RATIO * 1000), 1)
-        )
+        headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _SERVER_TIMEOUT_FRACTION * 1000), 1))
         try:
             response = await transport.send(endpoint.url, request, headers, timeout_s)
         except NoAnswer as failure:

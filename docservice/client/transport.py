@@ -17,7 +17,7 @@ from docservice.client.wire import Answer, Request
 __all__ = ["HttpTransport", "trust_from"]
 
 #: aiohttp warns about a longer body unless it is a stream.
-_UNSTREAMED_BODY_BYTES_MAX: Final = 2**20
+_STREAMING_THRESHOLD_BYTES: Final = 2**20
 
 
 class HttpTransport:
@@ -44,7 +44,7 @@ class HttpTransport:
             async with self._session.request(
                 request.method,
                 url + request.target,
-                data=BytesIO(data) if data and len(data) > _UNSTREAMED_BODY_BYTES_MAX else data,
+                data=BytesIO(data) if data and len(data) > _STREAMING_THRESHOLD_BYTES else data,
                 headers=headers,
                 timeout=aiohttp.ClientTimeout(total=timeout_s, connect=request.connect_timeout_s),
                 allow_redirects=False,

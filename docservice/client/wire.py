@@ -66,7 +66,7 @@ BULK_OPERATIONS: Final = 200
 BULK_REQUEST_BYTES_MAX: Final = 1_000_000
 #: Text whose JSON encoding is longer than this is sent as base64, because JSON escapes can make
 #: text six times as long. The value is the base64 size of the largest possible content.
-_JSON_BYTES_BEFORE_BASE64_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
+_BASE64_THRESHOLD_BYTES: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
 _RANDOM_IDEMPOTENCY_KEY_BYTES: Final = 16
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
@@ -213,7 +213,7 @@ def _content_as_json_fields(content: str | bytes) -> dict[str, str]:
             f"no cluster accepts more than {arguments.CONTENT_BYTES_MAX:,}",
         )
     if isinstance(content, str):
-        if len(msgspec.json.encode(content)) <= _JSON_BYTES_BEFORE_BASE64_MAX:
+        if len(msgspec.json.encode(content)) <= _BASE64_THRESHOLD_BYTES:
             return {"content": content}
     elif len(data) <= CONTENT_BYTES_MAX:
         # Older nodes accept only text.
@@ -299,11 +299,11 @@ def _build_operations(
     before anything is sent. The validation calls ``check``, which defaults to ``build``.
     """
     if isinstance(given, Sequence):
-        deque(_map_with_errors_as_values(check or build, given), maxlen=0)
-    return _map_with_errors_as_values(build, given)
+        deque(_map_catching_errors(check or build, given), maxlen=0)
+    return _map_catching_errors(build, given)
 
 
-def _map_with_errors_as_values(
+def _map_catching_errors(
     function: Callable[[T], R], given: Iterable[T]
 ) -> Iterator[R | SteleError]:
     for number, item in enumerate(given, 1):
@@ -405,7 +405,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     return Request(
         method="POST" if name == "take" else name.upper(),
         target=path + _query_string(how, *parameters),
-        document_ids=(_document_name_in_session(operation),),
+        document_ids=(_session_lookup_key(operation),),
         headers=headers,
         document_id=document_id,
         key=key,
@@ -432,7 +432,7 @@ def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
     return tuple(
         name
         for item in operations
-        if not isinstance(item, SteleError) and (name := _document_name_in_session(item))
+        if not isinstance(item, SteleError) and (name := _session_lookup_key(item))
     )
 
 
@@ -441,7 +441,7 @@ def key_of(operation: Operation) -> str | None:
     return operation.get("key") or operation.get("idempotency_key")
 
 
-def _document_name_in_session(operation: Operation) -> str:
+def _session_lookup_key(operation: Operation) -> str:
     return operation.get("id") or (name_of(operation["key"]) if "key" in operation else "")
 
 
@@ -454,7 +454,7 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
             )
         # This is the id of a document that was named by its key.
         located = answer.headers.get("content-location", "").rpartition("/")[2]
-        return None, located or _document_name_in_session(operation)
+        return None, located or _session_lookup_key(operation)
     if operation["op"] != "create":
         try:
             found = _decode_body(answer, _DocumentBody).to_document()
@@ -483,7 +483,7 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
             f"expected {len(operations)} results in the bulk response, but got {len(results)}",
         )
     return [
-        (_decode_result(result), (result.document or result).id or _document_name_in_session(item))
+        (_decode_result(result), (result.document or result).id or _session_lookup_key(item))
         for result, item in zip(results, operations, strict=True)
     ]
 

@@ -91,7 +91,7 @@ class Worker(Generic[Opened]):
     def _run_loop(self) -> None:
         loop = asyncio.new_event_loop()
         try:
-            loop.run_until_complete(self._hold_context_until_stopped(loop))
+            loop.run_until_complete(self._run_until_stopped(loop))
         except Exception as error:
             if self._startup_future.done():
                 raise
@@ -103,7 +103,7 @@ class Worker(Generic[Opened]):
             for future in tuple(self._pending_futures):
                 future.cancel()
 
-    async def _hold_context_until_stopped(self, loop: asyncio.AbstractEventLoop) -> None:
+    async def _run_until_stopped(self, loop: asyncio.AbstractEventLoop) -> None:
         async with self._context_manager as opened:
             stopping = asyncio.Event()
             self._startup_future.set_result((loop, stopping, opened))

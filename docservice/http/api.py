@@ -37,14 +37,14 @@ from docservice.http.headers import (
     IDEMPOTENCY_KEY,
     ORIGIN,
     SESSION_HEADER,
+    extract_erase_parameter,
+    extract_key_parameter,
     parse_consistency,
     parse_session,
     parse_timeout_ms,
     request_log_fields,
     require_json_accepted,
     require_json_body,
-    split_erase_from_query,
-    split_key_from_query,
 )
 from docservice.http.objects import ObjectApi
 from docservice.http.pages import DocsPages
@@ -83,14 +83,14 @@ _PARSED_QUERY_CACHE_SIZE: Final = 256
 
 #: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
 #: need no token.
-CallerOrError = Caller | Exception | None
+AuthenticationResult = Caller | Exception | None
 
 
 class LocalReadMiss(msgspec.Struct):
     """The parsed options and the deadline of a GET that must fall back to a normal read.
 
-    ``LocalReads`` creates this object if it cannot serve the GET from this node's database. The
-    normal read then need not parse the request again.
+    ``LocalReadFastPath`` creates this object if it cannot serve the GET from this node's database.
+    The normal read then need not parse the request again.
     """
 
     options: ReadOptions
@@ -135,7 +135,7 @@ class DocumentApi:
         route: str,
         path: str,
         query: str,
-        caller: CallerOrError,
+        caller: AuthenticationResult,
         fast_path_miss: LocalReadMiss | None = None,
     ) -> Reply | None:
         """Serve a request for any route. Returns None if the client has disconnected.
@@ -197,7 +197,7 @@ class DocumentApi:
             allowed = "GET, HEAD, POST, DELETE" if by_key else "GET, HEAD, DELETE"
             raise method_not_allowed(method, allowed)
         if by_key:
-            key, query = split_key_from_query(query)
+            key, query = extract_key_parameter(query)
             document_id = documents.id_of_key(key)
         else:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH:])
@@ -233,7 +233,7 @@ class DocumentApi:
         session: Session,
         headers: Headers,
     ) -> Reply:
-        erase, query = split_erase_from_query(query) if query else (False, "")
+        erase, query = extract_erase_parameter(query) if query else (False, "")
         quorums, effective_timeout_ms = (
             self.parse_quorums(query),
             parse_timeout_ms(headers, self.timeout_ms_max),
@@ -261,7 +261,7 @@ class DocumentApi:
         self._service.require_scope(caller, Scope.READ)
         self._service.require_scope(caller, Scope.DELETE)
         if path == TAKE_BY_KEY_ROUTE:
-            key, query = split_key_from_query(query)
+            key, query = extract_key_parameter(query)
             document_id = documents.id_of_key(key)
         else:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_PATH_SUFFIX)])
@@ -319,7 +319,7 @@ class DocumentApi:
         )
         reply = self.replies.bulk_response(await self._bulk_runner.run(operations, bulk), session)
         reply.used_native_core = (
-            self.replies.body_writer.uses_native_core and not bulk.missed_fast_path
+            self.replies.body_writer.uses_native_core and not bulk.used_slow_path
         )
         return reply
 

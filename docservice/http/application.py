@@ -1,18 +1,18 @@
 """``DocumentApplication`` receives all requests from the HTTP server, and runs their common steps.
 
 Each request is routed, authenticated, checked against its quota, and possibly traced. A read is
-first tried on this node's own database (``LocalReads``). Everything else goes to ``DocumentApi``.
-Finally the request is counted in the metrics.
+first tried on this node's own database (``LocalReadFastPath``). Everything else goes to
+``DocumentApi``. Finally the request is counted in the metrics.
 """
 
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-from docservice.http.api import CallerOrError, DocumentApi
+from docservice.http.api import AuthenticationResult, DocumentApi
 from docservice.http.credentials import TrustedProxies, bearer_token
 from docservice.http.headers import HEADER_NAMES, TRACEPARENT
-from docservice.http.localreads import LocalReads
+from docservice.http.localreads import LocalReadFastPath
 from docservice.http.replies import (
     BULK_ROUTE,
     DOCUMENT_BY_ID_ROUTE,
@@ -76,7 +76,7 @@ class DocumentApplication:
         metrics: HttpMetrics,
     ) -> None:
         self._service = service
-        self._anonymous_caller: CallerOrError = service.anonymous_caller
+        self._anonymous_caller: AuthenticationResult = service.anonymous_caller
         self._replies = replies
         self._proxies = TrustedProxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
@@ -93,7 +93,7 @@ class DocumentApplication:
             )
         self._local_reads = None
         if native.core is not None and service.local_replica is not None:
-            self._local_reads = LocalReads(
+            self._local_reads = LocalReadFastPath(
                 service, service.local_replica, self._api, self._traces, metrics
             )
 
@@ -130,7 +130,9 @@ class DocumentApplication:
             cors.preflight_header_lines(request.method, request.headers)
         )
 
-    def _authenticate_and_check_quota(self, exchange: HttpExchange, route: str) -> CallerOrError:
+    def _authenticate_and_check_quota(
+        self, exchange: HttpExchange, route: str
+    ) -> AuthenticationResult:
         request = exchange.request
         scope = None if route in _MULTI_SCOPE_ROUTES else _SCOPE_BY_METHOD.get(request.method)
         address = partial(self._proxies.client_address, exchange)
@@ -157,7 +159,7 @@ class DocumentApplication:
         if (seconds >= self._traces.slow_threshold_s or status >= 500) and request:
             self._traces.record_slow_or_failed_request(request, response, started_s, seconds)
 
-    def tick(self) -> None:
+    def run_periodic_tasks(self) -> None:
         """Add the buffered durations of fast-path reads to the metrics. Called periodically."""
         if self._local_reads is not None:
             self._local_reads.flush_metrics()

@@ -54,9 +54,9 @@ BULK_OPERATIONS_MAX: Final = 1000
 #: The maximum nesting depth of objects and arrays.
 JSON_DEPTH_MAX: Final = 100
 _DUPLICATE_FIELD_MESSAGE: Final = "An object has the same field twice"
-_DECODE_ERROR_LENGTH_MAX: Final = 160
+_ERROR_MESSAGE_CHARS_MAX: Final = 160
 #: The number of JSON strings in an operation's tag, such as ``"op": "get"``.
-_JSON_STRING_COUNT_OF_OPERATION_TAG: Final = 2
+_STRINGS_IN_OP_FIELD: Final = 2
 
 _CONTENT_SIZE_LIMIT_DESCRIPTION: Final = (
     f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
@@ -396,7 +396,7 @@ def _validate_create_request(request: CreateRequest, body: bytes, strings: int) 
 
     ``strings`` is the number of JSON strings in the body.
     """
-    if strings != _expected_json_string_count(request, body) - _JSON_STRING_COUNT_OF_OPERATION_TAG:
+    if strings != _expected_json_string_count(request, body) - _STRINGS_IN_OP_FIELD:
         raise rejection_with_advice(
             "malformed-json", diagnostics.explain_duplicate_field(body) or _DUPLICATE_FIELD_MESSAGE
         )
@@ -424,7 +424,7 @@ def _decode_or_reject(
         if cause := _describe_syntax_error(bytes(part), length):
             raise rejection_with_advice("malformed-json", cause) from None
         # The decoder's message may contain a field name that the client has chosen.
-        message = quote_safely(str(error), _DECODE_ERROR_LENGTH_MAX)[1:-1]
+        message = quote_safely(str(error), _ERROR_MESSAGE_CHARS_MAX)[1:-1]
         detail = explain(bytes(part)) or f"{message}; see /docs for the fields"
         raise RequestRefused("invalid-document", detail) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -483,11 +483,7 @@ def _expected_json_string_count(
     If the actual JSON contains more strings, it has a duplicate field.
     """
     given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
-    count = (
-        _JSON_STRING_COUNT_OF_OPERATION_TAG
-        + len(given)
-        + sum(isinstance(value, str) for value in given)
-    )
+    count = _STRINGS_IN_OP_FIELD + len(given) + sum(isinstance(value, str) for value in given)
     if isinstance(operation, CreateRequest) and operation.attributes:
         # The struct does not distinguish a null attribute from an omitted one.
         attributes = msgspec.json.decode(raw, type=_RawAttributes).attributes

@@ -57,7 +57,7 @@ IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Results up to this size are covered by the memory reserved for the request. Only the content of
 #: documents makes them larger.
-RESULT_WITHOUT_DOCUMENT_BYTES_MAX: Final = 512
+SMALL_RESULT_BYTES_MAX: Final = 512
 #: The JSON size of a short operation, used to estimate how many operations a body contains.
 _OPERATION_JSON_BYTES_MIN: Final = 50
 #: The estimated memory needed to execute one operation.
@@ -91,7 +91,7 @@ class BulkRequest(msgspec.Struct):
     returned_document_bytes: int = 0
     #: Whether any operation missed the fast paths, which are successful creates and reads from this
     #: node's own database.
-    missed_fast_path: bool = False
+    used_slow_path: bool = False
 
 
 class BulkRunner:
@@ -166,7 +166,7 @@ class BulkRunner:
             return await self._execute_creates(operations, request)
         if isinstance(first, GetOperation):
             return await self._execute_gets(operations, request)
-        request.missed_fast_path = True
+        request.used_slow_path = True
         documents = request.caller.document_service
         document_id = _target_document_id(first, documents)
         await documents.delete(
@@ -223,7 +223,7 @@ class BulkRunner:
                     results.append(error)
                     continue
                 if found is None:
-                    request.missed_fast_path = True
+                    request.used_slow_path = True
                     yield read(document_id)
 
         remote_results = iter(await run_concurrently(read_locally_or_yield()))
@@ -262,12 +262,12 @@ class BulkRunner:
         """Encode one operation's result or error as JSON."""
         if isinstance(result, BulkResult | bytes):
             result_json = encode_json(result) if isinstance(result, BulkResult) else result
-            if len(result_json) <= RESULT_WITHOUT_DOCUMENT_BYTES_MAX or request.reserve_memory(
+            if len(result_json) <= SMALL_RESULT_BYTES_MAX or request.reserve_memory(
                 len(result_json)
             ):
                 return result_json
             result = RequestRefused("short-of-memory")
-        request.has_errors = request.missed_fast_path = True
+        request.has_errors = request.used_slow_path = True
         problem = self._replies.build_problem(result, request.headers)
         return encode_json(BulkResult(status=problem.status, problem=problem))
 

@@ -81,7 +81,7 @@ def is_not_modified(headers: Headers, create: Create) -> bool:
         raise RequestRefused("precondition-failed")
     value = headers.get(IF_NONE_MATCH)
     if value is None:
-        since_s = _parse_date_s(headers, IF_MODIFIED_SINCE)
+        since_s = _parse_date_header_s(headers, IF_MODIFIED_SINCE)
         return since_s is not None and create.created_at_ms // 1000 <= since_s
     etag = etag_of(create)
     return value == etag or _etags_match(
@@ -96,7 +96,7 @@ def _parse_match_condition(headers: Headers, *, strict: bool) -> PreconditionChe
         if not tags:
             return None
         return lambda create: create is not None and _etags_match(tags, etag_of(create), weak=False)
-    since_s = _parse_date_s(headers, IF_UNMODIFIED_SINCE)
+    since_s = _parse_date_header_s(headers, IF_UNMODIFIED_SINCE)
     if since_s is None:
         return None
     # If there is no document, there is no date to compare, so the condition is met.
@@ -127,7 +127,7 @@ def _etags_match(tags: Sequence[str], etag: str, *, weak: bool) -> bool:
     return _WILDCARD in tags or etag in tags or (weak and f"W/{etag}" in tags)
 
 
-def _parse_date_s(headers: Headers, name: str) -> float | None:
+def _parse_date_header_s(headers: Headers, name: str) -> float | None:
     """Parse a date as seconds since 1970. Returns None if the header is not a single valid date."""
     value = headers.get(name, "")
     if not _HTTP_DATE_PATTERN.fullmatch(value):

@@ -26,7 +26,7 @@ _FieldCheck = Callable[[bytes], str]
 
 #: The size limit of a JSON object whose fields are examined to explain a rejection.
 _DIAGNOSED_BODY_BYTES_MAX: Final = 16 * 1024
-_VALUE_BYTES_IN_ERROR_MAX: Final = 40
+_QUOTED_VALUE_BYTES_MAX: Final = 40
 _JSON_NULL: Final = b"null"
 #: JSON types by the first byte of a value. All other values are numbers.
 _JSON_TYPE_BY_FIRST_BYTE: Final = {
@@ -201,7 +201,7 @@ def _describe_value(value: bytes) -> str:
 
     A short scalar is shown as it is. For any other value, only its type is named.
     """
-    if len(value) > _VALUE_BYTES_IN_ERROR_MAX or value.startswith((b"[", b"{")):
+    if len(value) > _QUOTED_VALUE_BYTES_MAX or value.startswith((b"[", b"{")):
         return _json_type_name(value)
     return (
         f"the string {quote_safely(_decode_json_string(value))}"

@@ -60,7 +60,7 @@ HEADER_NAMES: Final = (
 _JSON_MEDIA_TYPE: Final = "application/json"
 _COMMON_ACCEPT_VALUES: Final = ("*/*", _JSON_MEDIA_TYPE)
 #: Media ranges that include JSON. A larger number means a more specific range.
-_SPECIFICITY_BY_JSON_MEDIA_RANGE: Final = {"*/*": 0, "application/*": 1, _JSON_MEDIA_TYPE: 2}
+_JSON_ACCEPT_PRECEDENCE: Final = {"*/*": 0, "application/*": 1, _JSON_MEDIA_TYPE: 2}
 
 #: How many parsed Accept headers are cached. Parsing a browser's Accept header takes longer than
 #: reading a document.
@@ -84,7 +84,7 @@ _TRACEPARENT_PATTERN = re.compile(
 _TRACE_FLAG_SAMPLED: Final = 0x01
 #: Matches the common case of a query string: ``key`` is the first parameter, appears only once, and
 #: needs no percent-decoding.
-_UNESCAPED_KEY_QUERY_PATTERN = re.compile(
+_SIMPLE_KEY_QUERY_PATTERN = re.compile(
     rf"key=([\w.~:/-]{{1,{KEY_LENGTH_MAX}}})(?:&(?!.*key)(.*))?", re.ASCII
 )
 _INVALID_PERCENT_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2})")
@@ -232,7 +232,7 @@ def _accepts_json(value: str) -> bool:
     best, accepted = -1, False
     for item in value.replace(REPEATED_HEADER_SEPARATOR, ",").split(","):
         media_range, *parameters = (part.strip() for part in item.split(";"))
-        specific = _SPECIFICITY_BY_JSON_MEDIA_RANGE.get(media_range.lower(), -1)
+        specific = _JSON_ACCEPT_PRECEDENCE.get(media_range.lower(), -1)
         if specific > best:
             quality = next(filter(None, map(_Q_VALUE_PATTERN.fullmatch, parameters)), None)
             best, accepted = specific, quality is None or float(quality[1]) > 0
@@ -294,12 +294,12 @@ def trace_id(headers: Headers) -> str | None:
     return parent.trace_and_span_id[:TRACE_ID_BYTES].hex() if parent is not None else None
 
 
-def split_key_from_query(query: str) -> tuple[str, str]:
+def extract_key_parameter(query: str) -> tuple[str, str]:
     """Return the ``key`` parameter of a query string, and the remaining parameters.
 
     As in HTML forms, a plus sign stands for a space. Raises RequestRefused.
     """
-    if simple := _UNESCAPED_KEY_QUERY_PATTERN.fullmatch(query):
+    if simple := _SIMPLE_KEY_QUERY_PATTERN.fullmatch(query):
         return simple[1], simple[2] or ""
     items = query.split("&")
     values = [item.partition("=")[2] for item in items if item.partition("=")[0] == "key"]
@@ -322,7 +322,7 @@ def percent_decode_key(text: str) -> str | None:
     return key if is_key(key) and not _INVALID_PERCENT_ESCAPE.search(text) else None
 
 
-def split_erase_from_query(query: str) -> tuple[bool, str]:
+def extract_erase_parameter(query: str) -> tuple[bool, str]:
     """Return the ``erase`` parameter of a delete's query string, and the remaining parameters."""
     items = query.split("&")
     given = [item for item in items if item.partition("=")[0] == "erase"]

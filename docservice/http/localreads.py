@@ -28,11 +28,16 @@ from docservice.http.headers import (
     ACCEPT,
     SESSION_HEADER,
     TIMEOUT_HEADER,
+    extract_key_parameter,
     parse_timeout_ms,
     require_json_accepted,
-    split_key_from_query,
 )
-from docservice.http.replies import DOCUMENT_BY_ID_ROUTE, DOCUMENTS_ROUTE, Reply, acks_header
+from docservice.http.replies import (
+    DOCUMENT_BY_ID_ROUTE,
+    DOCUMENTS_ROUTE,
+    Reply,
+    replica_acks_header,
+)
 from docservice.http.server.messages import HandlerResult, HttpExchange, RequestRefused
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
@@ -46,7 +51,7 @@ from kvnode.work import start
 _QUORUM_OF_TWO: Final = 2
 
 
-class LocalReads:
+class LocalReadFastPath:
     """The fast path of reads. It needs the native core and a replica in this process."""
 
     def __init__(
@@ -74,9 +79,9 @@ class LocalReads:
             documents.region_tag,
             documents.purge_delay_min_ms,
             documents.partitions,
-            *api.replies.response_template_for_native_reads(),
-            acks_header(1, 1, documents.copies),
-            acks_header(_QUORUM_OF_TWO, _QUORUM_OF_TWO, documents.copies),
+            *api.replies.native_response_template(),
+            replica_acks_header(1, 1, documents.copies),
+            replica_acks_header(_QUORUM_OF_TWO, _QUORUM_OF_TWO, documents.copies),
         )
         #: The durations of reads at R=1 that the metrics don't have yet, by route.
         self._unflushed_durations_s: dict[str, list[float]] = {
@@ -115,7 +120,7 @@ class LocalReads:
             if query:
                 parameters = query
                 if route is DOCUMENTS_ROUTE:
-                    key, parameters = split_key_from_query(query)
+                    key, parameters = extract_key_parameter(query)
                     name = caller.document_service.id_of_key(key)
                 options = self._api.parse_quorums(parameters).read
             if headers:
@@ -194,7 +199,7 @@ class LocalReads:
         """Add the buffered durations of single-replica reads to the metrics."""
         for route, durations_s in self._unflushed_durations_s.items():
             if durations_s:
-                self._metrics.observe_native("GET", route, 200, durations_s)
+                self._metrics.observe_native_core_requests("GET", route, 200, durations_s)
                 if self._read_histograms is not None:
                     self._read_histograms[1].add_all(durations_s)
                 durations_s.clear()

@@ -31,12 +31,12 @@ from docservice.http.headers import (
     CONTENT_TYPE,
     IF_NONE_MATCH,
     drop_unknown_parameters,
+    extract_erase_parameter,
     first_header_value,
     parse_timeout_ms,
     parse_ttl_s,
     percent_decode_key,
     request_log_fields,
-    split_erase_from_query,
 )
 from docservice.http.problems import method_not_allowed, quote_safely
 from docservice.http.replies import OBJECTS_PREFIX, Reply, ReplyWriter
@@ -45,7 +45,7 @@ from docservice.objects import UnchangedPutResult, put, with_majority_writes
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.attributes import NO_ATTRIBUTES, Attributes
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.ports import Clock
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import DocumentId
@@ -96,7 +96,7 @@ class ObjectApi:
         document_id = documents.id_of_key(key)
         try:
             if request.method == "DELETE":
-                erase, _ = split_erase_from_query(query)
+                erase, _ = extract_erase_parameter(query)
                 reply = await self._delete(request, documents, session, document_id, quorums, erase)
             else:
                 reply = await self._get(request, documents, session, document_id, quorums.read)
@@ -161,7 +161,7 @@ class ObjectApi:
                 ) from None
             detail = "The key has other content, and documents never change; use another key"
             raise RequestRefused("object-conflict", detail) from None
-        except KeyDeleted as deleted:
+        except IdempotencyKeyDeleted as deleted:
             raise RequestRefused("object-conflict", str(deleted)) from None
         if isinstance(result, UnchangedPutResult):
             return replies.unchanged_put_response(

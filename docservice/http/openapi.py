@@ -182,7 +182,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
         "with `response-full`, and can be sent again.",
     )
     known = {"get": read, "head": head, "delete": delete}
-    by_key = {method: _operation_addressed_by_key(operation) for method, operation in known.items()}
+    by_key = {method: _derive_by_key_operation(operation) for method, operation in known.items()}
     return {
         "/documents": {"post": create, **by_key},
         "/documents/{id}": {"parameters": [_ID_PARAMETER], **known},
@@ -218,7 +218,7 @@ def _build_take_endpoint_paths(common_codes: Sequence[str]) -> _JsonObject:
     ]
     return {
         "/documents/{id}/take": {"parameters": [_ID_PARAMETER], "post": take},
-        "/documents/take": {"post": _operation_addressed_by_key(take)},
+        "/documents/take": {"post": _derive_by_key_operation(take)},
     }
 
 
@@ -340,7 +340,7 @@ def _build_operation(
     return described | ({"description": description} if description else {})
 
 
-def _operation_addressed_by_key(operation: _JsonObject) -> _JsonObject:
+def _derive_by_key_operation(operation: _JsonObject) -> _JsonObject:
     """Derive the variant of an operation that addresses the document by key instead of by id."""
     responses = dict(operation["responses"])
     status = min(responses)

@@ -29,8 +29,8 @@ from docservice.http.server.messages import Headers, RequestRefused
 
 _HTML_MEDIA_TYPE: Final = "text/html; charset=utf-8"
 #: Matches a section of a page that only a secure cluster shows, including its two markers.
-_SECURE_CLUSTER_SECTION_PATTERN = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
-_SECURE_CLUSTER_MARKER_PATTERN = re.compile(r"<!-- /?secure -->\n")
+_SECURE_ONLY_SECTION_PATTERN = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
+_SECURE_ONLY_TAG_PATTERN = re.compile(r"<!-- /?secure -->\n")
 _INLINE_SCRIPT_OR_STYLE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
@@ -43,9 +43,7 @@ class DocsPages:
         docs = _load_template("docs.html").replace(
             "<!-- problems -->", _error_code_table_rows(secure=secure)
         )
-        docs = (_SECURE_CLUSTER_MARKER_PATTERN if secure else _SECURE_CLUSTER_SECTION_PATTERN).sub(
-            "", docs
-        )
+        docs = (_SECURE_ONLY_TAG_PATTERN if secure else _SECURE_ONLY_SECTION_PATTERN).sub("", docs)
         docs = docs.replace("<!-- limit -->", f"{content_bytes_max:,}")
         self._docs_html = docs.encode()
         self._docs_headers = _html_security_headers(docs)

@@ -43,7 +43,7 @@ _UNKNOWN_CA_MESSAGE: Final = (
 )
 
 #: Returns the provider's key set (JWKS). Raises OSError, TimeoutError or aiohttp's errors.
-FetchKeys = Callable[[], Awaitable[bytes]]
+KeySetFetcher = Callable[[], Awaitable[bytes]]
 
 
 @asynccontextmanager
@@ -52,7 +52,7 @@ async def open_identity_provider(
     directory: Path,
     log: Log,
     disk: Path | None = None,
-    fetch: FetchKeys | None = None,
+    fetch: KeySetFetcher | None = None,
 ) -> AsyncIterator[IdentityProvider | None]:
     """Yield the configured identity provider, and refresh its signing keys in the background.
 
@@ -122,7 +122,7 @@ class _KeyRefresher:
     """Fetches an identity provider's keys periodically, and caches them on disk."""
 
     def __init__(
-        self, settings: AuthSettings, fetch: FetchKeys, log: Log, path: Path | None
+        self, settings: AuthSettings, fetch: KeySetFetcher, log: Log, path: Path | None
     ) -> None:
         self.provider = IdentityProvider(settings)
         self._settings = settings

@@ -189,7 +189,7 @@ class ReplyWriter:
         )
         return self.ok(created_document_json(document_id, create), "application/json", lines)
 
-    def response_template_for_native_reads(self) -> tuple[str, ...]:
+    def native_response_template(self) -> tuple[str, ...]:
         """Return the strings from which the native core builds its responses to reads.
 
         The tuple contains:
@@ -224,15 +224,15 @@ class ReplyWriter:
         Idempotency-Replayed. If ``representation`` is true, the body includes the content.
         """
         create, acks = created.stored_document, created.acks
-        replicas = acks_header(acks.acked, acks.required, acks.copies, acks.hints)
+        replicas = replica_acks_header(acks.acked, acks.required, acks.copies, acks.hints)
         if self._native_create_response is not None and not (created.replayed or representation):
             parts = self._native_create_response(
                 request_id,
                 created.document_id,
                 create,
                 replicas,
-                session.packed_added_entries,
-                session.packed_received_entries,
+                session.encoded_new_entries,
+                session.encoded_client_entries,
             )
             if parts is not None:
                 return Reply(201, parts[0], parts[1], True)
@@ -252,7 +252,7 @@ class ReplyWriter:
         """Build the 204 response to a delete."""
         head = (
             f"{self._head_prefix_by_status[204]}{request_id}\r\n"
-            f"{acks_header(stored.acked, stored.required, stored.copies, stored.hints)}"
+            f"{replica_acks_header(stored.acked, stored.required, stored.copies, stored.hints)}"
             f"{self._session_header(session)}"
         )
         return Reply(204, head.encode())
@@ -379,10 +379,10 @@ def route_of(path: str) -> str:
 
 
 def _acks_header_for_read(fetched: ReadResult) -> str:
-    return acks_header(fetched.response_count, fetched.required, fetched.copies)
+    return replica_acks_header(fetched.response_count, fetched.required, fetched.copies)
 
 
 @lru_cache(_ACKS_HEADER_CACHE_SIZE)
-def acks_header(acked: int, required: int, copies: int, hints: int = 0) -> str:
+def replica_acks_header(acked: int, required: int, copies: int, hints: int = 0) -> str:
     """Format the Stele-Acks line, which reports how many replicas have responded."""
     return f"Stele-Acks: {acked}/{required}; n={copies}; hints={hints}\r\n"

@@ -27,7 +27,7 @@ _TRACEPARENT_VERSION: Final = "00"
 #: is random", which is set only if this server generated the id.
 _FLAGS_IF_CLIENT_STARTED_TRACE, _FLAGS_IF_SERVER_STARTED_TRACE = "01", "03"
 #: Common endings of a traceparent that is not sampled. Such a header need not be parsed.
-_UNSAMPLED_TRACEPARENT_SUFFIXES: Final = ("-00", "-02")
+_NOT_SAMPLED_FLAG_SUFFIXES: Final = ("-00", "-02")
 #: A document's path, as it appears in a request's target or in the response to a create.
 _DOCUMENT_PATH_PATTERN: Final = re.compile(
     r"/documents/([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})\b", re.IGNORECASE
@@ -47,7 +47,7 @@ class RequestTraces:
         self, request: Request, reply: Reply, started_s: float, seconds: float
     ) -> None:
         """Record a span afterwards for an untraced request that was slow or failed."""
-        if reply.is_traced or not self.tracer.allows_unsampled_span():
+        if reply.is_traced or not self.tracer.may_record_slow_or_failed_span():
             return
         parent = parse_traceparent(request.headers)
         span = self.tracer.begin_span(
@@ -63,14 +63,14 @@ class RequestTraces:
 
     def start_root_span(self, headers: Headers) -> OpenSpan | None:
         """Start the root span of a request, or return None if it is not to be traced."""
-        if headers.get(TRACEPARENT, "").endswith(_UNSAMPLED_TRACEPARENT_SUFFIXES):
+        if headers.get(TRACEPARENT, "").endswith(_NOT_SAMPLED_FLAG_SUFFIXES):
             return None
         parent = parse_traceparent(headers)
         # An invalid traceparent counts as none.
         is_sampled = (
             parent.sampled if parent else TRACEPARENT not in headers or self._should_sample()
         )
-        if not is_sampled or not self.tracer.allows_new_trace():
+        if not is_sampled or not self.tracer.may_start_trace():
             return None
         return self.tracer.begin_span(
             "", "server", parent=parent.trace_and_span_id if parent else b""

@@ -15,7 +15,7 @@ from docservice.redis.replies import (
 HASHED_KEY_PREFIX: Final = "redis-sha256:"
 _INTEGER_PATTERN: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _MS_PER_TTL_UNIT: Final = {b"EX": 1000, b"PX": 1}
-_REASON_BY_UNSUPPORTED_SET_OPTION: Final = {
+_UNSUPPORTED_SET_OPTIONS: Final = {
     b"XX": "it only overwrites, and Stele keys are write-once",
     b"GET": "send GET as a separate command",
     b"KEEPTTL": "it is meant for overwriting, and Stele keys are write-once",
@@ -78,8 +78,8 @@ def parse_set_options(options: list[bytes]) -> tuple[int | None, bool]:
     for option in map(bytes.upper, remaining):
         if option == b"NX":
             is_exclusive = True
-        elif option in _REASON_BY_UNSUPPORTED_SET_OPTION:
-            reason = _REASON_BY_UNSUPPORTED_SET_OPTION[option]
+        elif option in _UNSUPPORTED_SET_OPTIONS:
+            reason = _UNSUPPORTED_SET_OPTIONS[option]
             raise unsupported_feature_error(
                 f"SET option {quote_argument(option)} is not supported: {reason}"
             )

@@ -107,11 +107,11 @@ class ClientCommands:
         properties = {
             b"server": bulk_string(b"stele"),
             b"version": bulk_string(REDIS_VERSION),
-            b"proto": replies.integer(protocol),
-            b"id": replies.integer(client.id),
+            b"proto": replies.integer_reply(protocol),
+            b"id": replies.integer_reply(client.id),
             b"mode": bulk_string(b"standalone"),
             b"role": bulk_string(b"master"),
-            b"modules": replies.array([]),
+            b"modules": replies.array_reply([]),
         }
         return replies.map_reply(properties, protocol)
 
@@ -132,7 +132,7 @@ class ClientCommands:
     def run_client_subcommand(self, client: Client, arguments: list[bytes]) -> bytes:
         match [arguments[1].lower(), *arguments[2:]]:
             case [b"id"]:
-                return replies.integer(client.id)
+                return replies.integer_reply(client.id)
             case [b"getname"]:
                 return (
                     bulk_string(client.name)

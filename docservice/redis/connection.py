@@ -9,7 +9,7 @@ Rules
 2. A command is not parsed until it can start. The server stops reading the socket while it has more
    than BUFFERED_INPUT_BYTES_MAX of unparsed input. Many clients send a whole pipeline before they
    read any reply, and would deadlock if the server stopped reading too. So the limit rises to
-   STALLED_CLIENT_INPUT_BYTES_MAX while the client is not reading its replies.
+   SLOW_CLIENT_BUFFER_BYTES_MAX while the client is not reading its replies.
 3. Input, commands in flight and unsent replies count towards ``http.memory_bytes_max``.
 4. The client has ``http.body_timeout_s`` to finish sending a command, and to read a reply. An
    authenticated connection has no idle timeout, as Redis clients expect, but it may be evicted to
@@ -45,12 +45,12 @@ from kvnode.work import SuspendedCoroutine, start
 
 BUFFERED_INPUT_BYTES_MAX: Final = 64 * 1024
 #: The limit on unparsed input while a client is not reading its replies.
-STALLED_CLIENT_INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
+SLOW_CLIENT_BUFFER_BYTES_MAX: Final = 8 * 1024 * 1024
 #: How many bytes a command may have beyond the largest value. This is enough for 1,000 keys.
-NON_VALUE_BYTES_PER_COMMAND_MAX: Final = 256 * 1024
+COMMAND_SIZE_HEADROOM_BYTES: Final = 256 * 1024
 #: How long a connection stays after its node has started to drain. Load balancers need that time
 #: to notice, or the client would reconnect to the same node.
-DRAIN_CLOSE_DELAY_S: Final = 1.0
+DRAIN_GRACE_PERIOD_S: Final = 1.0
 #: How long input is discarded after the last reply, so that a TCP reset does not destroy replies.
 LINGERING_CLOSE_S: Final = 1.0
 #: After this many commands in a row, other connections get their turn.
@@ -85,7 +85,7 @@ class Connection(ClientSocket):
         self._client = Client(
             client_id, self._client_address, self._reserve_memory, not dispatcher.needs_token
         )
-        self._command_bytes_max = dispatcher.content_bytes_max + NON_VALUE_BYTES_PER_COMMAND_MAX
+        self._command_bytes_max = dispatcher.content_bytes_max + COMMAND_SIZE_HEADROOM_BYTES
         self._parser = Parser(
             UNAUTHENTICATED_COMMAND_BYTES_MAX if dispatcher.needs_token else self._command_bytes_max
         )
@@ -203,7 +203,7 @@ class Connection(ClientSocket):
             message = f"ERR the command did not arrive within {http.body_timeout_s:g} s"
             self._close_with_error(CommandError("request-timeout", message))
             self._process_commands()
-        elif _has_timed_out(self._draining_since_s, DRAIN_CLOSE_DELAY_S, now_s) or (
+        elif _has_timed_out(self._draining_since_s, DRAIN_GRACE_PERIOD_S, now_s) or (
             not self._client.is_authenticated and now_s - self._opened_at_s > http.idle_timeout_s
         ):
             self.drain()
@@ -407,7 +407,7 @@ class Connection(ClientSocket):
         else:
             problem = (
                 f"{large.size:,} bytes; the limit is {self._dispatcher.content_bytes_max:,} for a "
-                f"value (documents.content_bytes_max) and {NON_VALUE_BYTES_PER_COMMAND_MAX:,} "
+                f"value (documents.content_bytes_max) and {COMMAND_SIZE_HEADROOM_BYTES:,} "
                 "for keys"
             )
         return CommandError("content-too-large", f"ERR the command has {problem}")
@@ -438,7 +438,7 @@ class Connection(ClientSocket):
         elif self._partial_command_since_s is None:
             self._partial_command_since_s = self._listener.now_s
         is_stalled = self.writing_paused and self._client.is_authenticated
-        backlog_max = STALLED_CLIENT_INPUT_BYTES_MAX if is_stalled else BUFFERED_INPUT_BYTES_MAX
+        backlog_max = SLOW_CLIENT_BUFFER_BYTES_MAX if is_stalled else BUFFERED_INPUT_BYTES_MAX
         pauses = buffered_bytes > backlog_max and not needs_input and not self._is_closing
         if pauses != self._is_reading_paused and not transport.is_closing() and not self._has_eof:
             self._is_reading_paused = pauses

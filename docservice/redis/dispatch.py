@@ -35,7 +35,7 @@ _UNLIMITED_ARGUMENTS: Final = ARGUMENTS_MAX
 _ALLOWED_BEFORE_AUTH: Final = frozenset({"auth", "hello", "quit"})
 _ALLOWED_IN_TRANSACTION: Final = frozenset({"exec", "discard", "quit"})
 #: For each token scope, the request counter that a command with that scope counts towards.
-_REQUEST_COUNTER_NAME_BY_SCOPE: Final = {
+_COUNTER_NAME_BY_SCOPE: Final = {
     Scope.CREATE: "creates",
     Scope.READ: "reads",
     Scope.DELETE: "deletes",
@@ -206,7 +206,7 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         *scopes: Scope,
         takes_many_keys: bool = False,
     ) -> KeyCommand:
-        count = metrics.create_histogram(name, _REQUEST_COUNTER_NAME_BY_SCOPE[scopes[0]])
+        count = metrics.create_histogram(name, _COUNTER_NAME_BY_SCOPE[scopes[0]])
         return KeyCommand(
             name, range(arity_min, arity_max + 1), count, run, scopes, takes_many_keys
         )

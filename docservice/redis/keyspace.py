@@ -28,13 +28,13 @@ from docservice.redis.replies import (
     NULL_REPLY_BY_PROTOCOL,
     OK,
     CommandError,
-    array,
+    array_reply,
     bulk_string,
-    integer,
+    integer_reply,
     low_memory_error,
 )
 from docservice.session import Session
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.ports import Clock
 from kvnode.record import NEVER_EXPIRES_MS, Create
 from kvnode.store import ReadOptions, WriteOptions
@@ -45,7 +45,7 @@ from kvnode.work import await_callback, run_concurrently
 #: The reply, or a coroutine that returns it.
 ReplyOrCoroutine = bytes | Coroutine[Any, Any, bytes]
 #: Reads or takes one document within a deadline. None means that the key has no value.
-_FetchDocument = Callable[[DocumentService, DocumentId, float], Awaitable[Create | None]]
+_DocumentFetcher = Callable[[DocumentService, DocumentId, float], Awaitable[Create | None]]
 
 MGET_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The maximum number of keys that one connection processes concurrently.
@@ -107,20 +107,20 @@ class KeyCommands:
         ) as batches:
             async for batch in batches:
                 count += sum(_raise_if_error(result) is not None for result in batch)
-        return integer(count)
+        return integer_reply(count)
 
     async def strlen(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
         create = await self._read(
             documents, _document_id_of_key(documents, arguments[1]), self._new_deadline_s()
         )
-        return integer(0 if create is None else len(create.content))
+        return integer_reply(0 if create is None else len(create.content))
 
     async def ttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
         left_ms = await self._remaining_ttl_ms(documents, arguments[1])
-        return integer(left_ms if left_ms < 0 else (left_ms + 500) // 1000)
+        return integer_reply(left_ms if left_ms < 0 else (left_ms + 500) // 1000)
 
     async def pttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
-        return integer(await self._remaining_ttl_ms(documents, arguments[1]))
+        return integer_reply(await self._remaining_ttl_ms(documents, arguments[1]))
 
     async def _remaining_ttl_ms(self, documents: DocumentService, key: bytes) -> int:
         """Return a key's remaining TTL, or -1 if it has no TTL, or -2 if it does not exist."""
@@ -135,7 +135,7 @@ class KeyCommands:
 
     async def _fetch_and_encode_value(
         self,
-        fetch: _FetchDocument,
+        fetch: _DocumentFetcher,
         documents: DocumentService,
         document_id: DocumentId,
         null: bytes,
@@ -165,7 +165,7 @@ class KeyCommands:
                 values += (
                     null if create is None else bulk_string(create.content) for create in creates
                 )
-        return array(values)
+        return array_reply(values)
 
     async def _read(
         self, documents: DocumentService, document_id: DocumentId, deadline_s: float
@@ -197,7 +197,7 @@ class KeyCommands:
             arguments[2], None, to_idempotency_key(arguments[1]), fail_if_key_exists=True
         )
         return self._store_value(
-            documents, new, success_reply=integer(1), key_exists_reply=integer(0)
+            documents, new, success_reply=integer_reply(1), key_exists_reply=integer_reply(0)
         )
 
     def setex(
@@ -244,14 +244,14 @@ class KeyCommands:
                 )
             )
         except IdempotencyKeyReused:
-            winner = await self._read_document_of_concurrent_set(documents, new, deadline_s)
+            winner = await self._wait_for_concurrent_set(documents, new, deadline_s)
             if new.fail_if_key_exists:
                 return key_exists_reply
             if winner.content != new.content:
                 raise
         return success_reply
 
-    async def _read_document_of_concurrent_set(
+    async def _wait_for_concurrent_set(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float
     ) -> Create:
         """Wait until the document of a concurrent SET of the same key is readable, and return it.
@@ -268,7 +268,7 @@ class KeyCommands:
                     document_id, self._majority_read_options, deadline_s, Session()
                 )
             except DocumentDeleted as deleted:
-                raise KeyDeleted(str(deleted)) from None
+                raise IdempotencyKeyDeleted(str(deleted)) from None
             except DocumentNotFound:
                 if self._now_s() + 2 * pause_s >= deadline_s:
                     raise CommandError(
@@ -299,7 +299,7 @@ class KeyCommands:
                 count += sum(isinstance(result, Create) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
                     raise _choose_delete_error(errors, count)
-        return integer(count)
+        return integer_reply(count)
 
     # Shared steps.
 
@@ -307,7 +307,7 @@ class KeyCommands:
         return self._now_s() + self._timeout_s
 
     async def _fetch_in_batches(
-        self, fetch: _FetchDocument, documents: DocumentService, keys: list[bytes]
+        self, fetch: _DocumentFetcher, documents: DocumentService, keys: list[bytes]
     ) -> AsyncGenerator[Sequence[Create | Exception | None], None]:
         """Fetch keys in concurrent batches that share one deadline, and yield results in order."""
         deadline_s = self._new_deadline_s()

@@ -30,7 +30,7 @@ _ASTERISK: Final = ord("*")
 _ARGUMENT_OVERHEAD_BYTES: Final = 64
 #: The bulk string header for each length, such as ``b"$3"`` at index 3. These are precomputed for
 #: ``parse_single_argument_command``.
-_BULK_HEADER_BY_LENGTH: Final = tuple(b"$%d" % length for length in range(512))
+_BULK_STRING_HEADERS: Final = tuple(b"$%d" % length for length in range(512))
 
 
 class ProtocolError(Exception):
@@ -52,11 +52,11 @@ def parse_single_argument_command(data: bytes) -> list[bytes] | None:
     This is a fast path for a single GET, the most common input. It is five times as fast as
     ``Parser``.
     """
-    if len(data) < len(_BULK_HEADER_BY_LENGTH) and len(lines := data.split(b"\r\n")) == 6:
+    if len(data) < len(_BULK_STRING_HEADERS) and len(lines := data.split(b"\r\n")) == 6:
         count, name_header, name, key_header, key, rest = lines
         has_headers = (
-            name_header == _BULK_HEADER_BY_LENGTH[len(name)]
-            and key_header == _BULK_HEADER_BY_LENGTH[len(key)]
+            name_header == _BULK_STRING_HEADERS[len(name)]
+            and key_header == _BULK_STRING_HEADERS[len(key)]
         )
         if has_headers and count == b"*2" and not rest:
             return [name, key]

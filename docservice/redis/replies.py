@@ -10,7 +10,7 @@ Rules
 from typing import Final
 
 from docservice.authentication import ScopeMissing, TokenMissing, TooManyTokens, Unauthorized
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 
 OK: Final = b"+OK\r\n"
 #: The reply for a missing value, by protocol version.
@@ -61,7 +61,7 @@ def quote_argument(argument: bytes) -> str:
     return repr(argument[:_QUOTED_ARGUMENT_BYTES_MAX])[1:] + ellipsis
 
 
-def integer(number: int) -> bytes:
+def integer_reply(number: int) -> bytes:
     return b":%d\r\n" % number
 
 
@@ -70,14 +70,14 @@ def bulk_string(value: bytes) -> bytes:
     return b"$%d\r\n%b\r\n" % (len(value), value)
 
 
-def array(replies: list[bytes]) -> bytes:
+def array_reply(replies: list[bytes]) -> bytes:
     return b"".join([b"*%d\r\n" % len(replies), *replies])
 
 
 def map_reply(replies: dict[bytes, bytes], protocol: int) -> bytes:
     """Encode a map in RESP3, or a flat array in RESP2."""
     pairs = [part for name, reply in replies.items() for part in (bulk_string(name), reply)]
-    return b"%%%d\r\n%b" % (len(replies), b"".join(pairs)) if protocol == 3 else array(pairs)
+    return b"%%%d\r\n%b" % (len(replies), b"".join(pairs)) if protocol == 3 else array_reply(pairs)
 
 
 def verbatim_string(lines: bytes, protocol: int) -> bytes:
@@ -112,7 +112,7 @@ def _error_message(error: Exception) -> str:
                 "ERR the key already has a different value, and Stele keys are write-once; use a "
                 "new key, or another store for data that changes"
             )
-        case KeyDeleted():
+        case IdempotencyKeyDeleted():
             message = f"ERR Stele keys are write-once, and this key was already used: {error}"
         case StoreError() if error.outcome != "not_applied":
             message = f"ERR outcome unknown, the command may have taken effect: {error}"

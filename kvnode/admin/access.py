@@ -64,7 +64,7 @@ def access_routes(node: Node) -> Sequence[Route]:
     return [
         *(tls_routes if node.certificates else []),
         Route("POST", "tokens", partial(issue_token, node), _TokenRequest),
-        Route("GET", "tokens", partial(report_access_registry, node)),
+        Route("GET", "tokens", partial(report_tokens_and_quotas, node)),
         Route("DELETE", "tokens/{name}", partial(revoke_tokens, node)),
         Route("POST", "tenants/{name}", partial(set_quota, node), _QuotaRequest),
         Route("POST", "nodes/{node}/address", partial(set_node_address, node), NodeAddress),
@@ -187,7 +187,7 @@ async def _commit_and_log_access_change(
     """
     await node.replica.wait_until_durable()
     node.log.info(event, **fields)
-    return report_access_registry(node)
+    return report_tokens_and_quotas(node)
 
 
 async def restore_tokens_and_quotas(node: Node, entries: list[RegistryEntry]) -> dict[str, int]:
@@ -205,7 +205,7 @@ async def restore_tokens_and_quotas(node: Node, entries: list[RegistryEntry]) ->
     return {"news": new_count}
 
 
-def report_access_registry(node: Node) -> TokensAndQuotasView:
+def report_tokens_and_quotas(node: Node) -> TokensAndQuotasView:
     """Report the issued tokens, revocations, quotas and node addresses that this node knows.
 
     Raises Refused if the cluster is not secure.

@@ -117,6 +117,6 @@ async def declare_region_gone_or_back(node: Node, region: str, *, gone: bool) ->
     Returns the state of all regions once the change is on disk. Raises Refused if this node is not
     allowed to make the declaration.
     """
-    node.region_links.declare_region_gone_or_active(region, gone=gone)
+    node.region_links.declare_region_state(region, gone=gone)
     await node.replica.wait_until_durable()
     return reports.report_regions(node)

@@ -30,8 +30,8 @@ from kvnode.topology.ids import (
     DocumentId,
     NodeId,
     format_document_id,
+    id_from_idempotency_key,
     parse_document_id,
-    uuid8_of_key,
 )
 from kvnode.views.erasure import EraseRequest, ErasureReceipt, NodeErasureReceipt
 
@@ -104,7 +104,9 @@ def _requested_document_id(node: Node, request: EraseRequest) -> DocumentId:
     if request.key is not None:
         if not 0 < len(request.key.encode()) <= _KEY_BYTES_MAX:
             raise MalformedAdminRequest(f"the key must be 1 to {_KEY_BYTES_MAX} bytes long")
-        return uuid8_of_key(bytes.fromhex(node.settings.cluster_id), request.tenant, request.key)
+        return id_from_idempotency_key(
+            bytes.fromhex(node.settings.cluster_id), request.tenant, request.key
+        )
     document_id = parse_document_id(request.id or "")
     if document_id is None:
         raise MalformedAdminRequest(f"{request.id!r} is not a document id; use a UUID with hyphens")

@@ -45,7 +45,7 @@ class NumberedLogLine(NamedTuple):
     json_line: str
 
 
-class EventRing:
+class EventRingBuffer:
     """A ring buffer of the latest log events.
 
     ``incarnation`` identifies this run of the process in event ids, and must be alphanumeric.
@@ -133,9 +133,9 @@ class SseEndpoint:
 
 
 class LogEventsEndpoint(SseEndpoint):
-    """Serves ``GET /admin/events`` from an ``EventRing``."""
+    """Serves ``GET /admin/events`` from an ``EventRingBuffer``."""
 
-    def __init__(self, ring: EventRing) -> None:
+    def __init__(self, ring: EventRingBuffer) -> None:
         super().__init__(self._stream_events, EVENT_STREAMS_MAX, {"Cache-Control": "no-store"})
         self._ring = ring
         self._is_stopping = False

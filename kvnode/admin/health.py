@@ -14,10 +14,10 @@ import msgspec
 
 from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.rpc.rejections import Refusal
+from kvnode.rpc.rejections import ConnectionRejection
 from kvnode.topology.ids import NodeId
 from kvnode.views.catalog import FindingCode
-from kvnode.views.doctor import DISCONNECTED_WARNING_S, LAYOUT_STUCK_AFTER_S
+from kvnode.views.doctor import DISCONNECT_WARNING_AFTER_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
 from kvnode.views.formatting import format_count
@@ -41,17 +41,15 @@ _REPAIR_OVERDUE_AFTER_ROUNDS: Final = 3
 _REPAIR_OVERDUE_MIN_S: Final = 60.0
 #: If gossip shows that a peer was active at least this long after this node lost its connection to
 #: the peer, then other nodes can still reach that peer.
-_PEER_ALIVE_AFTER_DISCONNECT_MIN_S: Final = 1.0
+_PEER_STILL_ALIVE_MARGIN_S: Final = 1.0
 #: Downtime of the whole cluster delays the removal of expired and deleted documents. The delay is
 #: reported only if the downtime was longer than this.
-_REPORTED_CLUSTER_DOWNTIME_MIN_S: Final = 3_600.0
+_DOWNTIME_REPORT_THRESHOLD_S: Final = 3_600.0
 #: The text of the warning about a cluster that runs with ``insecure = true``.
 INSECURE_WARNING: Final = describe_finding(make_finding("openness", "")).symptom
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
-_CHECKS_ALLOWING_DEGRADED_SERVICE: Final = frozenset(
-    {"quorum", "peers", "joining", "fences", "time"}
-)
+_NON_FATAL_READINESS_CHECKS: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
 #: These checks have the severity NOTE, because they indicate no loss of redundancy or headroom.
 _INFORMATIONAL_CHECKS: Final = frozenset(
     {"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"}
@@ -75,7 +73,7 @@ class CheckSeverity(Enum):
     NOTE = "note"
 
 
-class Check(msgspec.Struct, frozen=True, omit_defaults=True):
+class HealthCheckResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of one health check."""
 
     name: str
@@ -85,7 +83,7 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True):
     findings: Sequence[Finding] = ()
 
 
-def run_checks(node: Node) -> list[Check]:
+def run_checks(node: Node) -> list[HealthCheckResult]:
     """Run all health checks of a node."""
     joining = sum(
         node.placement.serves_reads_by_partition[partition]
@@ -114,9 +112,9 @@ def run_checks(node: Node) -> list[Check]:
         "layout": _stuck_layout_change_problem(node),
     }
     return [
-        *(Check(name, CheckSeverity.UNREADY, text) for name, text in unready.items()),
-        *(Check(name, CheckSeverity.WARNING, text) for name, text in warnings.items()),
-        Check("links", CheckSeverity.NOTE, _unreachable_peers_problem(node)),
+        *(HealthCheckResult(name, CheckSeverity.UNREADY, text) for name, text in unready.items()),
+        *(HealthCheckResult(name, CheckSeverity.WARNING, text) for name, text in warnings.items()),
+        HealthCheckResult("links", CheckSeverity.NOTE, _unreachable_peers_problem(node)),
         *(
             _build_check_result(node, name, results)
             for name, results in findings_by_check(node).items()
@@ -124,7 +122,7 @@ def run_checks(node: Node) -> list[Check]:
     ]
 
 
-def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
+def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> HealthCheckResult:
     """Build the result of the health check ``name`` from the problems that it found."""
     messages = [
         (finding.nodes == [node.own_settings.id], describe_finding(finding)) for finding in results
@@ -136,7 +134,7 @@ def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> Ch
         for is_own, message in messages
     ]
     severity = CheckSeverity.NOTE if name in _INFORMATIONAL_CHECKS else CheckSeverity.WARNING
-    return Check(name, severity, ", and ".join(texts), results)
+    return HealthCheckResult(name, severity, ", and ".join(texts), results)
 
 
 def findings_by_check(node: Node) -> dict[str, list[Finding]]:
@@ -185,7 +183,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         ],
         "downtime": finding_if(
             "downtime",
-            jump_s > _REPORTED_CLUSTER_DOWNTIME_MIN_S and not guard.has_jumped_while_running,
+            jump_s > _DOWNTIME_REPORT_THRESHOLD_S and not guard.has_jumped_while_running,
             **jump,
         ),
         "capacity": [
@@ -205,12 +203,12 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     }
 
 
-def failed_check_messages(checks: list[Check], severity: CheckSeverity) -> list[str]:
+def failed_check_messages(checks: list[HealthCheckResult], severity: CheckSeverity) -> list[str]:
     """Return the problem descriptions of the failing checks with the given severity."""
     return [result.problem for result in checks if result.problem and result.severity is severity]
 
 
-def can_serve_degraded(checks: list[Check]) -> bool:
+def can_serve_degraded(checks: list[HealthCheckResult]) -> bool:
     """Return whether a node can still serve some requests, even if it fails ``/readyz``.
 
     A load balancer falls back to such a node if no node passes ``/readyz``.
@@ -220,7 +218,7 @@ def can_serve_degraded(checks: list[Check]) -> bool:
         for result in checks
         if result.problem and result.severity is CheckSeverity.UNREADY
     }
-    return unready <= _CHECKS_ALLOWING_DEGRADED_SERVICE
+    return unready <= _NON_FATAL_READINESS_CHECKS
 
 
 def membership_problem(node: Node) -> str:
@@ -248,7 +246,7 @@ def _quorum_problem(node: Node) -> str:
     return f"{problem}, it {refused}" if (refused := _handshake_problem(node)) else problem
 
 
-def failed_handshakes(node: Node) -> dict[str, Refusal]:
+def failed_handshakes(node: Node) -> dict[str, ConnectionRejection]:
     """Return the peers that are reachable but fail the RPC handshake, each with the reason.
 
     The result is empty until this node has joined the cluster. Until then failures are expected,
@@ -295,8 +293,8 @@ def _unreachable_peers_problem(node: Node) -> str:
         for peer in node.peers_in_region
         if seconds_since_disconnect(node, peer)
         >= max(
-            DISCONNECTED_WARNING_S,
-            membership.seconds_since_activity(peer, now_s) + _PEER_ALIVE_AFTER_DISCONNECT_MIN_S,
+            DISCONNECT_WARNING_AFTER_S,
+            membership.seconds_since_activity(peer, now_s) + _PEER_STILL_ALIVE_MARGIN_S,
         )
         and peer in membership.up
         and peer not in refused
@@ -331,7 +329,7 @@ def _stuck_layout_change_problem(node: Node) -> str:
         return ""
     waits_for = node.layouts.members_blocking_phase()
     if node.own_settings.node_id in waits_for:
-        done, total = node.background.transfer.moved_and_total_partition_counts()
+        done, total = node.background.transfer.transfer_progress()
         left = ", ".join(
             [
                 format_count(total - done, "partition"),
@@ -393,5 +391,5 @@ def _antientropy_findings(node: Node) -> Iterator[Finding]:
             "comparisons", node.own_settings.id, others=list(late), for_s=max(late.values())
         )
     if pending := node.replica.hints.pending_repairs():
-        others = list(dict.fromkeys(repair.target for repair in pending))
+        others = list(dict.fromkeys(repair.target_node for repair in pending))
         yield make_finding("owed", node.own_settings.id, others=others, count=len(pending))

@@ -38,11 +38,11 @@ from aiohttp.typedefs import Handler
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
-from kvnode.admin.events import EventRing, LogEventsEndpoint
+from kvnode.admin.events import EventRingBuffer, LogEventsEndpoint
 from kvnode.admin.health import (
     MEMBERSHIP_CHECK_NAME,
-    Check,
     CheckSeverity,
+    HealthCheckResult,
     can_serve_degraded,
     failed_check_messages,
 )
@@ -55,7 +55,7 @@ from kvnode.admin.operators import (
 from kvnode.admin.traces import TraceEndpoints, parse_document_id_or_raise
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.native import NO_CORE_WARNING
-from kvnode.security.listener import TLS_REQUIRED_RESPONSE, SecureServer
+from kvnode.security.listener import TLS_REQUIRED_RESPONSE, TlsServer
 from kvnode.security.tokens import TOKEN_LENGTH_MAX, Grant
 from kvnode.services.jobs import Job, Jobs
 from kvnode.topology.ids import CLUSTER_ID_HEADER
@@ -126,11 +126,11 @@ class AdminListenerConfig(msgspec.Struct):
     cluster_id: str
     metrics_registry: CollectorRegistry
     #: Runs all checks of the process; ``/readyz`` reports the result.
-    run_health_checks: Callable[[], list[Check]]
+    run_health_checks: Callable[[], list[HealthCheckResult]]
     #: All routes below ``/admin/`` except jobs, events and traces.
     routes: Sequence[Route]
     jobs: Jobs
-    log_event_buffer: EventRing
+    log_event_buffer: EventRingBuffer
     trace_endpoints: TraceEndpoints
     #: Adds the pages of ``kvnode.admin.console``.
     add_console_routes: Callable[[web.Application], None] | None = None
@@ -149,7 +149,7 @@ class AdminListener:
         self._config = config
         #: The connections with a request in flight.
         self._busy_connections: set[object] = set()
-        self._server: asyncio.Server | SecureServer | None = None
+        self._server: asyncio.Server | TlsServer | None = None
         streams = LogEventsEndpoint(config.log_event_buffer)
         app = web.Application(
             middlewares=[self._validate_request, self._authenticate],
@@ -198,7 +198,7 @@ class AdminListener:
             loop = asyncio.get_running_loop()
             self._server = await loop.create_server(self._new_connection, host, port)
         else:
-            self._server = SecureServer(
+            self._server = TlsServer(
                 self._new_connection,
                 self._config.tls,
                 plaintext_response=TLS_REQUIRED_RESPONSE,
@@ -464,7 +464,7 @@ def _json_response_with_version(
     return web.json_response(body, status=status)
 
 
-def _readiness_report(checks: list[Check]) -> dict[str, Any]:
+def _readiness_report(checks: list[HealthCheckResult]) -> dict[str, Any]:
     reasons = failed_check_messages(checks, CheckSeverity.UNREADY)
     takes_part = not any(check.problem for check in checks if check.name == MEMBERSHIP_CHECK_NAME)
     return {

@@ -11,7 +11,7 @@ Rules
    is HttpOnly and SameSite=Strict. The cookie contains a new token that lasts at most
    SESSION_LIFETIME_S. Revoking the operator's token also ends the session.
 4. An *operator file* holds an operator's client certificate. To revoke that certificate, revoke the
-   token name that ``operator_name_in_revocation_list`` returns for it.
+   token name that ``operator_revocation_key`` returns for it.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
 6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). The limit does not
    apply to certificates.
@@ -29,11 +29,18 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.security.identity import (
     VALID_NAME_HELP_TEXT,
     is_valid_name,
-    operator_name_in_revocation_list,
+    operator_revocation_key,
     peer_certificate_issued_at_s,
     peer_subject,
 )
-from kvnode.security.tokens import Grant, Scope, Signer, TokenRejected, TokenUnverifiable, Verifier
+from kvnode.security.tokens import (
+    Grant,
+    Scope,
+    TokenRejected,
+    TokenSigner,
+    TokenUnverifiable,
+    TokenVerifier,
+)
 from kvnode.topology.settings import ClusterSettings
 
 SIGN_IN_PATH: Final = "/ui/sign-in"
@@ -80,12 +87,12 @@ class OperatorAuthenticator:
         self,
         settings: ClusterSettings,
         secret: bytes,
-        verifier: Verifier,
+        verifier: TokenVerifier,
         revocations: AccessRegistry,
         clock: Clock,
     ) -> None:
         self._cluster_id = settings.cluster_id
-        self._signer = Signer(secret, settings.cluster_id)
+        self._signer = TokenSigner(secret, settings.cluster_id)
         self._token_cache = TokenCache(verifier, clock)
         verifier.key_change_callbacks.append(self._token_cache.clear)
         self._revocations = revocations
@@ -124,7 +131,7 @@ class OperatorAuthenticator:
             return self.verify_token(token.strip(), address, path)
         subject = peer_subject(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
-            name = operator_name_in_revocation_list(subject.name)
+            name = operator_revocation_key(subject.name)
             if subject.kind == "operator" and self._is_revoked(
                 name, peer_certificate_issued_at_s(certificate)
             ):

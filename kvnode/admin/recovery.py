@@ -14,12 +14,12 @@ import msgspec
 
 from kvnode.admin.listener import decode_body
 from kvnode.codec import decode
-from kvnode.errors import AdminRequestRefused, KeyDeleted, StoreError
+from kvnode.errors import AdminRequestRefused, IdempotencyKeyDeleted, StoreError
 from kvnode.node import Node
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
 from kvnode.services.backup.lines import line_to_record
 from kvnode.store import WriteOptions, single_result_or_raise
-from kvnode.topology.ids import DocumentId, format_document_id, uuid8_of_key
+from kvnode.topology.ids import DocumentId, format_document_id, id_from_idempotency_key
 from kvnode.views.backup import BackupLine, BackupPage, RecordsRequest
 from kvnode.views.nodes import (
     RecoveredDocumentView,
@@ -52,7 +52,9 @@ async def recover_deleted_document(
         node, node.tenant_scoped_document_id(document_id, tenant), id_text, now_ms
     )
     cluster_id = bytes.fromhex(node.settings.cluster_id)
-    new_id = uuid8_of_key(cluster_id, tenant, f"{_RECOVERY_IDEMPOTENCY_KEY_PREFIX}{id_text}")
+    new_id = id_from_idempotency_key(
+        cluster_id, tenant, f"{_RECOVERY_IDEMPOTENCY_KEY_PREFIX}{id_text}"
+    )
     new_id_text = format_document_id(new_id)
     # The fingerprint is needed only to cover attributes.
     fingerprint = original.fingerprint if original.attributes else bytes(FINGERPRINT_BYTES)
@@ -62,7 +64,7 @@ async def recover_deleted_document(
     try:
         records = [(node.tenant_scoped_document_id(new_id, tenant), Record(create))]
         single_result_or_raise(await node.coordinator.create(records, options, deadline_s))
-    except KeyDeleted as error:
+    except IdempotencyKeyDeleted as error:
         raise AdminRequestRefused(
             f"{id_text} cannot be recovered again: it was already recovered as {new_id_text}, "
             f"and that document no longer exists"

@@ -15,15 +15,15 @@ from msgspec.structs import asdict, replace
 
 from kvnode.admin import health
 from kvnode.admin.traces import PEER_TIMEOUT_S
-from kvnode.codec import DELETED, EXPIRING, Family
+from kvnode.codec import DELETED, EXPIRING, LifetimeFamily
 from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.conflicts import conflict_to_dict
 from kvnode.replica.handlers import (
     DocumentInspection,
     RecordMetadata,
+    decode_inspect_response,
     inspect_document,
-    inspection_from_wire,
 )
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
@@ -66,7 +66,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         warnings=health.failed_check_messages(checks, health.CheckSeverity.WARNING),
         handshake_failures={peer: refusal.reason for peer, refusal in refused.items()},
         handshake_failure_codes={peer: refusal.code.value for peer, refusal in refused.items()},
-        reconnecting_replaced_hosts=node.access_sync.replaced_hosts_still_dialling,
+        old_hosts_trying_to_rejoin=node.access_sync.reconnecting_replaced_hosts,
         event_loop_lag_warning=problems[health.EVENT_LOOP_LAG_CHECK_NAME],
         identity_provider_warning=problems["provider"],
         findings=[finding for check in checks for finding in check.findings],
@@ -96,7 +96,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         nodes_unaware_of_gone_regions=region_view.nodes_unaware_of_gone_regions,
         background_speed_factor=round(node.background.budget.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
-        copied_data_files_detected_at_ms=node.replica.incarnations.copy_detected_ms,
+        copied_files_detected_at_ms=node.replica.incarnations.copy_detected_ms,
         backup_age_s=(
             max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backup_complete_until_s, 3))
             if node.access.backup_complete_until_s
@@ -114,10 +114,10 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     )
 
 
-def report_hints(node: Node) -> nodes.HintsView:
+def report_hints(node: Node) -> nodes.HintedHandoffView:
     """Report the writes that this node stores for hinted handoff, by target node, with totals."""
     store, now_ms = node.replica.hints, node.clock.wall_ms()
-    return nodes.HintsView(
+    return nodes.HintedHandoffView(
         targets={
             target: nodes.PendingHints(
                 count=held.count,
@@ -125,14 +125,14 @@ def report_hints(node: Node) -> nodes.HintsView:
                 oldest_age_s=round((now_ms - (held.oldest_hint_time_ms or now_ms)) / 1000, 3),
                 retry_delay_s=round(node.background.handoff.backoff_remaining_s(target), 3),
             )
-            for target, held in store.targets()
+            for target, held in store.target_nodes_with_stats()
         },
         created=store.created_count,
         delivered=store.delivered_count,
         superseded=store.superseded_count,
         dropped=dict(store.dropped_counts.items()),
         partitions_to_repair_by_node=dict(
-            Counter(str(repair.target) for repair in store.pending_repairs())
+            Counter(str(repair.target_node) for repair in store.pending_repairs())
         ),
     )
 
@@ -143,7 +143,7 @@ def report_expiry_purge_and_repair(node: Node) -> nodes.RecordLifecycleView:
     totals, scrub, vetoes = background.antientropy.totals, background.scrub, background.purge.vetoes
     now_ms = node.clock.wall_ms()
 
-    def count_partitions_with_family(family: Family) -> int:
+    def count_partitions_with_family(family: LifetimeFamily) -> int:
         """Count the partitions that contain records of one kind, such as tombstones."""
         partitions = range(forest.partitions)
         return sum(
@@ -167,7 +167,7 @@ def report_expiry_purge_and_repair(node: Node) -> nodes.RecordLifecycleView:
             nodes.BlockedPurgeView(partition, veto.node, veto.reason, age_s(veto.since_ms))
             for partition, veto in list(vetoes.items())[:_LIST_ENTRIES_MAX]
         ],
-        purge_blocked_partition_count=len(vetoes),
+        unpurgeable_partition_count=len(vetoes),
         fenced_partitions=[*background.ledger.fenced_partitions()],
         repair_progress_by_peer={
             peer: nodes.RepairProgress(
@@ -194,7 +194,7 @@ def report_quarantine(node: Node) -> nodes.QuarantineView:
     store = node.replica.quarantine
     return nodes.QuarantineView(
         copies_being_checked_count=store.counts[QuarantineState.AWAITING_CHECK],
-        orphan_count=store.counts[QuarantineState.ORPHAN],
+        orphaned_copy_count=store.counts[QuarantineState.ORPHAN],
         copies=[
             {
                 "id": format_document_id(copy.document_id),
@@ -227,7 +227,7 @@ def report_backup_info(node: Node) -> BackupInfo:
         },
         secret_id=node.cluster_secret_fingerprint,
         now_ms=node.clock.wall_ms(),
-        access_entries=node.access.entries_for_restore(),
+        access_entries=node.access.token_and_quota_entries(),
         record_version=2 if node.replica.format.allows_v2 else 1,
         content_bytes_max=node.settings.documents.content_bytes_max,
     )
@@ -360,7 +360,7 @@ def _replica_view(
         held = (
             response
             if isinstance(response, DocumentInspection | RpcFailure)
-            else inspection_from_wire(response)
+            else decode_inspect_response(response)
         )
     except ValueError as error:
         held = RpcFailure(f"invalid response: {error}", "", may_have_executed=True)
@@ -374,7 +374,7 @@ def _replica_view(
         not_serving_reason=held.not_serving_reason,
         record=_record_view(held.record),
         is_corrupt=held.is_record_unreadable,
-        holds_hints_for_nodes=[*held.hint_target_nodes],
+        hinted_handoff_targets=[*held.hint_target_nodes],
         quarantine_state=held.quarantine_state,
     )
 
@@ -429,7 +429,7 @@ def _region_link_view(node: Node, region: str) -> nodes.RegionLinkView:
 def report_layout(node: Node, *, brief: bool = False) -> LayoutView:
     """Report the layout of each region, and the progress of a layout change in this region."""
     layouts, transfer, layout_changes = node.layouts, node.background.transfer, node.layout_changes
-    done, total = transfer.moved_and_total_partition_counts()
+    done, total = transfer.transfer_progress()
     regions = {region: to_region_layout(current) for region, current in node.rings.layouts.items()}
     if brief:
         own = regions[node.region]

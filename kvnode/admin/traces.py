@@ -25,8 +25,8 @@ from kvnode.tracing import (
     TRACE_IDS_PER_REQUEST_MAX,
     Span,
     Tracer,
+    decode_spans,
     find_requested_spans,
-    spans_from_wire,
 )
 from kvnode.views.traces import SpanView, TracesView, TraceView
 
@@ -115,7 +115,7 @@ class TraceEndpoints(msgspec.Struct):
         spans = find_requested_spans(self.tracer, fields)
         for _, response in responses:
             if not isinstance(response, RpcFailure):
-                spans += spans_from_wire(response)
+                spans += decode_spans(response)
         by_id = {span.span_id: span for span in spans}
         return sorted(
             by_id.values(), key=lambda span: (span.started_us, span.span_id)

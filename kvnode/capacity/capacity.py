@@ -25,7 +25,7 @@ from kvnode.views.nodes import CapacityView
 #: This many connections are accepted however low memory is, so that reads remain possible.
 LOW_MEMORY_CONNECTIONS_MAX: Final = 128
 #: At least this many connections beyond the limit can stay open to receive an error response.
-CONNECTIONS_FOR_REJECTING_MIN: Final = 64
+OVERFLOW_CONNECTIONS_MIN: Final = 64
 #: The memory reserve for untracked uses, such as the database's write buffers and the allocator.
 MEMORY_HEADROOM_BYTES: Final = 64 * 1024 * 1024
 #: Requests up to this size are accepted however low memory is. Rejecting one would cost as much.
@@ -57,7 +57,7 @@ class Capacity:
         http: HttpSettings,
         now_s: Callable[[], float],
         read_available_memory: Callable[[], int | None] = lambda: None,
-        rejection_slots_max: int = CONNECTIONS_FOR_REJECTING_MIN,
+        rejection_slots_max: int = OVERFLOW_CONNECTIONS_MIN,
     ) -> None:
         self.connections_max = http.connections_max
         self.rejection_slots_max = rejection_slots_max

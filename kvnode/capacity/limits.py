@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.capacity.capacity import CONNECTIONS_FOR_REJECTING_MIN
+from kvnode.capacity.capacity import OVERFLOW_CONNECTIONS_MIN
 from kvnode.errors import CannotStart
 from kvnode.log import Log
 from kvnode.topology.settings import ClusterSettings
@@ -40,11 +40,11 @@ _CGROUP_UNLIMITED_BYTES: Final = 1 << 60
 #: LevelDB may use a fifth of the process's limit on open files for its table files.
 _LEVELDB_FILE_LIMIT_DIVISOR: Final = 5
 #: The descriptors reserved for logs, the manifest, a compaction, operators, document services, and
-#: CONNECTIONS_FOR_REJECTING_MIN rejected clients.
+#: OVERFLOW_CONNECTIONS_MIN rejected clients.
 _RESERVED_FILE_DESCRIPTORS: Final = 192
 #: The limit on rejected connections that stay open to receive an error. It equals the listen
 #: backlog, so that all waiting clients can be rejected at once.
-_CONNECTIONS_FOR_REJECTING_MAX: Final = 1024
+_OVERFLOW_CONNECTIONS_MAX: Final = 1024
 #: A node that cannot serve this many concurrent clients does not start.
 _CONNECTION_LIMIT_MIN: Final = 16
 
@@ -149,7 +149,7 @@ def connections_within_file_limit(limit: int, peers: int, *, tables: bool) -> in
     )
 
 
-def spare_connections_for_rejecting(settings: ClusterSettings, limit: int, *, tables: bool) -> int:
+def overflow_connection_limit(settings: ClusterSettings, limit: int, *, tables: bool) -> int:
     """Return how many rejected connections may stay open long enough to receive an error.
 
     These connections are in addition to ``http.connections_max``.
@@ -160,8 +160,8 @@ def spare_connections_for_rejecting(settings: ClusterSettings, limit: int, *, ta
     """
     available = connections_within_file_limit(limit, len(settings.node), tables=tables)
     return min(
-        _CONNECTIONS_FOR_REJECTING_MAX,
-        CONNECTIONS_FOR_REJECTING_MIN + max(0, available - settings.http.connections_max),
+        _OVERFLOW_CONNECTIONS_MAX,
+        OVERFLOW_CONNECTIONS_MIN + max(0, available - settings.http.connections_max),
     )
 
 

@@ -24,7 +24,7 @@ from typing import Final, Protocol
 from kvnode.capacity.capacity import Capacity, Resource
 from kvnode.log import Log, LogRateLimiter
 from kvnode.ports import Clock
-from kvnode.security.listener import SecureServer
+from kvnode.security.listener import TlsServer
 from kvnode.topology.settings import HttpSettings
 
 #: The maximum interval between checks of all connections' deadlines.
@@ -154,7 +154,7 @@ class ClientListener:
         self.now_s = self._last_memory_check_s = clock.monotonic_s()
         self._log = log
         self._handshake_log_sampler = LogRateLimiter(per_s=1)
-        self._servers: list[asyncio.Server | SecureServer] = []
+        self._servers: list[asyncio.Server | TlsServer] = []
         self._tick_timer: asyncio.TimerHandle | None = None
         shortest_s = min(http.header_timeout_s, http.body_timeout_s, http.idle_timeout_s)
         self._tick_interval_s = min(
@@ -177,12 +177,12 @@ class ClientListener:
             plaintext_response: The response to a client that sends plain text to a port with TLS.
         """
         loop = asyncio.get_running_loop()
-        server: asyncio.Server | SecureServer
+        server: asyncio.Server | TlsServer
         self.run_periodic_checks()
         if tls is None:
             server = await loop.create_server(new_connection, host, port, backlog=_LISTEN_BACKLOG)
         else:
-            server = SecureServer(
+            server = TlsServer(
                 new_connection,
                 tls,
                 plaintext_response=plaintext_response,

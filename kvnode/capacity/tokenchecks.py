@@ -17,7 +17,7 @@ import msgspec
 
 from kvnode.ports import Clock
 from kvnode.recent import RecentCache
-from kvnode.security.tokens import Grant, TokenRejected, TokenRejectionReason, Verifier
+from kvnode.security.tokens import Grant, TokenRejected, TokenRejectionReason, TokenVerifier
 
 #: The limits on invalid tokens verified per second, in total and per address. A verification takes
 #: up to a millisecond.
@@ -45,7 +45,7 @@ class _InvalidToken(msgspec.Struct, frozen=True):
 class TokenCache:
     """Verifies access tokens, caches the results, and rate-limits failed verifications."""
 
-    def __init__(self, verifier: Verifier, clock: Clock) -> None:
+    def __init__(self, verifier: TokenVerifier, clock: Clock) -> None:
         self._verifier = verifier
         self._clock = clock
         self._valid_tokens: RecentCache[Grant] = RecentCache(_VALID_TOKEN_CACHE_BYTES_MAX)

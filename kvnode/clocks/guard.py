@@ -27,7 +27,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.clocks.jumps import Jump
+from kvnode.clocks.jumps import ClockJump
 from kvnode.clocks.skew import ClockSkews, ProbeReply, Skew
 from kvnode.ports import Clock
 from kvnode.topology.ids import NodeId
@@ -44,7 +44,7 @@ SKEW_MEASUREMENT_TTL_MS: Final = 300_000
 PEER_JUMP_REPORT_TIMEOUT_MS: Final = 5_000
 #: A gap between checks counts towards confirmation only up to this length, because the clock was
 #: not observed in between.
-_JUMP_WAIT_CREDIT_PER_CHECK_MAX_MS: Final = 3_000
+_GAP_BETWEEN_CHECKS_MAX_MS: Final = 3_000
 
 
 class SavedClockState(msgspec.Struct, frozen=True):
@@ -74,7 +74,7 @@ class ClockGuard:
             clock.wall_ms(),
             round(clock.monotonic_with_suspend_s() * 1000),
         )
-        self._jump = Jump()
+        self._jump = ClockJump()
         self.skews = ClockSkews()
         #: When each peer's skew was last measured, as elapsed time; oldest first.
         self._skew_measured_at_ms: dict[NodeId, int] = {}
@@ -121,7 +121,7 @@ class ClockGuard:
         """
         return self.wall_ms() - min(self.jump_ms, 0)
 
-    def is_future(self, time_ms: int) -> bool:
+    def is_in_future(self, time_ms: int) -> bool:
         """Return whether ``time_ms`` is certainly in the future.
 
         Always returns False while this node's own clock is unreliable (see ``is_reliable``).
@@ -169,7 +169,7 @@ class ClockGuard:
         passed_ms = elapsed_ms - self._last_check_elapsed_ms
         step_ms = wall_ms - self._last_check_wall_ms - passed_ms
         self._last_check_wall_ms, self._last_check_elapsed_ms = wall_ms, elapsed_ms
-        observed_ms = 0 if self.is_wrong else min(passed_ms, _JUMP_WAIT_CREDIT_PER_CHECK_MAX_MS)
+        observed_ms = 0 if self.is_wrong else min(passed_ms, _GAP_BETWEEN_CHECKS_MAX_MS)
         self._jump.advance_confirmation_wait(observed_ms, step_ms, self._jump_wait_max_ms)
         if abs(step_ms) > self.tolerance_ms:
             self.has_jumped_while_running = True
@@ -233,7 +233,7 @@ class ClockGuard:
     def has_unconfirmed_or_unknown_jump(self) -> bool:
         return bool(self.jump_ms) or not self._is_jump_size_known
 
-    def jump_size_for_peers_ms(self) -> int | None:
+    def jump_size_to_report_ms(self) -> int | None:
         """Return the size of this clock's jump, for the reply to a peer's clock probe.
 
         The result is 0 once the jump has been accepted as correct. It is None if this clock is
@@ -261,7 +261,7 @@ class ClockGuard:
 
     def restore_saved_state(self, stored: SavedClockState) -> None:
         """Load the state saved before a restart. The downtime counts as a forward jump."""
-        self._jump = Jump(
+        self._jump = ClockJump(
             self._last_check_wall_ms - stored.last_trusted_wall_ms,
             stored.jump_awaiting_confirmation_ms,
             stored.jump_confirmation_waited_ms,

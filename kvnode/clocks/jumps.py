@@ -17,7 +17,7 @@ Rules
 import msgspec
 
 
-class Jump(msgspec.Struct):
+class ClockJump(msgspec.Struct):
     """A jump of the wall clock that has not yet been accepted as correct."""
 
     #: The wall clock minus the confirmed time; negative after a backward jump.

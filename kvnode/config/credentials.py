@@ -10,7 +10,7 @@ from kvnode.config.nodefile import TrustBundle, read_trust_bundle
 from kvnode.config.secret import read_secret
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
-from kvnode.security.identity import ANY_IPV4, Credentials
+from kvnode.security.identity import ANY_IPV4, TlsCredentials
 from kvnode.security.listener import ALL_INTERFACES
 from kvnode.topology.settings import ClusterSettings, is_ip_address
 
@@ -64,7 +64,7 @@ def read_credentials(
 
 
 def _load_certificates(
-    path: Path, bundle: TrustBundle, own: Credentials, settings: ClusterSettings, log: "Log"
+    path: Path, bundle: TrustBundle, own: TlsCredentials, settings: ClusterSettings, log: "Log"
 ) -> "Certificates":
     from kvnode.security.certificates import Certificates, PresentedCertificates  # noqa: PLC0415
 
@@ -85,7 +85,7 @@ def _load_certificates(
         except ConfigError as error:
             raise ValueError(str(error)) from error
 
-    def save_renewed_credentials(renewed: Credentials) -> None:
+    def save_renewed_credentials(renewed: TlsCredentials) -> None:
         current = read_trust_bundle(path)
         assert current is not None, "its credentials are in use"
         updated = tuple(

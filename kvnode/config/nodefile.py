@@ -6,7 +6,7 @@ ports. Both are cluster files with two additional tables:
     [trust]          authority: the certificate of the cluster's CA
                      secret: the cluster secret; only in node files
     [[credentials]]  kind, name, certificate, key, listen: one for each node of the host, or one for
-                     the operator (``kvnode.security.identity.Credentials``)
+                     the operator (``kvnode.security.identity.TlsCredentials``)
 """
 
 import re
@@ -19,7 +19,7 @@ from kvnode.config.clusterfile import CREDENTIALS_TOML_TABLES
 from kvnode.config.secret import decode_secret, file_permission_problem
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
-from kvnode.security.identity import Credentials, RedactedRepr
+from kvnode.security.identity import RedactedRepr, TlsCredentials
 
 _TABLE_START_PATTERN: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 
@@ -30,7 +30,7 @@ class TrustBundle(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fiel
     #: The certificate of the cluster's CA, as PEM.
     authority: str
     #: One entry for each node of the host, or a single entry for the operator.
-    credentials: tuple[Credentials, ...]
+    credentials: tuple[TlsCredentials, ...]
     #: 64 hexadecimal digits; empty in operator files.
     secret: str = ""
 
@@ -38,7 +38,7 @@ class TrustBundle(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fiel
     def secret_bytes(self) -> bytes:
         return decode_secret(self.secret, "trust.secret in a node file")
 
-    def credentials_for(self, name: str | None) -> Credentials:
+    def credentials_for(self, name: str | None) -> TlsCredentials:
         """Return the credentials with this name. ``name`` may be None if there is only one set."""
         matching = [
             credentials for credentials in self.credentials if name in (None, credentials.name)

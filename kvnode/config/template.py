@@ -18,7 +18,7 @@ from kvnode.views.formatting import format_duration, format_size
 
 _LINE_WIDTH: Final = 96
 #: From this value on, the comments also give seconds and bytes in a larger unit.
-_HUMANIZED_VALUE_MIN: Final = 120
+_SHOW_LARGER_UNIT_THRESHOLD: Final = 120
 
 _FILE_HEADER = """\
 # The settings and nodes of a Stele cluster. Nodes read this file when they start, so restart them
@@ -29,15 +29,15 @@ _FILE_HEADER = """\
 cluster_id = {cluster_id}
 """
 
-_SECURE_SETTING_TEXT: Final = """
+_SECURE_MODE_TOML: Final = """
 # All connections use TLS, and clients and operators must authenticate.
 secure = true
 """
-_INSECURE_SETTING_TEXT: Final = """
+_INSECURE_MODE_TOML: Final = """
 # No authentication: anyone who can reach the nodes can read and delete every document.
 insecure = true
 """
-_INITIAL_FORMAT_SETTING_TEXT: Final = """
+_INITIAL_CLUSTER_FORMAT_TOML: Final = """
 # The format that this cluster was created with. Do not edit: `stele upgrade finalize` raises the
 # format that is in use.
 initial_format = {}
@@ -247,12 +247,12 @@ def render_cluster_file(settings: ClusterSettings) -> str:
     defaults = msgspec.to_builtins(ClusterSettings(cluster_id=settings.cluster_id, node=()))
     parts = [_FILE_HEADER.format(cluster_id=_format_toml(settings.cluster_id))]
     if settings.secure:
-        parts.append(_SECURE_SETTING_TEXT)
+        parts.append(_SECURE_MODE_TOML)
     if settings.insecure:
-        parts.append(_INSECURE_SETTING_TEXT)
+        parts.append(_INSECURE_MODE_TOML)
     # Earlier releases reject the key.
     if settings.initial_format != defaults["initial_format"]:
-        parts.append(_INITIAL_FORMAT_SETTING_TEXT.format(settings.initial_format))
+        parts.append(_INITIAL_CLUSTER_FORMAT_TOML.format(settings.initial_format))
     for table, values in msgspec.to_builtins(settings).items():
         if not isinstance(values, dict) or (
             table in _SECURE_CLUSTER_ONLY_TABLES and not settings.secure
@@ -330,7 +330,7 @@ def _humanize_size_or_duration(key: str, value: object) -> str:
 
     The text is appended to a setting's comment. It is empty if the value is small.
     """
-    if not isinstance(value, int | float) or value < _HUMANIZED_VALUE_MIN:
+    if not isinstance(value, int | float) or value < _SHOW_LARGER_UNIT_THRESHOLD:
         return ""
     hint = (
         format_size(value)

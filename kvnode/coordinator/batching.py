@@ -43,7 +43,7 @@ BATCH_DELAY_S: Final = 0.002
 _HIGH_LOAD_BATCH_SIZE_MIN: Final = 3
 _HIGH_LOAD_MODE_DURATION_S: Final = 0.02
 #: Items share a batch only if their timeouts fall into the same 10 ms bucket.
-_TIMEOUT_ROUNDING_STEPS_PER_S: Final = 100
+_TIMEOUT_BUCKETS_PER_S: Final = 100
 #: The limit on queues. There is one queue per combination of write function, options and timeout.
 #: Beyond the limit, all queues are evicted, but their items are still written.
 _QUEUES_MAX: Final = 256
@@ -100,7 +100,7 @@ class Batcher:
                 group gets a separate write. It is ignored if ``document_id`` is None.
         """
         now_s = self._now_s()
-        kind = write, options, round((deadline_s - now_s) * _TIMEOUT_ROUNDING_STEPS_PER_S)
+        kind = write, options, round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)
         queue = self._queues.get(kind)
         if queue is None:
             if len(self._queues) >= _QUEUES_MAX:

@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.rpc.connection import ResponseCallback, ResponseOrFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.store import PeerConfirmationCallback, ReadOptions
@@ -57,7 +57,7 @@ class PeerRecordCheck:
 
     def __init__(
         self,
-        context: RequestContext,
+        context: CoordinatorContext,
         partition: PartitionId,
         document_id: bytes,
         header: bytes,
@@ -97,7 +97,7 @@ class PeerRecordCheck:
         That read reuses the request that was sent to the peer.
         """
         self._context_variables.run(
-            self._on_done, replace(self._options, already_sent_peer_request=self)
+            self._on_done, replace(self._options, peer_request_to_reuse=self)
         )
 
     def forward_peer_response_to(self, reader: ResponseCallback) -> None:

@@ -1,4 +1,4 @@
-"""``RequestContext`` gives a request access to the clocks, the local replica and other nodes.
+"""``CoordinatorContext`` gives a request access to the clocks, the local replica and other nodes.
 
 Each request in flight gets this shared context, so it needs no reference to the ``Coordinator``.
 """
@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Final
 
-from kvnode.coordinator.placement import Latencies, Placement
+from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.errors import Overloaded, StoreError
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
@@ -29,7 +29,7 @@ _WRITE_TIMER_RESOLUTION_S: Final = 0.05
 _HEDGE_TIMER_RESOLUTION_S: Final = 0.005
 
 
-class RequestContext:
+class CoordinatorContext:
     """The node's components that all requests use: its clock, replica, ring and connections.
 
     Args:
@@ -44,7 +44,7 @@ class RequestContext:
         placement: Placement,
         replica: Replica,
         transport: Transport,
-        latencies: Latencies,
+        latencies: PeerLatencyEstimator,
         clock: Clock,
         copies: int,
     ) -> None:

@@ -14,7 +14,7 @@ from typing import TypeVar
 from kvnode.codec import verify, version_of
 from kvnode.coordinator.batching import Batcher
 from kvnode.coordinator.confirmation import PeerRecordCheck
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.fast_election import allows_one_round_election
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.read import Read
@@ -63,7 +63,7 @@ class Coordinator:
 
     def __init__(
         self,
-        context: RequestContext,
+        context: CoordinatorContext,
         entropy: Entropy,
         other_regions: CrossRegionReader | None = None,
     ) -> None:
@@ -145,10 +145,7 @@ class Coordinator:
             )
         if not self._cluster_format.allows_v2 and max(map(version_of, records.flat[1::2])) > 1:
             return await asyncio.gather(
-                *(
-                    self._create_if_record_version_allowed(*pair, options, deadline_s)
-                    for pair in records
-                )
+                *(self._create_if_format_supported(*pair, options, deadline_s) for pair in records)
             )
         if options.has_idempotency_key:
             return await self._keyed_creates.create(records, options, deadline_s)
@@ -158,7 +155,7 @@ class Coordinator:
             )
         return await self.writes.start(records, options, deadline_s)
 
-    async def _create_if_record_version_allowed(
+    async def _create_if_format_supported(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> WriteResultOrError:
         """Create one document, or return UpgradeNotFinalized if it needs a newer record format.
@@ -239,8 +236,8 @@ class Coordinator:
         )
         if is_authoritative:
             read.add_local_response(targets[0], *(held or (None, None)))
-        if isinstance(options.already_sent_peer_request, PeerRecordCheck):
-            read.start_reusing_peer_request(options.already_sent_peer_request)
+        if isinstance(options.peer_request_to_reuse, PeerRecordCheck):
+            read.start_reusing_peer_request(options.peer_request_to_reuse)
         else:
             read.start()
         fetched = await read.result

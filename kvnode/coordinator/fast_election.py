@@ -24,7 +24,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
 from kvnode.errors import IdempotencyVoteNotGranted, Overloaded
@@ -66,7 +66,7 @@ class OneRoundKeyElection:
 
     def __init__(
         self,
-        context: RequestContext,
+        context: CoordinatorContext,
         records: EncodedRecords,
         plan: WritePlan,
         options: WriteOptions,

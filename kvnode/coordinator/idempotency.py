@@ -34,7 +34,7 @@ from collections import Counter
 from typing import Final
 
 from kvnode.codec import decode
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.quorum import QuorumState
 from kvnode.errors import (
     CorruptRecord,
@@ -90,7 +90,11 @@ def election_verdict(
 
 
 async def hold_election(
-    context: RequestContext, ring: Ring, document_id: bytes, fingerprint: bytes, deadline_s: float
+    context: CoordinatorContext,
+    ring: Ring,
+    document_id: bytes,
+    fingerprint: bytes,
+    deadline_s: float,
 ) -> Record | None:
     """Have one region's replicas vote on which request body to store for an idempotency key.
 
@@ -151,13 +155,13 @@ async def hold_election(
         timer.cancel()
 
 
-def _are_all_voters_available(context: RequestContext, voters: tuple[NodeId, ...]) -> bool:
+def _are_all_voters_available(context: CoordinatorContext, voters: tuple[NodeId, ...]) -> bool:
     are_connected = all(node == context.node or context.peers.connected(node) for node in voters)
     return are_connected and context.clock.monotonic_s() >= context.assume_voter_down_until_s
 
 
 async def _request_first_vote(
-    context: RequestContext,
+    context: CoordinatorContext,
     voters: tuple[NodeId, ...],
     document_id: bytes,
     fingerprint: bytes,
@@ -195,7 +199,7 @@ async def _request_first_vote(
 
 
 def _request_vote(
-    context: RequestContext,
+    context: CoordinatorContext,
     node: NodeId,
     document_id: bytes,
     fingerprint: bytes,

@@ -21,13 +21,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.fast_election import OneRoundKeyElection, allows_one_round_election
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.regions import EachQuorumCoordinator
 from kvnode.coordinator.writes import WriteStarter
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError, Unavailable, WriteTimeout
+from kvnode.errors import (
+    IdempotencyKeyDeleted,
+    IdempotencyKeyReused,
+    StoreError,
+    Unavailable,
+    WriteTimeout,
+)
 from kvnode.record import Record
 from kvnode.rpc.handshake import VOTE_AND_MERGE_RPC_FEATURE
 from kvnode.rpc.requests import attempt_deadline_s
@@ -35,10 +41,10 @@ from kvnode.store import (
     EncodedRecords,
     ReadDocumentFunction,
     ReadOptions,
+    UniformWriteResults,
     WriteOptions,
     WriteResult,
     WriteResultOrError,
-    WriteResultsWithSameAcks,
     check_repeated_idempotency_key,
 )
 from kvnode.tracing import CURRENT_SPAN
@@ -56,7 +62,7 @@ class IdempotentCreates:
 
     def __init__(
         self,
-        context: RequestContext,
+        context: CoordinatorContext,
         writes: WriteStarter,
         each_region: EachQuorumCoordinator,
         read: ReadDocumentFunction,
@@ -133,7 +139,7 @@ class IdempotentCreates:
             results = await self._writes.start(records, options, deadline_s)
         if results is None:
             return await asyncio.gather(*(create(*pair, options, deadline_s) for pair in records))
-        if isinstance(results, WriteResultsWithSameAcks):
+        if isinstance(results, UniformWriteResults):
             return results
         return [
             self._result_or_key_conflict(result, record)
@@ -207,7 +213,7 @@ class IdempotentCreates:
         """
         try:
             return await self._create_with_unused_key(document_id, record, options, deadline_s)
-        except (IdempotencyKeyReused, KeyDeleted, WriteTimeout) as error:
+        except (IdempotencyKeyReused, IdempotencyKeyDeleted, WriteTimeout) as error:
             return error
         except StoreError as error:
             acked = error.acked if isinstance(error, Unavailable) else 0
@@ -276,7 +282,7 @@ class IdempotentCreates:
     def _require_same_document(self, held: Record, wanted: Record) -> None:
         """Check that the key's record matches the wanted document.
 
-        Raises IdempotencyKeyReused or KeyDeleted if it does not.
+        Raises IdempotencyKeyReused or IdempotencyKeyDeleted if it does not.
         """
         assert wanted.create is not None
         try:

@@ -1,15 +1,15 @@
 """Chooses the nodes that a read or write is sent to, and the order in which they are tried.
 
 ``Placement`` combines the ring with the state of the nodes: which are reachable, and how fast each
-responds (``Latencies``). The resulting list of nodes is called a *plan*. Plans are cached by
-partition, so a request only needs a lookup. The cache is cleared whenever a peer connects or
-disconnects.
+responds (``PeerLatencyEstimator``). The resulting list of nodes is called a *plan*. Plans are
+cached by partition, so a request only needs a lookup. The cache is cleared whenever a peer connects
+or disconnects.
 
-``Latencies`` estimates the 95th percentile of each peer's response times without storing samples. A
-response that is slower than the estimate raises it by 95 % of a step, and a faster response lowers
-it by 5 % of a step. These changes cancel out when 5 % of the responses are slower, so the estimate
-converges to the 95th percentile. The step size is proportional to the estimate, so the method works
-for both microseconds and seconds.
+``PeerLatencyEstimator`` estimates the 95th percentile of each peer's response times without storing
+samples. A response that is slower than the estimate raises it by 95 % of a step, and a faster
+response lowers it by 5 % of a step. These changes cancel out when 5 % of the responses are slower,
+so the estimate converges to the 95th percentile. The step size is proportional to the estimate, so
+the method works for both microseconds and seconds.
 
 Source: stochastic approximation (Robbins and Monro, 1951); hedged requests: Dean and Barroso, "The
 Tail at Scale", CACM 2013.
@@ -22,7 +22,13 @@ from typing import Final
 import msgspec
 
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.ring import ReplicaTarget, Ring, fallback_nodes, preference_list, read_order
+from kvnode.topology.ring import (
+    ReplicaTarget,
+    Ring,
+    fallback_nodes,
+    preference_list,
+    sort_targets_fastest_first,
+)
 
 #: A read queries another replica once a peer is slower than this quantile of its response times.
 HEDGE_QUANTILE: Final = 0.95
@@ -36,7 +42,7 @@ _LATENCY_ESTIMATE_LEARNING_RATE: Final = 0.05
 _LATENCY_ESTIMATE_MIN_S: Final = 1e-5
 
 
-class Latencies:
+class PeerLatencyEstimator:
     """Running estimates of the 95th percentile of each peer's response times."""
 
     def __init__(self) -> None:
@@ -192,7 +198,7 @@ class Placement:
             reachable = preference_list(
                 readers, self._fallbacks_of(partition), self._live_nodes, sloppy=sloppy
             )
-            near = read_order(
+            near = sort_targets_fastest_first(
                 reachable, self.self_node, self._zone_by_node, self._latency_s_by_node
             )
             far = tuple(ReplicaTarget(node) for node in readers if node not in self._live_nodes)

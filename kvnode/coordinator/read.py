@@ -7,8 +7,8 @@ Rules
 -----
 1. A read queries as many replicas as it needs to reach R, nearest first. If a replica lacks the
    document, the read queries all the others. Before it reports "absent", it waits for every healthy
-   replica (``RequestContext.straggler_deadline_s``), because a very recent write may have reached
-   only one of them.
+   replica (``CoordinatorContext.straggler_deadline_s``), because a very recent write may have
+   reached only one of them.
 2. If a replica takes longer than its 95th percentile latency, the read also queries another replica
    (a hedged request). It does the same while it waits for a slow repair (rule 4).
 3. The responses are merged. Replicas that returned an older record or none get the merged record
@@ -31,7 +31,7 @@ from typing import Final
 
 from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.confirmation import PeerRecordCheck
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.quorum import QuorumState, ReadTally
 from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable, UnsupportedFormat
 from kvnode.record import Record, VersionSeenByClient, merge
@@ -53,7 +53,7 @@ class Read:
 
     def __init__(
         self,
-        context: RequestContext,
+        context: CoordinatorContext,
         document_id: bytes,
         targets: tuple[ReplicaTarget, ...],
         *,

@@ -61,7 +61,7 @@ from typing import Final
 import msgspec
 
 from kvnode.codec import encode
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
 from kvnode.record import Record, VersionSeenByClient, merge, region_name_hash
@@ -103,7 +103,7 @@ class _RegionResult(msgspec.Struct, frozen=True):
 
 
 async def _send_to_region(
-    context: RequestContext,
+    context: CoordinatorContext,
     region: str,
     op: Op,
     document_id: bytes,
@@ -127,13 +127,11 @@ async def _send_to_region(
 
 
 def _connected_nodes_in(
-    context: RequestContext, region: str, document_id: bytes
+    context: CoordinatorContext, region: str, document_id: bytes
 ) -> Iterator[NodeId]:
     """Return the connected nodes of a region, starting with the document's replicas."""
     rings = context.rings
-    nodes = rings.nodes_with_read_replicas_first(
-        region, partition_of(document_id, rings.partitions)
-    )
+    nodes = rings.nodes_in_read_order(region, partition_of(document_id, rings.partitions))
     return filter(context.peers.connected, nodes)
 
 
@@ -150,7 +148,7 @@ class CrossRegionReader:
             document (rule 4).
     """
 
-    def __init__(self, context: RequestContext, watermarks: Watermarks, slack_ms: int) -> None:
+    def __init__(self, context: CoordinatorContext, watermarks: Watermarks, slack_ms: int) -> None:
         self.context = context
         self._tag_by_region = {region: region_name_hash(region) for region in watermarks.regions}
         self._watermarks = watermarks
@@ -314,7 +312,7 @@ def _merge_read_results(first: ReadResult | None, second: ReadResult) -> ReadRes
 class EachQuorumCoordinator:
     """Serves ``each_quorum`` requests, which need a quorum of replicas in every region."""
 
-    def __init__(self, context: RequestContext) -> None:
+    def __init__(self, context: CoordinatorContext) -> None:
         self._context = context
         self._rings = context.rings
         self._region = context.rings.region_of[context.node]

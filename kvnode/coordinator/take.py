@@ -42,7 +42,7 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from kvnode.codec import decode, encode, header_of
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.errors import CorruptRecord, StoreError, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.ports import Entropy
@@ -85,7 +85,7 @@ class RegionVoters(NamedTuple):
         return sum(node in self.voters for node in nodes)
 
 
-def voters_by_region(context: RequestContext, document_id: bytes) -> list[RegionVoters]:
+def voters_by_region(context: CoordinatorContext, document_id: bytes) -> list[RegionVoters]:
     """Return a document's voting replicas for each active region, sorted by region name."""
     partition = partition_of(document_id, context.rings.partitions)
     states, found = context.replica.region_states, []
@@ -103,7 +103,7 @@ def voters_by_region(context: RequestContext, document_id: bytes) -> list[Region
 
 
 async def take(
-    context: RequestContext,
+    context: CoordinatorContext,
     entropy: Entropy,
     write: RegionWriteFunction,
     document_id: bytes,
@@ -131,7 +131,7 @@ class _TakeAttempt:
 
     def __init__(
         self,
-        context: RequestContext,
+        context: CoordinatorContext,
         write: RegionWriteFunction,
         document_id: bytes,
         token: bytes,

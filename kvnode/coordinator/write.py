@@ -32,7 +32,7 @@ Rules for acknowledging a write
    region's outbox, that replica still counts toward W, because the quarantined copy is durable and
    is checked later.
 7. A client's delete that has reached W still waits for all other healthy replicas
-   (``RequestContext.straggler_deadline_s``), so that no later read finds the document on one of
+   (``CoordinatorContext.straggler_deadline_s``), so that no later read finds the document on one of
    them. A create need not wait, because a read queries all replicas before it returns "absent".
 8. A client's write is not acknowledged if this node's clock may have given it a wrong timestamp
    (``kvnode.coordinator.timestamps``). A replica does not count toward W if it has quarantined the
@@ -46,7 +46,7 @@ from functools import partial
 from typing import Final
 
 from kvnode.codec import decode, has_tombstone
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.quorum import QuorumState, WriteTally
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
@@ -56,10 +56,10 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.store import (
     EncodedRecords,
+    UniformWriteResults,
     WriteOptions,
     WriteResult,
     WriteResultOrError,
-    WriteResultsWithSameAcks,
 )
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import ReplicaTarget
@@ -82,7 +82,7 @@ class Write:
 
     def __init__(
         self,
-        context: RequestContext,
+        context: CoordinatorContext,
         records: EncodedRecords,
         plan: WritePlan,
         options: WriteOptions,
@@ -258,9 +258,7 @@ class Write:
         if not (self._is_quorum_reached or is_awaited) and tally.verdict is _QUORUM_REACHED:
             self._is_quorum_reached = True
             context.merges.flush()
-            results = WriteResultsWithSameAcks(
-                self.records, tally.acked, tally.required, context.copies
-            )
+            results = UniformWriteResults(self.records, tally.acked, tally.required, context.copies)
             if not self._document_writes:
                 self._complete(results)
             else:

@@ -5,11 +5,11 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import Final
 
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.regions import EachQuorumCoordinator
 from kvnode.coordinator.write import Write
-from kvnode.errors import NotMember, Overloaded, StoreError, Unavailable
+from kvnode.errors import NotActiveMember, Overloaded, StoreError, Unavailable
 from kvnode.record import Record
 from kvnode.store import (
     EncodedRecords,
@@ -33,7 +33,7 @@ ReplicaSetWriteFunction = Callable[
 class WriteStarter:
     """Starts the writes that this node coordinates."""
 
-    def __init__(self, context: RequestContext, each_region: EachQuorumCoordinator) -> None:
+    def __init__(self, context: CoordinatorContext, each_region: EachQuorumCoordinator) -> None:
         self._context = context
         self._each_region = each_region
         self._partition_count = context.placement.ring.partitions
@@ -126,7 +126,7 @@ class WriteStarter:
             detail = f"an operator has declared region {states.own_region} gone"
         elif not self.may_coordinate:
             detail = "this node is joining or leaving its region: use another node"
-            return NotMember(detail, required=required)
+            return NotActiveMember(detail, required=required)
         elif plan.quorum_target_count < required:
             detail = f"{plan.quorum_target_count} replicas can be reached, {required} are required"
         else:

@@ -37,7 +37,7 @@ DocumentId IdInPartition(uint64_t now_ms, const Slice& random, unsigned partitio
   return id;
 }
 
-// Derives an id from an idempotency key, like `uuid8_of_key` in kvnode/topology/ids.py.
+// Derives an id from an idempotency key, like `id_from_idempotency_key` in kvnode/topology/ids.py.
 DocumentId IdOfKey(const Slice& cluster_id, const Slice& tenant, const Slice& key) {
   std::string message;
   AppendNumber(&message, static_cast<uint16_t>(tenant.size()));

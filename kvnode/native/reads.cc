@@ -54,7 +54,7 @@ bool ToClientText(PyObject* text, Slice* utf8) {
   return false;
 }
 
-// The constant parts of a response: `ReplyWriter.response_template_for_native_reads`.
+// The constant parts of a response: `ReplyWriter.native_response_template`.
 struct Parts {
   std::string start, by_id, by_key;
   // The line Stele-Acks at R=1 and at R=2.

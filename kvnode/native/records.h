@@ -11,8 +11,8 @@ namespace stele {
 //             first_bucket, first_kept) -> (others, changes, rows, deleted, expiring)
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to
-// be stored, by its key. HashForest gets `rows` by add_or_remove_non_expiring_records, and each of
-// `deleted` by xor_into_bucket_digest. `expiring` has (partition, bucket, digest, count) for new
+// be stored, by its key. MerkleForest gets `rows` by add_or_remove_non_expiring_records, and each
+// of `deleted` by xor_into_bucket_digest. `expiring` has (partition, bucket, digest, count) for new
 // documents with a TTL.
 PyObject* MergePlain(PyObject* module, PyObject* arguments);
 

@@ -41,7 +41,7 @@ from kvnode.storage.keys import ACCESS_CONTROL_PREFIX, scan_prefix
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.backup import ACCESS_ENTRIES_PER_REQUEST_MAX, BACKUP_TIME_KEY
+from kvnode.views.backup import ACCESS_ENTRIES_PER_REQUEST_MAX, LAST_BACKUP_TIME_KEY
 from kvnode.views.nodes import HOST_LENGTH_MAX, NodeAddress, Quota
 
 #: The limit on a token or tenant name, in UTF-8 bytes.
@@ -71,13 +71,13 @@ _NODE_ADDRESS_ROW: Final = RowFormat(">QHHH")
 #: "name/tenant"; neither part can contain a slash.
 _ISSUED_TOKENS_ROW: Final = RowFormat(">QQB")
 #: The time up to which the latest complete backup covers all writes.
-_BACKUP_TIME_ROW: Final = RowFormat(">Q")
+_LAST_BACKUP_TIME_ROW: Final = RowFormat(">Q")
 _ROW_FORMAT_BY_KEY_PREFIX: Final = {
     _REVOCATION_KEY_PREFIX: _REVOCATION_ROW,
     _QUOTA_KEY_PREFIX: _QUOTA_ROW,
     _NODE_ADDRESS_KEY_PREFIX: _NODE_ADDRESS_ROW,
     _ISSUED_TOKENS_KEY_PREFIX: _ISSUED_TOKENS_ROW,
-    BACKUP_TIME_KEY: _BACKUP_TIME_ROW,
+    LAST_BACKUP_TIME_KEY: _LAST_BACKUP_TIME_ROW,
 }
 #: The scopes in the order of their bits. Add new ones only at the end.
 _SCOPES_IN_BIT_ORDER: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS)
@@ -265,9 +265,9 @@ class AccessRegistry:
         keys = sorted(key for key in self._entries if key > after)
         return [(key, self._entries[key]) for key in keys[:ENTRIES_PER_PAGE]]
 
-    def entries_for_restore(self) -> list[RegistryEntry]:
+    def token_and_quota_entries(self) -> list[RegistryEntry]:
         """Return the token and quota entries, which stay valid after a restore from backup."""
-        cluster_specific_kinds = _NODE_ADDRESS_KEY_PREFIX, BACKUP_TIME_KEY
+        cluster_specific_kinds = _NODE_ADDRESS_KEY_PREFIX, LAST_BACKUP_TIME_KEY
         return [
             entry
             for entry in sorted(self._entries.items())
@@ -284,7 +284,7 @@ class AccessRegistry:
             self._digest = hasher.digest()
         return self._digest
 
-    def restore(self, now_s: int) -> None:
+    def load_from_disk(self, now_s: int) -> None:
         """Load the registry from the database, and drop the entries that have expired."""
         assert self._engine is not None
         for row_key, value in scan_prefix(self._engine, ACCESS_CONTROL_PREFIX):
@@ -327,7 +327,7 @@ class AccessRegistry:
         time_s, *numbers = _ROW_FORMAT_BY_KEY_PREFIX[kind].unpack_from(value)
         if kind == _REVOCATION_KEY_PREFIX:
             self.revocation_cutoffs_s[name] = time_s
-        elif kind == BACKUP_TIME_KEY:
+        elif kind == LAST_BACKUP_TIME_KEY:
             self.backup_complete_until_s = time_s
         elif kind == _NODE_ADDRESS_KEY_PREFIX:
             self.addresses[name] = NodeAddress(value[_NODE_ADDRESS_ROW.size :].decode(), *numbers)

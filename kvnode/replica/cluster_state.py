@@ -51,7 +51,7 @@ from kvnode.errors import CorruptBlock, UpgradeNotFinalized
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import read_format_version, write_format_version
 from kvnode.storage.keys import (
-    DATABASE_COPY_DETECTION_KEY,
+    FILE_IDENTITY_KEY,
     LAYOUT_PREFIX,
     PEER_INCARNATION_PREFIX,
     REGION_STATE_PREFIX,
@@ -68,13 +68,13 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
 INCARNATION_ID_BYTES: Final = 8
-#: The start of the row at ``DATABASE_COPY_DETECTION_KEY``: ``Incarnations.copy_detected_ms`` and
+#: The start of the row at ``FILE_IDENTITY_KEY``: ``Incarnations.copy_detected_ms`` and
 #: ``Incarnations._incarnation_at_copy_detection``.
-_DISK_COPY_DETECTION_ROW: Final = RowFormat(">QQ")
+_COPIED_DISK_STATE_ROW: Final = RowFormat(">QQ")
 _INCARNATION_ROW: Final = RowFormat(f">Q{INCARNATION_ID_BYTES}s")
 #: The kind of note that records a peer's newest incarnation on a full disk: a ``_INCARNATION_ROW``
 #: and the peer's name.
-_PEER_INCARNATION_FULL_DISK_NOTE: Final = "peer"
+_PEER_START_NOTE_KIND: Final = "peer"
 
 
 class Incarnation(NamedTuple):
@@ -84,7 +84,7 @@ class Incarnation(NamedTuple):
     incarnation_id: bytes
 
 
-def incarnation_from_wire(field: object) -> Incarnation:
+def parse_incarnation_field(field: object) -> Incarnation:
     """Decode an incarnation from a message field: [number, id]. Raises TypeError or ValueError."""
     if not isinstance(field, list):
         raise TypeError("the identifier of a node's run (incarnation) must be a list: [number, id]")
@@ -120,12 +120,12 @@ class Incarnations:
         ``file_identity`` is a value that changes when the files are copied (see
         ``kvnode.storage.disk``). Call this once, at start-up.
         """
-        row = self._engine.get_including_uncommitted(DATABASE_COPY_DETECTION_KEY)
+        row = self._engine.get_including_uncommitted(FILE_IDENTITY_KEY)
         if row is not None:
             self.copy_detected_ms, self._incarnation_at_copy_detection = (
-                _DISK_COPY_DETECTION_ROW.unpack_from(row)
+                _COPIED_DISK_STATE_ROW.unpack_from(row)
             )
-            if row[_DISK_COPY_DETECTION_ROW.size :] == file_identity:
+            if row[_COPIED_DISK_STATE_ROW.size :] == file_identity:
                 return
             if not self.copy_detected_ms:
                 self._incarnation_at_copy_detection = incarnation
@@ -133,14 +133,12 @@ class Incarnations:
         elif not file_identity:
             return
         self._engine.put(
-            DATABASE_COPY_DETECTION_KEY,
-            _DISK_COPY_DETECTION_ROW.pack(
-                self.copy_detected_ms, self._incarnation_at_copy_detection
-            )
+            FILE_IDENTITY_KEY,
+            _COPIED_DISK_STATE_ROW.pack(self.copy_detected_ms, self._incarnation_at_copy_detection)
             + file_identity,
         )
 
-    def verify_own_disk_from_peer_report(self, stored_starts: Sequence[Incarnation]) -> None:
+    def verify_disk_against_peer(self, stored_starts: Sequence[Incarnation]) -> None:
         """Clear the "possibly stale" flag of this disk, if a peer's report settles the question.
 
         ``stored_starts`` lists the starts of this node that the peer has stored. The report settles
@@ -163,12 +161,12 @@ class Incarnations:
 
         Call this once the disk is known to be current, or its missing data has been identified.
         """
-        row = self._engine.get_including_uncommitted(DATABASE_COPY_DETECTION_KEY)
+        row = self._engine.get_including_uncommitted(FILE_IDENTITY_KEY)
         if self.copy_detected_ms and row is not None:
             self.copy_detected_ms = 0
             self._engine.put(
-                DATABASE_COPY_DETECTION_KEY,
-                bytes(_DISK_COPY_DETECTION_ROW.size) + row[_DISK_COPY_DETECTION_ROW.size :],
+                FILE_IDENTITY_KEY,
+                bytes(_COPIED_DISK_STATE_ROW.size) + row[_COPIED_DISK_STATE_ROW.size :],
             )
 
     def record_peer_start_unless_stale(
@@ -192,12 +190,12 @@ class Incarnations:
         row, note = self._engine.get_including_uncommitted(key), None
         if row is not None and row != self._engine.get(key):
             note = DiskFullNote(
-                _PEER_INCARNATION_FULL_DISK_NOTE,
+                _PEER_START_NOTE_KIND,
                 _INCARNATION_ROW.pack(*decode_incarnations(row)[-1]) + peer.encode(),
             )
         self._engine.call_when_durable_even_if_disk_full(note, done)
 
-    def restore(self) -> None:
+    def load_from_disk(self) -> None:
         """Load the peer incarnations saved outside the database while the disk was full."""
 
         def store_incarnation_from_note(note_content: bytes) -> None:
@@ -206,9 +204,7 @@ class Incarnations:
                 Incarnation(*_INCARNATION_ROW.unpack_from(note_content)),
             )
 
-        self._engine.replay_disk_full_notes(
-            _PEER_INCARNATION_FULL_DISK_NOTE, store_incarnation_from_note
-        )
+        self._engine.replay_disk_full_notes(_PEER_START_NOTE_KIND, store_incarnation_from_note)
 
     def store_gossiped_incarnation(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Store a peer's start (incarnation) that was learned through gossip, if it is the newest.
@@ -331,7 +327,7 @@ class RegionStates:
         self.change_count += bool(raised)
         return raised
 
-    def restore(self) -> None:
+    def load_from_disk(self) -> None:
         """Load the regions' state counters from the database."""
         for key, value in scan_prefix(self._engine, REGION_STATE_PREFIX):
             (self.state_counters[node_or_region_in_key(key)],) = _REGION_STATE_ROW.unpack(value)
@@ -373,7 +369,7 @@ class ClusterFormat:
         return True
 
 
-def restore_layouts(engine: Engine, rings: Rings) -> None:
+def load_layouts_from_disk(engine: Engine, rings: Rings) -> None:
     """Update ``rings`` with any newer layouts from the database.
 
     Call this at start-up, before using ``rings``.

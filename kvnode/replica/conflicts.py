@@ -86,7 +86,7 @@ class IdempotencyConflictLog:
         self._next_row_number = 0
         self.detected_count = 0
 
-    def restore(self) -> None:
+    def load_from_disk(self) -> None:
         """Load the recorded conflicts from the database, skipping corrupt blocks."""
         for key, value in scan_prefix_skipping_corruption(
             self._engine, IDEMPOTENCY_CONFLICT_PREFIX

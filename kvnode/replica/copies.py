@@ -46,7 +46,7 @@ def pages_of_pending_document_copies(replica: Replica) -> Iterator[list[PendingD
 
     The replica may change between two pages.
     """
-    for target, _ in replica.hints.targets():
+    for target, _ in replica.hints.target_nodes_with_stats():
         after = b""
         while hints := replica.hints.page_for_target(target, after, _COPIES_PER_PAGE):
             after = hints[-1][0]

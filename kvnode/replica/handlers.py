@@ -68,7 +68,7 @@ class ReplicaHandlers:
         target: NodeId,
         pairs: list[tuple[bytes, bytes]],
     ) -> None:
-        self._replica.require_space()
+        self._replica.require_disk_space()
         discrepancies: list[Fields] = []
 
         def on_hint_stored(index: int, kept: bool) -> None:
@@ -132,7 +132,7 @@ class ReplicaHandlers:
         partition = partition_of(document_id, self._replica.records.forest.partitions)
         connection.reply(
             request_id,
-            inspection_to_wire(inspect_document(self._replica, document_id, partition)),
+            encode_inspect_response(inspect_document(self._replica, document_id, partition)),
             256,
         )
 
@@ -218,12 +218,12 @@ def inspect_document(replica: Replica, document_id: bytes, partition: int) -> Do
     )
 
 
-def inspection_to_wire(inspection: DocumentInspection) -> Fields:
+def encode_inspect_response(inspection: DocumentInspection) -> Fields:
     plain: Fields = list(msgspec.to_builtins(inspection, builtin_types=(bytes,)))
     return plain
 
 
-def inspection_from_wire(raw: object) -> DocumentInspection:
+def decode_inspect_response(raw: object) -> DocumentInspection:
     """Decode the fields of a response to INSPECT. Raises ValueError."""
     return msgspec.convert(raw, DocumentInspection)
 

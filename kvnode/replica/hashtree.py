@@ -1,7 +1,7 @@
 """Merkle trees, which anti-entropy uses to find where two replicas differ.
 
-Each partition has one tree. ``HashForest`` holds a node's trees in memory, and ``MerkleLeafStore``
-stores their leaves on disk.
+Each partition has one tree. ``MerkleForest`` holds a node's trees in memory, and
+``MerkleLeafStore`` stores their leaves on disk.
 
 Rules for the trees
 -------------------
@@ -44,7 +44,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import DELETED, EXPIRING, HEADER_BYTES, LASTING, Family, Lifetime
+from kvnode.codec import DELETED, EXPIRING, HEADER_BYTES, LASTING, LifetimeFamily, RecordLifetime
 from kvnode.native import core
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -123,7 +123,7 @@ def _xor_records_into_leaves(
 add_leaves: Final = _xor_records_into_leaves if core is None else core.add_leaves
 
 
-class HashForest:
+class MerkleForest:
     """The Merkle trees of all partitions.
 
     Args:
@@ -140,7 +140,7 @@ class HashForest:
         self._roots = array("Q", [0]) * partitions
         self._bucket_digests: dict[TimeBucket, int] = {}
         #: The numbers of the non-empty buckets, by family and partition.
-        self._bucket_numbers: dict[tuple[Family, int], dict[int, None]] = {}
+        self._bucket_numbers: dict[tuple[LifetimeFamily, int], dict[int, None]] = {}
         self._changed_leaves: dict[int, None] = {}
         self._changed_buckets: dict[TimeBucket, None] = {}
         self._total_digest = 0
@@ -150,7 +150,9 @@ class HashForest:
 
     # Updating -----------------------------------------------------------------------------
 
-    def add_or_remove_record(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
+    def add_or_remove_record(
+        self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime
+    ) -> None:
         """Add a record to the trees, or remove it if it is already in them."""
         if lifetime.family is LASTING:
             self.add_or_remove_non_expiring_records([document_id + encoded[:HEADER_BYTES]])
@@ -161,10 +163,10 @@ class HashForest:
 
     def xor_into_bucket_digest(self, bucket: TimeBucket, digest: int) -> None:
         """XOR a record's digest into a time bucket. That adds the record, or removes it again."""
-        self.restore_bucket(bucket, digest)
+        self.load_bucket_digest(bucket, digest)
         self._changed_buckets[bucket] = None
 
-    def restore_bucket(self, bucket: TimeBucket, digest: int) -> None:
+    def load_bucket_digest(self, bucket: TimeBucket, digest: int) -> None:
         """XOR ``digest`` into a time bucket's digest, without scheduling a write to disk."""
         self._total_digest ^= digest
         digest ^= self._bucket_digests.get(bucket, 0)
@@ -200,7 +202,7 @@ class HashForest:
         self._update_leaf_digests()
         return self._total_digest
 
-    def bucket_of(self, document_id: bytes, lifetime: Lifetime) -> TimeBucket:
+    def bucket_of(self, document_id: bytes, lifetime: RecordLifetime) -> TimeBucket:
         partition = leaf_number_of(document_id) // self._leaves_per_partition
         return TimeBucket(
             lifetime.family, partition, lifetime.expires_or_purge_at_ms // self.bucket_ms
@@ -210,7 +212,7 @@ class HashForest:
         """Mark a leaf as changed, so that the next batch stores it."""
         self._changed_leaves[tail] = None
 
-    def restore_leaf(self, tail: int, digest: int) -> None:
+    def set_leaf_digest(self, tail: int, digest: int) -> None:
         """Set the digest of leaf number ``tail``, without scheduling a write to disk."""
         self._update_leaf_digests()
         change = self._leaves[tail] ^ digest
@@ -232,7 +234,7 @@ class HashForest:
             self._changed_buckets.clear()
         return leaves, buckets
 
-    def pack_leaves(self, first: int, count: int) -> bytes:
+    def pack_leaf_digests(self, first: int, count: int) -> bytes:
         """Return the digests of ``count`` leaves, starting at leaf ``first``, packed as bytes."""
         self._update_leaf_digests()
         return struct.pack(f">{count}Q", *self._leaves[first : first + count])
@@ -263,7 +265,7 @@ class HashForest:
         return self._bucket_digests.get(bucket, 0)
 
     def bucket_numbers_and_digests(
-        self, family: Family, partition: int, first: int
+        self, family: LifetimeFamily, partition: int, first: int
     ) -> Iterator[tuple[int, int]]:
         """Yield (number, digest) for a partition's non-empty buckets, starting at ``first``."""
         for number in sorted(self._bucket_numbers.get((family, partition), ())):
@@ -273,7 +275,7 @@ class HashForest:
     def all_buckets(self) -> Iterator[TimeBucket]:
         return iter(list(self._bucket_digests))
 
-    def root(self, partition: int, first_expiring: int, first_deleted: int) -> int:
+    def root_digest(self, partition: int, first_expiring: int, first_deleted: int) -> int:
         """Return the root digest of a partition's Merkle tree.
 
         ``first_expiring`` and ``first_deleted`` are the first time buckets to include, for records
@@ -287,12 +289,14 @@ class HashForest:
                 digest ^= bucket_digest
         return digest
 
-    def bucket_numbers_before(self, family: Family, partition: int, first: int) -> list[int]:
+    def bucket_numbers_before(
+        self, family: LifetimeFamily, partition: int, first: int
+    ) -> list[int]:
         """Return the numbers of the non-empty buckets before ``first``, in ascending order."""
         numbers = self._bucket_numbers.get((family, partition))
         return sorted(number for number in numbers if number < first) if numbers else []
 
-    def oldest_bucket_number(self, family: Family, partition: int) -> int | None:
+    def oldest_bucket_number(self, family: LifetimeFamily, partition: int) -> int | None:
         """Return the number of a partition's oldest non-empty bucket, or None."""
         return min(self._bucket_numbers.get((family, partition), ()), default=None)
 
@@ -337,8 +341,8 @@ class MerkleLeafStore:
         #: Whether the next batch must write a snapshot and delete all slots.
         self.must_delete_history = False
 
-    def restore(
-        self, forest: HashForest, chunks: Iterable[bytes], changes: Iterable[bytes]
+    def load_from_disk(
+        self, forest: MerkleForest, chunks: Iterable[bytes], changes: Iterable[bytes]
     ) -> None:
         """Load the stored leaves into an empty forest.
 
@@ -355,7 +359,7 @@ class MerkleLeafStore:
             self._snapshot_batch_number = self._last_batch_number
             for digest in digests:
                 if digest:
-                    forest.restore_leaf(first, digest)
+                    forest.set_leaf_digest(first, digest)
                 first += 1
         for number, change in sorted(
             (_BATCH_NUMBER_ROW.unpack_from(row)[0], row) for row in changes
@@ -364,11 +368,11 @@ class MerkleLeafStore:
             if number <= self._snapshot_batch_number:
                 continue
             for tail, digest in _LEAF_CHANGE_ROW.iter_unpack(change[_BATCH_NUMBER_ROW.size :]):
-                forest.restore_leaf(tail, digest)
+                forest.set_leaf_digest(tail, digest)
                 self._changes_since_snapshot += 1
             self._last_batch_number = number
 
-    def put(self, forest: HashForest, changed: list[tuple[int, int]]) -> None:
+    def put(self, forest: MerkleForest, changed: list[tuple[int, int]]) -> None:
         """Add the changed Merkle leaves to the batch that is about to be committed."""
         self._last_batch_number += 1
         self._changes_since_snapshot += len(changed)
@@ -392,9 +396,9 @@ class MerkleLeafStore:
             _BATCH_NUMBER_ROW.pack(number) + packed,
         )
 
-    def _write_snapshot(self, forest: HashForest) -> None:
+    def _write_snapshot(self, forest: MerkleForest) -> None:
         self._snapshot_batch_number, self._changes_since_snapshot = self._last_batch_number, 0
         number = _BATCH_NUMBER_ROW.pack(self._last_batch_number)
         for chunk, first in enumerate(range(0, MERKLE_LEAF_COUNT, _LEAVES_PER_SNAPSHOT_CHUNK)):
-            packed = forest.pack_leaves(first, _LEAVES_PER_SNAPSHOT_CHUNK)
+            packed = forest.pack_leaf_digests(first, _LEAVES_PER_SNAPSHOT_CHUNK)
             self._engine.put(merkle_leaf_snapshot_key(chunk), number + packed)

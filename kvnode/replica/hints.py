@@ -86,7 +86,7 @@ class PendingRepair(msgspec.Struct, frozen=True):
     tell from the object's identity whether a hint was lost during the repair.
     """
 
-    target: NodeId
+    target_node: NodeId
     partition: int
 
 
@@ -134,14 +134,14 @@ class Hints:
     def stored_count(self) -> int:
         return sum(target.count for target in self._stats_by_target.values())
 
-    def targets(self) -> list[tuple[NodeId, TargetHintStats]]:
+    def target_nodes_with_stats(self) -> list[tuple[NodeId, TargetHintStats]]:
         """Return the nodes for which hints are stored, each with its statistics.
 
         The nodes are ordered by when this process first stored or loaded a hint for them.
         """
         return [(node, hints) for node, hints in self._stats_by_target.items() if hints.count]
 
-    def restore(self) -> None:
+    def load_from_disk(self) -> None:
         """Load the pending repairs and the hint statistics from the database."""
         for key, _ in scan_prefix_skipping_corruption(self._engine, PENDING_REPAIR_PREFIX):
             self._pending_repairs[parse_pending_repair_key(key)] = PendingRepair(
@@ -151,7 +151,7 @@ class Hints:
         for key, value in scan_prefix_skipping_corruption(self._engine, HINT_PREFIX, gaps):
             self._count_stored_hint(hint_target_of(key), None, value)
         for gap in gaps:
-            for target, _ in self.targets():
+            for target, _ in self.target_nodes_with_stats():
                 self._record_unreadable_hints(target, *gap)
 
     def store_hint(
@@ -277,7 +277,10 @@ class Hints:
 
         Hints that were stored before ``held_after_ms`` are ignored. Raises CorruptRecord.
         """
-        found = [self._engine.get(hint_key(target, document_id)) for target, _ in self.targets()]
+        found = [
+            self._engine.get(hint_key(target, document_id))
+            for target, _ in self.target_nodes_with_stats()
+        ]
         hints = [decode_hint(value) for value in found if value is not None]
         records = [
             decode(document_id, encoded) for at_ms, encoded in hints if at_ms >= held_after_ms
@@ -293,13 +296,13 @@ class Hints:
             except CorruptRecord:
                 return True
 
-        return [target for target, _ in self.targets() if has_hint(target)]
+        return [target for target, _ in self.target_nodes_with_stats() if has_hint(target)]
 
     def has_hints_in_partition(self, partition: int) -> bool:
         """Return whether any target has a durable hint in a partition."""
         found = (
             self._engine.scan_skipping_corruption(*self._hint_key_range(target, partition), 1)
-            for target, _ in self.targets()
+            for target, _ in self.target_nodes_with_stats()
         )
         return any(page.key_value_pairs or page.lost_key_ranges for page in found)
 
@@ -378,7 +381,7 @@ class Hints:
 
     def complete_repair(self, repair: PendingRepair) -> bool:
         """Clear a pending repair. Returns False if hints were lost again since it started."""
-        entry = repair.target, repair.partition
+        entry = repair.target_node, repair.partition
         if self._pending_repairs.get(entry) is not repair:
             return False
         del self._pending_repairs[entry]

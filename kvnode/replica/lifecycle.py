@@ -57,7 +57,7 @@ from typing import Final
 import msgspec
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import DELETED, EXPIRING, Lifetime, time_bucket_of
+from kvnode.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.storage.rows import RowFormat
 from kvnode.topology.settings import LifecycleSettings
@@ -151,7 +151,7 @@ class ExpiryAndPurgePolicy:
         self.max_agreed_purge_bucket = 0
 
     def classify_incoming_record(
-        self, partition: int, lifetime: Lifetime, *, vouched: bool
+        self, partition: int, lifetime: RecordLifetime, *, vouched: bool
     ) -> IncomingRecordDecision:
         """Decide what to do with an incoming record of a document that this replica lacks.
 
@@ -186,7 +186,7 @@ class ExpiryAndPurgePolicy:
             return IncomingRecordDecision.MAYBE_PURGED
         return IncomingRecordDecision.STORE
 
-    def may_be_purged(self, partition: int, lifetime: Lifetime) -> bool:
+    def may_be_purged(self, partition: int, lifetime: RecordLifetime) -> bool:
         """Return whether a document may have been deleted and purged on the other replicas.
 
         Call this for a document that the other replicas do not have.
@@ -199,7 +199,7 @@ class ExpiryAndPurgePolicy:
         # A document that was timestamped by a fast clock can be deleted before its creation time.
         has_purged = bool(self._purge_states[partition].purged_up_to_bucket)
         is_live = lifetime.family is not DELETED
-        return has_purged and is_live and self._clock_guard.is_future(lifetime.created_at_ms)
+        return has_purged and is_live and self._clock_guard.is_in_future(lifetime.created_at_ms)
 
     def reuses_id_of_expired_record(self, later: Record, earlier: Record) -> bool:
         """Return whether ``earlier`` has expired, and ``later`` is a new document with its id.
@@ -240,7 +240,7 @@ class ExpiryAndPurgePolicy:
             return max(ends_ms, tombstone.deleted_at_ms)
         return tombstone.deleted_at_ms
 
-    def earliest_key_reuse_time_ms(self, lifetime: Lifetime) -> int:
+    def earliest_key_reuse_time_ms(self, lifetime: RecordLifetime) -> int:
         """Return the earliest time at which a document's idempotency key can have been reused.
 
         Replicas vote on which request body wins a key. When the document that ``lifetime``
@@ -254,7 +254,7 @@ class ExpiryAndPurgePolicy:
         bucket_end_ms = (lifetime.expires_or_purge_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.clock_skew_max_ms)
 
-    def cannot_have_been_purged(self, partition: int, alive_ms: int) -> bool:
+    def has_all_tombstones_since(self, partition: int, alive_ms: int) -> bool:
         """Return True if the partition certainly still has all tombstones since ``alive_ms``.
 
         ``alive_ms`` is a time at which a document was known to be live. If the result is True,
@@ -313,7 +313,9 @@ class ExpiryAndPurgePolicy:
 
     def is_future_bucket(self, bucket: int) -> bool:
         """Return whether a time bucket is so far ahead that no correct clock has reached it."""
-        return self._clock_guard.is_future((bucket - 1) * self.bucket_ms - self.clock_skew_max_ms)
+        return self._clock_guard.is_in_future(
+            (bucket - 1) * self.bucket_ms - self.clock_skew_max_ms
+        )
 
     def rewind_future_purge_state(self, state: PurgeState) -> PurgeState:
         """Return a partition's purge state, with any times in the future moved back (rule 9).

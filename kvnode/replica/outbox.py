@@ -335,7 +335,7 @@ class Outbox:
         repairs = self._pending_repairs[region].values()
         return min([oldest_ms, *(repair.writes_missing_since_ms for repair in repairs)])
 
-    def publish_watermark(self, region: str) -> int:
+    def advance_sent_watermark(self, region: str) -> int:
         """Store and return the time up to which a region has received all of this node's writes.
 
         The caller may send this watermark to the region only once it is durable (rule 4).
@@ -390,7 +390,7 @@ class Outbox:
         self._last_timestamp_ms = max(self._last_timestamp_ms, self._clock.wall_ms())
         return self._last_timestamp_ms
 
-    def restore(self, *, is_new: bool, gone: Sequence[str] = ()) -> None:
+    def load_from_disk(self, *, is_new: bool, gone: Sequence[str] = ()) -> None:
         """Load the outbox's state from the database. Call this once, at start-up.
 
         A region with no stored position (cursor) has received nothing from this node. A repair of

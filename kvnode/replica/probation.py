@@ -50,7 +50,7 @@ class TakeVotingProbation:
         del self.started_at_s[partition]
         self._engine.delete(take_voting_probation_key(partition))
 
-    def restore(self) -> None:
+    def load_from_disk(self) -> None:
         """Load the partitions that are on probation from the database."""
         for key, _ in scan_prefix(self._engine, TAKE_VOTING_PROBATION_PREFIX):
             self.started_at_s[number_after_key_prefix(key)] = self._clock.monotonic_with_suspend_s()

@@ -57,7 +57,7 @@ class Quarantine:
         #: The number of copies in each state.
         self.counts = dict.fromkeys(QuarantineState, 0)
 
-    def restore(self) -> None:
+    def load_from_disk(self) -> None:
         """Count the quarantined copies in the database, by state."""
         after = b""
         while copies := self.copies(after, _COPIES_PER_RESTORE_PAGE):

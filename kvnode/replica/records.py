@@ -18,11 +18,19 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, cast
 
-from kvnode.codec import DELETED, EXPIRING, LASTING, Lifetime, decode_verified, lifetime_of, verify
+from kvnode.codec import (
+    DELETED,
+    EXPIRING,
+    LASTING,
+    RecordLifetime,
+    decode_verified,
+    lifetime_of,
+    verify,
+)
 from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.native import core
 from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
-from kvnode.replica.hashtree import HashForest, LeafRange, MerkleLeafStore, digest_of
+from kvnode.replica.hashtree import LeafRange, MerkleForest, MerkleLeafStore, digest_of
 from kvnode.replica.presence import Presence
 from kvnode.replica.residue import PendingErasureRanges
 from kvnode.storage.commit import Engine
@@ -67,7 +75,7 @@ class RecordStore:
     ) -> None:
         self._engine = engine
         self._residue = residue
-        self.forest = HashForest(partitions, bucket_ms)
+        self.forest = MerkleForest(partitions, bucket_ms)
         #: The number of records in the database, including deleted and expired ones.
         self.count = 0
         #: The number of records that have a tombstone.
@@ -161,7 +169,7 @@ class RecordStore:
         return cast("Sequence[int]", others)
 
     def put(
-        self, document_id: bytes, encoded: bytes, lifetime: Lifetime, before: bytes | None
+        self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime, before: bytes | None
     ) -> None:
         """Store a record.
 
@@ -212,7 +220,7 @@ class RecordStore:
             or self.forest.digest_of_leaf_range(LeafRange(tail, 1)) == digest
         ):
             return False
-        self.forest.restore_leaf(tail, digest)
+        self.forest.set_leaf_digest(tail, digest)
         self.forest.mark_leaf_changed(tail)
         self._changed_record_count += 1
         # A batch is committed only if it contains a change.
@@ -291,13 +299,13 @@ class RecordStore:
         self.delete_expiry_entry(document_id, bucket)
         self.forest.xor_into_bucket_digest(bucket, digest_of(document_id, b""))
 
-    def _add_to_indexes(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
+    def _add_to_indexes(self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime) -> None:
         self.forest.add_or_remove_record(document_id, encoded, lifetime)
         self.deleted_count += lifetime.family is DELETED
         if lifetime.family is not LASTING:
             self._add_expiry_entry(document_id, lifetime)
 
-    def _add_expiry_entry(self, document_id: bytes, lifetime: Lifetime) -> None:
+    def _add_expiry_entry(self, document_id: bytes, lifetime: RecordLifetime) -> None:
         deleted_at = _EXPIRY_INDEX_VALUE_FORMAT.pack(lifetime.deleted_at_ms)
         self._engine.put(self._expiry_index_key(document_id, lifetime), deleted_at)
 
@@ -308,7 +316,7 @@ class RecordStore:
         if lifetime.family is not LASTING:
             self._engine.delete(self._expiry_index_key(document_id, lifetime))
 
-    def _expiry_index_key(self, document_id: bytes, lifetime: Lifetime) -> bytes:
+    def _expiry_index_key(self, document_id: bytes, lifetime: RecordLifetime) -> bytes:
         return expiry_index_key(self.forest.bucket_of(document_id, lifetime), document_id)
 
     # Many records -------------------------------------------------------------------------
@@ -392,11 +400,11 @@ class RecordStore:
 
     # Start-up -------------------------------------------------------------------------------
 
-    def restore(self) -> bool:
+    def load_from_disk(self) -> bool:
         """Load the totals and the Merkle trees from the database.
 
         Returns False if the XOR of the trees' digests does not match the stored value (rule 3). The
-        caller must then run ``rebuild``.
+        caller must then run ``rebuild_indexes``.
 
         Raises:
             CannotStart: The database was written with another bucket duration, so its bucket
@@ -416,7 +424,9 @@ class RecordStore:
             )
         self._id_filter = Presence(newest_ms)
         for key, value in scan_prefix_skipping_corruption(self._engine, BUCKET_DIGEST_PREFIX):
-            self.forest.restore_bucket(parse_bucket_digest_key(key), int.from_bytes(value, "big"))
+            self.forest.load_bucket_digest(
+                parse_bucket_digest_key(key), int.from_bytes(value, "big")
+            )
         chunks = [
             value
             for _, value in scan_prefix_skipping_corruption(
@@ -430,19 +440,19 @@ class RecordStore:
             )
         ]
         try:
-            self._leaf_log.restore(self.forest, chunks, changes)
+            self._leaf_log.load_from_disk(self.forest, chunks, changes)
         except CorruptBlock:
             return False
         return bool(self.forest.total_digest == total)
 
-    def rebuild(self) -> Iterator[None]:
+    def rebuild_indexes(self) -> Iterator[None]:
         """Rebuild the counts, Merkle trees and expiry index from the records.
 
         Yields after each change, so that the caller can wait for the disk to catch up. Nothing else
         may change records meanwhile. The checksum of the trees is written last, so an interrupted
         rebuild is detected and repeated.
         """
-        self.forest = HashForest(self.forest.partitions, self.forest.bucket_ms)
+        self.forest = MerkleForest(self.forest.partitions, self.forest.bucket_ms)
         self._leaf_log = MerkleLeafStore(self._engine)
         self.count = self.deleted_count = 0
         for prefix in (

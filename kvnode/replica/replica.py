@@ -51,7 +51,7 @@ from kvnode.errors import (
     CorruptRecord,
     DiskLow,
     IdempotencyVoteNotGranted,
-    NotOwner,
+    NotPartitionOwner,
     Overloaded,
     ReplicaFenced,
     StaleCopy,
@@ -75,7 +75,7 @@ from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
 from kvnode.replica.residue import PendingErasureRanges
 from kvnode.replica.votes import IdempotencyKeyVotes
-from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_time, check_time_bucket_number
+from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_time_bucket_number, check_timestamp_ms
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -259,7 +259,7 @@ class Replica:
     def require_write_capacity(self) -> None:
         """Raise Overloaded if too many writes are waiting for the disk."""
         if self._engine.is_overloaded():
-            self.require_space()
+            self.require_disk_space()
             raise Overloaded(
                 "the disk cannot keep up with writes: retry shortly, with lower concurrency"
             )
@@ -378,7 +378,7 @@ class Replica:
             ``encoded``, or if ``encoded`` is a delete whose tombstone is now stored.
 
         Raises:
-            NotOwner: This node does not own the document's partition.
+            NotPartitionOwner: This node does not own the document's partition.
             CorruptRecord: The stored record is corrupt, and nothing was changed. (A ``vouched``
                 record replaces the corrupt one instead.)
             ReplicaFenced: The partition is fenced, and nothing was changed.
@@ -389,7 +389,7 @@ class Replica:
         self.format.require_supported(encoded)
         partition = partition_of(document_id, self._partitions)
         if not self._owns_partition(partition):
-            raise NotOwner("this node is not a replica of the partition")
+            raise NotPartitionOwner("this node is not a replica of the partition")
         if self.fenced[partition] and not vouched:
             raise ReplicaFenced("this replica is being rebuilt")
         try:
@@ -565,7 +565,7 @@ class Replica:
         """Return the directories that hold this node's earlier databases. Raises OSError."""
         return self._engine.old_database_directories()
 
-    def remove_obsolete(
+    def remove_if_expired_or_purged(
         self, document_id: bytes, bucket: TimeBucket, *, expiring: int, deleted: int
     ) -> bool:
         """Delete an expired or purged record that the expiry index lists in ``bucket``.
@@ -653,7 +653,7 @@ class Replica:
         Raises ValueError if a number is out of range.
         """
         check_time_bucket_number(bucket)
-        check_time(newest_deleted_ms)
+        check_timestamp_ms(newest_deleted_ms)
         lifecycle = self.lifecycle
         theirs = lifecycle.rewind_future_purge_state(PurgeState(bucket, bucket, newest_deleted_ms))
         ours = lifecycle.purge_state(partition)
@@ -725,12 +725,13 @@ class Replica:
                 voted, now or earlier, and the stored record if there is one.
 
         Raises:
-            Overloaded, NotOwner, CorruptRecord, Fenced: See ``merge_verified``. No vote was cast.
+            Overloaded, NotPartitionOwner, CorruptRecord, Fenced: See ``merge_verified``. No vote
+            was cast.
         """
         self.require_write_capacity()
         partition = partition_of(document_id, self._partitions)
         if not self._owns_partition(partition):
-            raise NotOwner("this node is not a replica of the partition")
+            raise NotPartitionOwner("this node is not a replica of the partition")
         if not self.is_readable(partition):
             raise ReplicaFenced(
                 "this replica is being rebuilt, or the other replicas have not yet confirmed that "
@@ -807,7 +808,7 @@ class Replica:
         """Whether the disk is so full that nothing can be written, not even a delete."""
         return self._engine.out_of_space
 
-    def require_space(self) -> None:
+    def require_disk_space(self) -> None:
         """Raise Overloaded if the disk is full, so that requests do not queue up behind it."""
         if self.out_of_space:
             raise Overloaded("the disk of this replica is full: free up some space")
@@ -821,11 +822,11 @@ class Replica:
         """Wait until all changes so far are durable."""
         await self._engine.wait_until_durable()
 
-    def restore(self) -> bool:
+    def load_from_disk(self) -> bool:
         """Load the replica's state from the database. Call this once, at start-up.
 
         Returns False if the Merkle trees are inconsistent. The caller must then run
-        ``rebuild_trees``.
+        ``rebuild_merkle_trees``.
         """
         checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
         if checkpoint is not None:
@@ -834,18 +835,18 @@ class Replica:
             )
         for key, value in scan_prefix(self._engine, PURGE_STATE_PREFIX):
             self._apply_purge_state(number_after_key_prefix(key), decode_purge_state(value))
-        self.residue.restore()
-        self.hints.restore()
-        self.incarnations.restore()
-        self.probation.restore()
-        self.quarantine.restore()
-        self.region_states.restore()
-        self.conflicts.restore()
-        return self.records.restore()
+        self.residue.load_from_disk()
+        self.hints.load_from_disk()
+        self.incarnations.load_from_disk()
+        self.probation.load_from_disk()
+        self.quarantine.load_from_disk()
+        self.region_states.load_from_disk()
+        self.conflicts.load_from_disk()
+        return self.records.load_from_disk()
 
-    async def rebuild_trees(self) -> None:
+    async def rebuild_merkle_trees(self) -> None:
         """Rebuild the counts, Merkle trees and expiry index. Call this before serving."""
-        for _ in self.records.rebuild():
+        for _ in self.records.rebuild_indexes():
             if self._engine.is_overloaded():
                 await self.wait_until_durable()
         await self.wait_until_durable()

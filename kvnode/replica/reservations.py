@@ -29,7 +29,13 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvnode.codec import has_tombstone, verify
-from kvnode.errors import CorruptRecord, NotOwner, Overloaded, ReplicaFenced, UnsupportedFormat
+from kvnode.errors import (
+    CorruptRecord,
+    NotPartitionOwner,
+    Overloaded,
+    ReplicaFenced,
+    UnsupportedFormat,
+)
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_id
@@ -72,13 +78,13 @@ class TakeReservations:
         ``header``.
 
         Raises:
-            NotOwner, Fenced, Overloaded: Nothing was reserved.
+            NotPartitionOwner, Fenced, Overloaded: Nothing was reserved.
         """
         replica, partition = self._replica, self._partition_of(document_id)
         if epoch < self._get_layout_epoch():
             return ReserveResult.BUSY, None
         if not replica.owns(partition):
-            raise NotOwner("this node is not a replica of the partition")
+            raise NotPartitionOwner("this node is not a replica of the partition")
         result, encoded = replica.fetch(document_id, header)
         if result is FetchResult.UNKNOWN:
             raise ReplicaFenced(
@@ -91,7 +97,7 @@ class TakeReservations:
         if self._reservation_token(document_id) not in (None, token):
             return ReserveResult.BUSY, None
         # A replica that could not store the tombstone must fail now, before anything is lost.
-        replica.require_space()
+        replica.require_disk_space()
         replica.require_write_capacity()
         self._add(
             document_id, _Reservation(token, self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S))

@@ -137,7 +137,7 @@ class PendingErasureRanges:
             if self._rewriting_since_ms.pop(slot, None) is not None:
                 self._persist_rewrite_mark(slot)
 
-    def restore(self) -> None:
+    def load_from_disk(self) -> None:
         """Load the key ranges that must be rewritten. Call this once, at start-up.
 
         If the node last ran an older release that did not track them, all key ranges are marked for

@@ -36,14 +36,14 @@ from msgspec.structs import replace
 from kvnode.codec import verify
 from kvnode.errors import CannotStart, CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.ports import Clock
-from kvnode.replica.cluster_state import restore_layouts
+from kvnode.replica.cluster_state import load_layouts_from_disk
 from kvnode.replica.hints import Hints, decode_hint
 from kvnode.replica.lifecycle import PurgeState, decode_purge_state
 from kvnode.replica.replica import Replica
 from kvnode.storage.commit import Engine
 from kvnode.storage.database import error_message_of
 from kvnode.storage.disk import sync_directory
-from kvnode.storage.identity import Identity, decode_identity
+from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import (
     ACCESS_CONTROL_PREFIX,
     HINT_PREFIX,
@@ -68,7 +68,7 @@ from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes, tr
 from kvnode.storage.recovery.replacement import (
     OLD_DATABASE_DIRECTORY_PREFIX,
     RECOVERED_MARKER_NAME,
-    RECOVERY_WORKING_COPY_DIRECTORY,
+    RECOVERY_TEMP_DIRECTORY,
 )
 from kvnode.system import SystemClock
 from kvnode.topology.rings import build_initial_rings
@@ -97,7 +97,7 @@ def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Pat
     for aside in sorted(directory.glob(f"{OLD_DATABASE_DIRECTORY_PREFIX}*")):
         if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
             inspection = find_corruption_and_torn_writes(aside, synced=synced)
-            if inspection.corruption_message is None and inspection.truncations:
+            if inspection.corruption_message is None and inspection.torn_writes:
                 found.append(aside)
     return found
 
@@ -107,7 +107,7 @@ def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeS
 
     The node must be stopped. Raises CannotStart.
     """
-    synced, copy = settings.storage.fsync == "always", directory / RECOVERY_WORKING_COPY_DIRECTORY
+    synced, copy = settings.storage.fsync == "always", directory / RECOVERY_TEMP_DIRECTORY
     try:
         for aside in reversed(find_recoverable_databases(directory, synced=synced)):
             shutil.rmtree(copy, ignore_errors=True)
@@ -169,19 +169,19 @@ async def merge_databases(
     """Durably merge a node's old database into its new one. Raises CannotStart or CorruptRecord."""
     known, identity = (decode_identity(engine.get(IDENTITY_KEY)) for engine in (old, new))
     for stored in (known, identity):
-        stored.check(Identity(settings.cluster_id, own.id, settings.replication.partitions))
+        stored.check(DatabaseIdentity(settings.cluster_id, own.id, settings.replication.partitions))
     rings = build_initial_rings(settings)
-    restore_layouts(old, rings)
+    load_layouts_from_disk(old, rings)
     versions = rings.layout_versions
-    restore_layouts(new, rings)
+    load_layouts_from_disk(new, rings)
     state_key = region_state_key(own.region)
     changed = rings.layout_versions != versions or new.get(state_key) != old.get(state_key)
     regions = rings.other_regions(own.node_id)
     replica = Replica(new, clock, settings, lambda _: True, region=own.region, regions=regions)
     # Otherwise the old database's version 2 records would be rejected.
-    replica.format.upgrade_to(known.format)
-    if not replica.restore():
-        await replica.rebuild_trees()
+    replica.format.upgrade_to(known.format_version)
+    if not replica.load_from_disk():
+        await replica.rebuild_merkle_trees()
     is_empty, owned = (
         new.get(REPLACED_DATABASE_MARKER_KEY) is not None,
         rings.partitions_of(own.node_id),
@@ -207,10 +207,10 @@ async def merge_databases(
     for layout in rings.layouts.values():
         if layout.epoch > 1:
             replica.put_layout(layout)
-    replica.outbox.restore(is_new=False, gone=replica.region_states.gone_regions)
+    replica.outbox.load_from_disk(is_new=False, gone=replica.region_states.gone_regions)
     replica.outbox.schedule_full_repair()
     incarnation = max(known.incarnation, identity.incarnation)
-    identity = replace(identity, incarnation=incarnation, format=replica.format.number)
+    identity = replace(identity, incarnation=incarnation, format_version=replica.format.number)
     new.put(IDENTITY_KEY, identity.encode())
     await replica.wait_until_durable()
 

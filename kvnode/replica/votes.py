@@ -109,7 +109,7 @@ class IdempotencyKeyVotes:
         except CorruptRecord:
             # Keeping a vote is always safe, and the document must still be removed.
             return False
-        if counted_ms > until_ms and not self._clock_guard.is_future(counted_ms):
+        if counted_ms > until_ms and not self._clock_guard.is_in_future(counted_ms):
             return False
         self._engine.delete(idempotency_vote_key(document_id))
         self._engine.delete(idempotency_vote_time_key(document_id))

@@ -29,7 +29,7 @@ _TIMESTAMP_LIMIT: Final = 1 << 64
 #: Compression is worthwhile only if a batch shrinks to at most this fraction of its size.
 _COMPRESSED_RATIO_MAX: Final = 0.8
 #: The number of batches that are sent uncompressed after one that did not shrink enough.
-_BATCHES_TO_SKIP_COMPRESSION: Final = 64
+_COMPRESSION_PAUSE_BATCHES: Final = 64
 #: zlib's fastest level. Higher levels cost more than the bytes that they save.
 _ZLIB_LEVEL: Final = 1
 
@@ -48,7 +48,7 @@ class BatchPacker:
             return CODEC_UNCOMPRESSED, plain
         packed = zlib.compress(plain, _ZLIB_LEVEL)
         if len(packed) > _COMPRESSED_RATIO_MAX * len(plain):
-            self._uncompressed_batches_left = _BATCHES_TO_SKIP_COMPRESSION
+            self._uncompressed_batches_left = _COMPRESSION_PAUSE_BATCHES
             return CODEC_UNCOMPRESSED, plain
         return CODEC_ZLIB, packed
 
@@ -109,7 +109,7 @@ def check_time_bucket_number(number: object) -> None:
         )
 
 
-def check_time(unix_ms: object) -> None:
+def check_timestamp_ms(unix_ms: object) -> None:
     if not (isinstance(unix_ms, int) and 0 <= unix_ms < _TIMESTAMP_LIMIT):
         raise ValueError("a timestamp must be in Unix milliseconds, as an unsigned 64-bit integer")
 

@@ -43,7 +43,7 @@ from kvnode.rpc.operations import (
     Op,
     validate_response,
 )
-from kvnode.rpc.rejections import Refusal
+from kvnode.rpc.rejections import ConnectionRejection
 from kvnode.rpc.timers import DeadlineTracker, TimerCoalescer
 from kvnode.security.listener import TLS_FIRST_BYTE, TLS_PLAINTEXT_MISMATCH_REASON
 from kvnode.views.rejections import HandshakeRejection, classify_rejection
@@ -53,10 +53,10 @@ from kvnode.views.rejections import HandshakeRejection, classify_rejection
 FLUSH_THRESHOLD_BYTES: Final = 256 * 1024
 #: New requests are rejected while more bytes than this are unsent.
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
-#: Replies larger than _NEVER_DROPPED_REPLY_BYTES_MAX are dropped while more bytes than this are
+#: Replies larger than _SMALL_REPLY_BYTES_MAX are dropped while more bytes than this are
 #: unsent.
 UNSENT_REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
-_NEVER_DROPPED_REPLY_BYTES_MAX: Final = 4096
+_SMALL_REPLY_BYTES_MAX: Final = 4096
 #: The error code for a request that does not fit in a frame.
 TOO_LARGE_CODE: Final = "too-large"
 #: The error code that is sent instead of a reply that is too large to send or to queue.
@@ -118,7 +118,7 @@ class _PendingRequest(msgspec.Struct):
 
     op: Op
     #: The operation whose response is expected. For TRACED this is the wrapped operation.
-    unwrapped_op: Op
+    expected_response_op: Op
     sent_at_s: float
     deadline_s: float
     on_outcome: ResponseCallback
@@ -193,7 +193,7 @@ class Connection(asyncio.Protocol):
         self._is_established = False
         self._close_reason = ""
         #: Why either end rejected the other; None if neither did.
-        self.refusal: Refusal | None = None
+        self.refusal: ConnectionRejection | None = None
         #: The times of the last receive, the last send, and the start of the incoming frame.
         self.last_received_at_s = self.last_sent_at_s = self.incoming_frame_started_at_s = (
             clock.monotonic_s()
@@ -219,7 +219,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
             return
         if reason := self._check_peer(self):
-            self.refusal = Refusal(reason, HandshakeRejection.OTHER)
+            self.refusal = ConnectionRejection(reason, HandshakeRejection.OTHER)
             self.abort(reason)
             return
         self._transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
@@ -253,9 +253,9 @@ class Connection(asyncio.Protocol):
             is_tls = not self._is_established and data.startswith(TLS_FIRST_BYTE)
             code = error.code if isinstance(error, HandshakeError) else HandshakeRejection.OTHER
             refusal = (
-                Refusal(TLS_PLAINTEXT_MISMATCH_REASON, HandshakeRejection.TLS_MISMATCH)
+                ConnectionRejection(TLS_PLAINTEXT_MISMATCH_REASON, HandshakeRejection.TLS_MISMATCH)
                 if is_tls
-                else Refusal(str(error), code)
+                else ConnectionRejection(str(error), code)
             )
             self._reject_protocol_error(refusal)
 
@@ -314,7 +314,7 @@ class Connection(asyncio.Protocol):
 
     def reply(self, request_id: int, fields: Fields, size_bytes: int) -> None:
         if (
-            size_bytes > _NEVER_DROPPED_REPLY_BYTES_MAX
+            size_bytes > _SMALL_REPLY_BYTES_MAX
             and self._transport is not None
             and self._transport.get_write_buffer_size() > UNSENT_REPLY_BYTES_MAX
         ):
@@ -348,7 +348,7 @@ class Connection(asyncio.Protocol):
             self._flush()
             self._transport.close()
 
-    def refuse(self, refusal: Refusal) -> None:
+    def refuse(self, refusal: ConnectionRejection) -> None:
         """Send the peer a rejection, and close the connection without counting a protocol error."""
         self.refusal = self.refusal or refusal
         self.send([Op.REFUSED, *refusal], 0)
@@ -456,13 +456,13 @@ class Connection(asyncio.Protocol):
                 )
             return
         fields = message[2:]
-        fault = validate_response(request.unwrapped_op, fields)
+        fault = validate_response(request.expected_response_op, fields)
         on_outcome(
             RpcFailure(MALFORMED_RESPONSE_CODE, fault, may_have_executed=True) if fault else fields
         )
 
     @property
-    def certificate(self) -> Mapping[str, Any] | None:
+    def peer_certificate(self) -> Mapping[str, Any] | None:
         """The peer's certificate in the format of ``getpeercert``; None without TLS."""
         assert self._transport is not None, "open"
         certificate: Mapping[str, Any] | None = self._transport.get_extra_info("peercert")
@@ -499,17 +499,17 @@ class Connection(asyncio.Protocol):
         text = message[1] if len(message) > 1 and isinstance(message[1], str) else "no reason given"
         reason = "".join(filter(str.isprintable, text))[:_REASON_LENGTH_MAX]
         code = message[2] if len(message) > 2 else None
-        self.refusal = self.refusal or Refusal(reason, classify_rejection(reason, code))
+        self.refusal = self.refusal or ConnectionRejection(reason, classify_rejection(reason, code))
         self.close(f"refused by peer: {self.refusal.reason}")
 
-    def _reject_protocol_error(self, refusal: Refusal) -> None:
+    def _reject_protocol_error(self, refusal: ConnectionRejection) -> None:
         if not self._is_established:
             self.refusal = self.refusal or refusal
         self.send([Op.REFUSED, *refusal], 0)
         self.close(f"protocol error: {refusal.reason}")
 
     def _on_handshake_timeout(self) -> None:
-        self.refusal = self.refusal or Refusal(
+        self.refusal = self.refusal or ConnectionRejection(
             "no handshake in time", HandshakeRejection.NO_HANDSHAKE
         )
         self.abort("no handshake in time")

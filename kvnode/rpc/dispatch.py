@@ -17,11 +17,11 @@ import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-from kvnode.errors import NotMember, StoreError, Unavailable
+from kvnode.errors import NotActiveMember, StoreError, Unavailable
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.frames import Message, ProtocolError
 from kvnode.rpc.operations import Fields, Op
-from kvnode.tracing import OpenSpan, Tracer, find_requested_spans, spans_to_wire, use_span
+from kvnode.tracing import OpenSpan, Tracer, encode_spans, find_requested_spans, use_span
 
 #: The limit on incoming requests that are waiting for other nodes.
 REQUEST_TASKS_MAX: Final = 10_000
@@ -146,7 +146,7 @@ class RpcDispatcher:
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         spans = find_requested_spans(self._tracer, fields)
-        connection.reply(request_id, spans_to_wire(spans), 512 * len(spans))
+        connection.reply(request_id, encode_spans(spans), 512 * len(spans))
 
 
 class _TracedResponder:
@@ -188,5 +188,5 @@ async def _run_and_respond(
 
 def _send_error_response(connection: Responder, request_id: int, error: StoreError) -> None:
     counts = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
-    code = error.rpc_code if isinstance(error, NotMember) else error.code
+    code = error.rpc_code if isinstance(error, NotActiveMember) else error.code
     connection.reply_with_error(request_id, code, str(error), *counts)

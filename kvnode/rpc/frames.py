@@ -24,7 +24,7 @@ FRAME_BYTES_MAX: Final = 1024 * 1024
 #: The payload size limit during the handshake.
 HELLO_BYTES_MAX: Final = 1024
 #: The limit on the messages in a frame, and on the elements of any array in a message.
-MESSAGES_MAX: Final = 65_536
+MESSAGES_PER_FRAME_MAX: Final = 65_536
 
 _LENGTH_AND_CRC_HEADER: Final = struct.Struct(">II")
 
@@ -122,7 +122,7 @@ def _decode_payload(payload: bytes, crc: int) -> list[Message]:
         messages = msgpack.unpackb(
             payload,
             ext_hook=_reject_msgpack_extension,
-            max_array_len=min(MESSAGES_MAX, len(payload)),
+            max_array_len=min(MESSAGES_PER_FRAME_MAX, len(payload)),
             max_map_len=0,
         )
     except (ValueError, msgpack.UnpackException) as error:

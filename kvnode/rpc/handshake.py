@@ -46,7 +46,7 @@ _CLUSTER_FORMAT_BY_FEATURE: Final = {
 #: The feature of nodes that accept the operation VOTE_MERGE.
 VOTE_AND_MERGE_RPC_FEATURE: Final = "vote-merge"
 #: The optional protocol features that this release supports.
-FEATURES: Final = (
+SUPPORTED_PROTOCOL_FEATURES: Final = (
     "access",
     *NODE_ONLY_PROTOCOL_FEATURES,
     *_CLUSTER_FORMAT_BY_FEATURE,
@@ -114,7 +114,7 @@ class Handshake:
         dialer: bool,
         nonce: bytes,
         release: str = "",
-        features: Sequence[str] = FEATURES,
+        features: Sequence[str] = SUPPORTED_PROTOCOL_FEATURES,
         process: bytes = b"",
     ) -> None:
         assert len(nonce) == NONCE_BYTES
@@ -147,7 +147,7 @@ class Handshake:
         self.peer_process_id = b""
 
     @property
-    def newest_peer_format(self) -> int:
+    def peer_max_cluster_format(self) -> int:
         """The newest cluster format (version of stored and sent data) that the peer supports."""
         return max(
             _CLUSTER_FORMAT_BY_FEATURE.get(feature, OLDEST_FORMAT)

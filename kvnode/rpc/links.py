@@ -53,7 +53,7 @@ DIAL_BACKOFF_MAX_S: Final = 2.0
 #: How long a node waits to be dialled before it asks the peer to dial (rule 2).
 WAIT_FOR_PEER_TO_DIAL_S: Final = 2.0
 #: The maximum delay between two requests that ask a peer to dial this node.
-DIAL_BACK_BACKOFF_MAX_S: Final = 8.0
+ASK_TO_DIAL_BACKOFF_MAX_S: Final = 8.0
 #: The delay before dialling a peer whose link may be unnecessary. If other nodes report the peer as
 #: up in this time, it is not dialled.
 OPTIONAL_LINK_DIAL_DELAY_S: Final = 5.0
@@ -185,7 +185,7 @@ class Dialer:
             if node in self._links:
                 return
             await self._transport.connect(node)
-            pause_s = min(DIAL_BACK_BACKOFF_MAX_S, pause_s * 2)
+            pause_s = min(ASK_TO_DIAL_BACKOFF_MAX_S, pause_s * 2)
 
     async def _back_off(self, node: NodeId, pause_s: float) -> None:
         self._peers_in_backoff[node] = None
@@ -391,7 +391,7 @@ class IdlePeers:
         else:
             link.close("the link is idle")
 
-    def handle_idle_close(self, node: NodeId, link: Connection, request_id: int) -> None:
+    def handle_close_proposal(self, node: NodeId, link: Connection, request_id: int) -> None:
         """Respond to a peer's proposal to close a link. If this node agrees, the peer closes it."""
         closes = self._transport.usable_links.get(node) is link and self._may_close(node, link)
         if closes:

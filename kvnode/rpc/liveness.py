@@ -40,7 +40,7 @@ SUSPECT_TIMEOUT_S: Final = 1.9
 #: The longest time from a frame's first byte to its last.
 FRAME_TIMEOUT_S: Final = 10.0
 #: If both ends watch a link, the acceptor waits this much longer, so that only the dialer probes.
-_INBOUND_LINK_EXTRA_PROBE_DELAY_S: Final = 0.2
+_ACCEPTOR_EXTRA_PROBE_DELAY_S: Final = 0.2
 #: A timer that fires later than this indicates that the process was paused.
 _PROCESS_PAUSE_THRESHOLD_S: Final = 0.5
 #: The shortest time between two checks, in case a timer fires too early.
@@ -96,7 +96,7 @@ class LivenessMonitor:
         self._silence_before_probe_s = (
             HEARTBEAT_INTERVAL_S
             if probes_first
-            else HEARTBEAT_INTERVAL_S + _INBOUND_LINK_EXTRA_PROBE_DELAY_S
+            else HEARTBEAT_INTERVAL_S + _ACCEPTOR_EXTRA_PROBE_DELAY_S
         )
         self._timer: asyncio.TimerHandle | None = None
         self._schedule_check()
@@ -121,9 +121,9 @@ class LivenessMonitor:
     def _schedule_check(self) -> None:
         raise NotImplementedError
 
-    def _round_due_time_to_shared_tick_s(self, due_s: float) -> float:
+    def _coalesced_due_time_s(self, due_s: float) -> float:
         """Round a timer's due time down, so that the timers of all connections fire together."""
-        return due_s if self._coalescing is None else self._coalescing.round_down_to_tick(due_s)
+        return due_s if self._coalescing is None else self._coalescing.round_down_to_interval(due_s)
 
     def _abort_if_frame_stalled(self, now_s: float) -> bool:
         """Abort the connection if a frame is still incomplete after FRAME_TIMEOUT_S.
@@ -152,7 +152,7 @@ class HeartbeatMonitor(LivenessMonitor):
         # A coalesced timer may fire slightly early. Sending early is cheaper than setting another
         # timer.
         early_s = 0.0 if self._coalescing is None else _CHECK_DELAY_MIN_S
-        if now_s + early_s >= self._round_due_time_to_shared_tick_s(
+        if now_s + early_s >= self._coalesced_due_time_s(
             connection.last_sent_at_s + HEARTBEAT_INTERVAL_S
         ):
             connection.send_heartbeat()
@@ -163,7 +163,7 @@ class HeartbeatMonitor(LivenessMonitor):
         # to a second late.
         connection, now_s = self._connection, self._clock.monotonic_s()
         due_s = min(
-            self._round_due_time_to_shared_tick_s(connection.last_sent_at_s + HEARTBEAT_INTERVAL_S),
+            self._coalesced_due_time_s(connection.last_sent_at_s + HEARTBEAT_INTERVAL_S),
             connection.last_received_at_s + HEARTBEAT_TIMEOUT_S,
         )
         self._timer = self._loop.call_later(
@@ -269,7 +269,7 @@ class ProbeMonitor(LivenessMonitor):
         from_s = self._silence_start_s()
         if self._last_probe_at_s >= from_s:
             return self._last_probe_at_s + PROBE_TIMEOUT_S
-        return self._round_due_time_to_shared_tick_s(from_s + self._silence_before_probe_s)
+        return self._coalesced_due_time_s(from_s + self._silence_before_probe_s)
 
     def _schedule_check(self) -> None:
         due_times_s = []

@@ -20,7 +20,7 @@ REPEAT_LOG_INTERVAL_S: Final = 60.0
 _TRACKED_PEERS_MAX: Final = 256
 
 
-class Refusal(NamedTuple):
+class ConnectionRejection(NamedTuple):
     """The rejection of a connection: a reason for operators, and a code for programs.
 
     The REFUSED message carries both fields.
@@ -39,17 +39,17 @@ class Refusal(NamedTuple):
         )
 
 
-def outdated_release_refusal(peer: str, supported: int, required: int) -> Refusal:
+def outdated_peer_rejection(peer: str, supported: int, required: int) -> ConnectionRejection:
     """Build the rejection of a peer whose release does not support the cluster format."""
     reason = (
         f"cluster format is {required} since `stele upgrade finalize`, and the release of {peer} "
         f"supports only {supported}: upgrade {peer}"
     )
-    return Refusal(reason, HandshakeRejection.CLUSTER_FORMAT)
+    return ConnectionRejection(reason, HandshakeRejection.CLUSTER_FORMAT)
 
 
 class _PeerRejection(NamedTuple):
-    refusal: Refusal
+    refusal: ConnectionRejection
     recorded_at_s: float = -inf
     #: The reason that was last logged, and when.
     last_logged_reason: str = ""
@@ -63,7 +63,7 @@ class RecentRejections:
         self._entries_by_peer: dict[str, _PeerRejection] = {}
         self._log_sampler = LogRateLimiter(per_s=1)
 
-    def record_and_should_log(self, peer: str, refusal: Refusal, now_s: float) -> bool:
+    def record_and_should_log(self, peer: str, refusal: ConnectionRejection, now_s: float) -> bool:
         """Record a failed handshake, and return whether it should be logged.
 
         Args:
@@ -89,7 +89,7 @@ class RecentRejections:
         if peer in self._entries_by_peer:
             self._entries_by_peer[peer] = self._entries_by_peer[peer]._replace(recorded_at_s=-inf)
 
-    def unexpired_rejections_by_peer(self, now_s: float) -> dict[str, Refusal]:
+    def unexpired_rejections_by_peer(self, now_s: float) -> dict[str, ConnectionRejection]:
         """Return each peer's latest rejection, if it happened within the last REJECTION_TTL_S."""
         known = self._entries_by_peer.items()
         return {

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvnode.errors import NotMember
+from kvnode.errors import NotActiveMember
 from kvnode.ports import Clock
 from kvnode.rpc.connection import (
     ResponseCallback,
@@ -54,7 +54,7 @@ _DEADLINE_FRACTION_PER_ATTEMPT: Final = 0.6
 #: The error codes that cause failover to the next node.
 _FAILOVER_ERROR_CODES: Final = (
     *("unreachable", "timeout", "overloaded"),
-    *(MALFORMED_RESPONSE_CODE, NotMember.rpc_code),
+    *(MALFORMED_RESPONSE_CODE, NotActiveMember.rpc_code),
 )
 
 

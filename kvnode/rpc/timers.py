@@ -32,7 +32,7 @@ class TimerCoalescer:
     def __init__(self, phase_s: float) -> None:
         self._grid_offset_s = phase_s
 
-    def round_down_to_tick(self, due_s: float) -> float:
+    def round_down_to_interval(self, due_s: float) -> float:
         """Round ``due_s`` down to a time at which coalesced timers fire."""
         return due_s - (due_s - self._grid_offset_s) % COALESCING_INTERVAL_S
 
@@ -43,7 +43,7 @@ class TimerCoalescer:
         """
         if pause_s < 1.5 * COALESCING_INTERVAL_S:
             return pause_s
-        return self.round_down_to_tick(now_s + pause_s + COALESCING_INTERVAL_S / 2) - now_s
+        return self.round_down_to_interval(now_s + pause_s + COALESCING_INTERVAL_S / 2) - now_s
 
 
 class DeadlineEntry(Protocol):

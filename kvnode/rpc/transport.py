@@ -47,21 +47,21 @@ from kvnode.rpc.connection import (
 from kvnode.rpc.frames import Message, encode_frame
 from kvnode.rpc.handshake import (
     CLIENT_NAME_PREFIX,
-    FEATURES,
     NODE_ONLY_PROTOCOL_FEATURES,
     NONCE_BYTES,
+    SUPPORTED_PROTOCOL_FEATURES,
     Handshake,
     certificate_mismatch,
 )
 from kvnode.rpc.links import Dialer, IdlePeers, QueuedRequest
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.rejections import RecentRejections, Refusal, outdated_release_refusal
+from kvnode.rpc.rejections import ConnectionRejection, RecentRejections, outdated_peer_rejection
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.listener import (
     OWN_CERTIFICATE_REJECTED,
     TLS_PLAINTEXT_MISMATCH_REASON,
-    SecureServer,
+    TlsServer,
     permanent_failure_reason,
 )
 from kvnode.topology.formats import OLDEST_FORMAT
@@ -179,7 +179,7 @@ class Transport:
         self._unauthenticated_connections: dict[Connection, None] = {}
         self.dialer: Dialer = Dialer(self)
         self.idle_peers: IdlePeers = IdlePeers(self)
-        self._server: asyncio.Server | SecureServer | None = None
+        self._server: asyncio.Server | TlsServer | None = None
         #: Response statistics by peer and operation, accumulated across reconnects.
         self.response_stats: dict[NodeId, dict[Op, ResponseStats]] = {
             node: {} for node in self._addresses
@@ -211,14 +211,14 @@ class Transport:
         if self._tls is None:
             self._server = await self._loop.create_server(self._accept, host, port)
             return
-        self._server = SecureServer(
+        self._server = TlsServer(
             self._accept,
             self._tls.rpc_server_context,
             plaintext_response=encode_frame(
                 [[Op.REFUSED, TLS_PLAINTEXT_MISMATCH_REASON, HandshakeRejection.TLS_MISMATCH]]
             ),
             on_handshake_failure=lambda address, reason: self._record_rejection(
-                "", Refusal(f"{reason} ({address})", classify_rejection(reason))
+                "", ConnectionRejection(f"{reason} ({address})", classify_rejection(reason))
             ),
             handshakes_max=self._unauthenticated_connections_max(),
         )
@@ -250,7 +250,7 @@ class Transport:
                 self.dialer.schedule_dial(node)
 
     @property
-    def handshake_failures(self) -> dict[str, Refusal]:
+    def handshake_failures(self) -> dict[str, ConnectionRejection]:
         """The current handshake failures, by node name."""
         # An unauthenticated peer may claim the name of a linked node. And rejecting another host
         # for using a peer's name implies nothing about the peer itself.
@@ -267,9 +267,9 @@ class Transport:
         """Close all links to the old hosts of nodes that have been replaced on a new host."""
         for node, link in list(self.links.items()):
             if reason := self.check_replaced_host(node, link):
-                link.refuse(Refusal(reason, HandshakeRejection.HOST_REPLACED))
+                link.refuse(ConnectionRejection(reason, HandshakeRejection.HOST_REPLACED))
 
-    def reject_peers_below_format(self, number: int) -> None:
+    def require_cluster_format(self, number: int) -> None:
         """Reject all current and future peers that do not support cluster format ``number``."""
         self._required_format = number
         for connection, peer in list(self._peer_names.items()):
@@ -278,7 +278,7 @@ class Transport:
     def newest_data_format_of_peer(self, node: NodeId) -> int | None:
         """Return the newest cluster format that a peer supports, or None without a connection."""
         link = self.links.get(node)
-        return None if link is None else link.handshake.newest_peer_format
+        return None if link is None else link.handshake.peer_max_cluster_format
 
     def peer_supports_feature(self, node: NodeId, feature: str) -> bool:
         """Return whether a peer has an open connection and supports a protocol feature."""
@@ -287,7 +287,9 @@ class Transport:
 
     def newest_data_format_by_peer(self) -> dict[str, int]:
         """Return the newest cluster format that each peer supports, including document services."""
-        return {peer: link.handshake.newest_peer_format for link, peer in self._peer_names.items()}
+        return {
+            peer: link.handshake.peer_max_cluster_format for link, peer in self._peer_names.items()
+        }
 
     def connected(self, node: NodeId) -> bool:
         """Return whether requests can be sent to ``node``.
@@ -432,7 +434,7 @@ class Transport:
         self._unauthenticated_connections.pop(connection, None)
         if subject := self._describe_certificate_mismatch(connection, peer):
             reason = f"{peer} shows the certificate of {subject}"
-            connection.refuse(Refusal(reason, HandshakeRejection.WRONG_CERTIFICATE))
+            connection.refuse(ConnectionRejection(reason, HandshakeRejection.WRONG_CERTIFICATE))
             return
         if self._reject_if_release_too_old(connection, peer) or peer.startswith(CLIENT_NAME_PREFIX):
             return
@@ -440,12 +442,16 @@ class Transport:
         expected = self._dialled_peers.get(connection, node)
         if node != expected:
             connection.refuse(
-                Refusal(f"{peer} responds at the address of {expected}", HandshakeRejection.OTHER)
+                ConnectionRejection(
+                    f"{peer} responds at the address of {expected}", HandshakeRejection.OTHER
+                )
             )
             return
         if node not in self._addresses:
             connection.refuse(
-                Refusal(f"{peer} {UNKNOWN_NODE_REASON_SUFFIX}", HandshakeRejection.UNKNOWN_NODE)
+                ConnectionRejection(
+                    f"{peer} {UNKNOWN_NODE_REASON_SUFFIX}", HandshakeRejection.UNKNOWN_NODE
+                )
             )
             return
         if self._reject_if_duplicate(node, connection):
@@ -475,9 +481,9 @@ class Transport:
 
         Returns whether it was rejected.
         """
-        supported = connection.handshake.newest_peer_format
+        supported = connection.handshake.peer_max_cluster_format
         if supported < self._required_format:
-            connection.refuse(outdated_release_refusal(peer, supported, self._required_format))
+            connection.refuse(outdated_peer_rejection(peer, supported, self._required_format))
         return supported < self._required_format
 
     def _reject_if_duplicate(self, node: NodeId, connection: Connection) -> bool:
@@ -494,7 +500,7 @@ class Transport:
                 reason, code = f"{node} {NAME_IN_USE_REASON_SUFFIX}", HandshakeRejection.NAME_IN_USE
                 link.probe_and_close_if_silent()
         if reason:
-            connection.refuse(Refusal(reason, code))
+            connection.refuse(ConnectionRejection(reason, code))
         return bool(reason)
 
     def request_received(self, connection: Connection, message: Message) -> None:
@@ -506,7 +512,7 @@ class Transport:
             or self.idle_peers.is_link_closing(connection)
         )
         if message[0] == Op.REST and len(message) == _REQUEST_HEADER_FIELD_COUNT:
-            self.idle_peers.handle_idle_close(NodeId(peer), connection, message[1])
+            self.idle_peers.handle_close_proposal(NodeId(peer), connection, message[1])
         elif is_allowed or message[0] in _OPS_ACCEPTED_FROM_BANNED_PEERS:
             self._on_request(connection, peer, message)
         else:
@@ -539,7 +545,7 @@ class Transport:
             and not connection.handshake.claimed_name
         ):
             # In TLS 1.3, a client learns late, if at all, that its certificate was rejected.
-            connection.refusal = connection.refusal or Refusal(
+            connection.refusal = connection.refusal or ConnectionRejection(
                 OWN_CERTIFICATE_REJECTED, HandshakeRejection.OWN_CERTIFICATE_NOT_ACCEPTED
             )
         if connection.refusal:
@@ -560,7 +566,7 @@ class Transport:
         if not self.dialer.is_dialer_for(node):
             self.dialer.dial(node)
 
-    def _record_rejection(self, name: str, refusal: Refusal) -> None:
+    def _record_rejection(self, name: str, refusal: ConnectionRejection) -> None:
         if self._rejections.record_and_should_log(name, refusal, self.clock.monotonic_s()):
             self._on_refused(name, refusal.reason)
 
@@ -577,7 +583,7 @@ class Transport:
         Returns "" if the certificate belongs to ``peer``, or if TLS is off.
         """
         return (
-            certificate_mismatch(connection.certificate, self._cluster_id, peer)
+            certificate_mismatch(connection.peer_certificate, self._cluster_id, peer)
             if self._tls
             else ""
         )
@@ -615,7 +621,7 @@ class Transport:
             self.probe_suspect_peers([node])
             self.idle_peers.reconnect(node)
             self.dialer.dial(node, at_once=self.may_defer_dialling(node))
-        elif connection.certificate is not None:
+        elif connection.peer_certificate is not None:
             # The peer closes the connection, and may first need to report that this node was
             # replaced.
             connection.probe_and_close_if_silent()
@@ -661,7 +667,9 @@ class Transport:
             if not isinstance(error, OSError | TimeoutError | UnicodeError):
                 raise
             if reason := permanent_failure_reason(error):
-                self._record_rejection(node, Refusal(reason, classify_rejection(reason)))
+                self._record_rejection(
+                    node, ConnectionRejection(reason, classify_rejection(reason))
+                )
             return False
         await closed_event.wait()
         return True
@@ -675,7 +683,7 @@ def advertised_features(name: str) -> Sequence[str]:
     is_client = name.startswith(CLIENT_NAME_PREFIX)
     return [
         feature
-        for feature in FEATURES
+        for feature in SUPPORTED_PROTOCOL_FEATURES
         if not (is_client and feature in NODE_ONLY_PROTOCOL_FEATURES)
     ]
 

@@ -26,10 +26,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvnode.security.identity import (
     CERTIFICATE_BACKDATING_S,
     SHARED_NODE_DNS_NAME,
-    Credentials,
     RedactedRepr,
     Subject,
     SubjectKind,
+    TlsCredentials,
     parse_subject,
     subject_uri,
 )
@@ -42,7 +42,7 @@ _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 _COMMON_NAME_LENGTH_MAX: Final = 64
 
 
-class Authority(RedactedRepr, msgspec.Struct, frozen=True):
+class CertificateAuthority(RedactedRepr, msgspec.Struct, frozen=True):
     """A cluster's certificate authority: its certificate and signing key, both as PEM."""
 
     certificate: str
@@ -58,7 +58,7 @@ class Authority(RedactedRepr, msgspec.Struct, frozen=True):
         now_s: float,
         days: float = CERTIFICATE_VALIDITY_DAYS,
         listen: str = "",
-    ) -> Credentials:
+    ) -> TlsCredentials:
         """Issue a certificate with a new private key."""
         key = ec.generate_private_key(ec.SECP256R1())
         issuer = x509.load_pem_x509_certificate(self.certificate.encode())
@@ -84,10 +84,12 @@ class Authority(RedactedRepr, msgspec.Struct, frozen=True):
             )
             .sign(cast("ec.EllipticCurvePrivateKey", signer), hashes.SHA256())
         )
-        return Credentials(kind, name, _certificate_to_pem(certificate), _key_to_pem(key), listen)
+        return TlsCredentials(
+            kind, name, _certificate_to_pem(certificate), _key_to_pem(key), listen
+        )
 
 
-def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
+def new_certificate_authority(cluster_id: str, name: str, *, now_s: float) -> CertificateAuthority:
     """Create the CA of a new cluster. ``name`` becomes part of the CA's X.509 common name."""
     key = ec.generate_private_key(ec.SECP256R1())
     own = _x509_name(f"{name} {cluster_id[:8]}")
@@ -109,7 +111,7 @@ def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return Authority(_certificate_to_pem(certificate), _key_to_pem(key))
+    return CertificateAuthority(_certificate_to_pem(certificate), _key_to_pem(key))
 
 
 def certificate_subject(certificate: str) -> Subject | None:

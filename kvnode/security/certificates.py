@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from kvnode.log import Log
 from kvnode.security.authority import certificate_subject, expires_at_s, issued_at_s
 from kvnode.security.contexts import NodeTlsContexts
-from kvnode.security.identity import Credentials, Subject
+from kvnode.security.identity import Subject, TlsCredentials
 from kvnode.views.expiry import CertificateWarning, expiry_warning
 
 #: How often the files are checked for changes.
@@ -29,7 +29,7 @@ _DAY_S: Final = 86_400
 #: For each certificate, the first words of its warning, and how long before expiry the warning
 #: starts. Tools that renew public certificates do so a few weeks before expiry, and must not
 #: trigger a warning.
-_EXPIRY_WARNING_TEXT_AND_PERIOD: Final = {
+_EXPIRY_WARNING_BY_CERTIFICATE: Final = {
     "node": ("has a certificate", 30 * _DAY_S),
     "authority": ("has a CA certificate", 30 * _DAY_S),
     "clients": ("serves clients with a certificate", 10 * _DAY_S),
@@ -39,7 +39,7 @@ _EXPIRY_WARNING_TEXT_AND_PERIOD: Final = {
 class PresentedCertificates(NamedTuple):
     """The TLS certificates that a process presents to its peers and clients."""
 
-    cluster_credentials: Credentials
+    cluster_credentials: TlsCredentials
     #: An optional separate certificate and key for the HTTP API. If they are empty, the HTTP API
     #: uses ``cluster_credentials``.
     http_api_certificate: str = ""
@@ -64,7 +64,7 @@ class Certificates:
         authority: str,
         files: Sequence[Path],
         read: Callable[[], PresentedCertificates],
-        save: Callable[[Credentials], None],
+        save: Callable[[TlsCredentials], None],
         log: Log,
     ) -> None:
         self._ca_certificate = authority
@@ -138,7 +138,7 @@ class Certificates:
             OSError: They cannot be saved. The previous certificate then stays in use.
         """
         before = self._current_certificates
-        own = Credentials(
+        own = TlsCredentials(
             before.cluster_credentials.kind,
             before.cluster_credentials.name,
             certificate,
@@ -163,7 +163,7 @@ class Certificates:
         """Return warnings about certificates that expire soon, and about a failed reload."""
         result = []
         for kind, end_s in self.expiry_times_s.items():
-            prefix, warning_period_s = _EXPIRY_WARNING_TEXT_AND_PERIOD[kind]
+            prefix, warning_period_s = _EXPIRY_WARNING_BY_CERTIFICATE[kind]
             result.append(expiry_warning(kind, prefix, end_s - now_s, warning_period_s))
         if self._reload_error:
             what = "keeps its previous certificate, because the new files cannot be loaded: "
@@ -179,7 +179,7 @@ class Certificates:
         self.contexts.renew(*presented)
         self._current_certificates = presented
 
-    def _validate_certificate(self, own: Credentials) -> None:
+    def _validate_certificate(self, own: TlsCredentials) -> None:
         presented = x509.load_pem_x509_certificate(own.certificate.encode())
         try:
             presented.verify_directly_issued_by(

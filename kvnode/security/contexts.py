@@ -16,7 +16,7 @@ from functools import partial
 from tempfile import NamedTemporaryFile
 from typing import Final
 
-from kvnode.security.identity import Credentials
+from kvnode.security.identity import TlsCredentials
 
 _ALPN_PROTOCOLS: Final = ["http/1.1"]
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the ``ssl`` module has no constant.
@@ -36,7 +36,7 @@ class NodeTlsContexts:
     """
 
     def __init__(
-        self, authority: str, own: Credentials, certificate: str = "", key: str = ""
+        self, authority: str, own: TlsCredentials, certificate: str = "", key: str = ""
     ) -> None:
         self._ca_certificate = authority
         #: The listeners' contexts for new connections, and the context for dialling other nodes.
@@ -53,7 +53,7 @@ class NodeTlsContexts:
         for index, context in enumerate(self._newest_contexts):
             context.sni_callback = partial(self._use_newest_context, index)
 
-    def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
+    def renew(self, own: TlsCredentials, certificate: str = "", key: str = "") -> None:
         """Switch to new certificates. If they are invalid, raise and keep the old ones."""
         *self._newest_contexts, self.rpc_client_context = self._build_contexts(
             own, certificate, key
@@ -70,7 +70,7 @@ class NodeTlsContexts:
         connection.context = self._newest_contexts[index]
 
     def _build_contexts(
-        self, own: Credentials, certificate: str, key: str
+        self, own: TlsCredentials, certificate: str, key: str
     ) -> tuple[ssl.SSLContext, ...]:
         accept, dial = map(ssl.SSLContext, (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT))
         for context in (accept, dial):
@@ -97,7 +97,7 @@ def _http_server_context(certificate: str, key: str) -> ssl.SSLContext:
 
 
 def client_context(
-    authority: str, own: Credentials | None = None, *, allow_expired: bool = False
+    authority: str, own: TlsCredentials | None = None, *, allow_expired: bool = False
 ) -> ssl.SSLContext:
     """Return the context for calls to the HTTP listeners of nodes.
 

@@ -35,7 +35,7 @@ class RedactedRepr:
         return f"{type(self).__name__}(...)"
 
 
-class Credentials(RedactedRepr, msgspec.Struct, frozen=True):
+class TlsCredentials(RedactedRepr, msgspec.Struct, frozen=True):
     """A certificate and its private key, both as PEM, with the subject's kind and name."""
 
     kind: SubjectKind
@@ -63,7 +63,7 @@ def is_valid_name(text: str) -> bool:
     return _NAME_PATTERN.fullmatch(text) is not None
 
 
-def operator_name_in_revocation_list(name: str) -> str:
+def operator_revocation_key(name: str) -> str:
     """Return the name under which an operator is stored in the revocation list.
 
     The name has a prefix, so that it cannot collide with a token's name.

@@ -74,7 +74,7 @@ TLS_REQUIRED_RESPONSE: Final = (
 )
 
 
-class SecureServer(msgspec.Struct, eq=False):
+class TlsServer(msgspec.Struct, eq=False):
     """A TLS server on all addresses of a host."""
 
     protocol_factory: Callable[[], asyncio.Protocol]
@@ -187,7 +187,7 @@ class SecureServer(msgspec.Struct, eq=False):
             first = await self._peek_first_byte(stream)
             if first == TLS_FIRST_BYTE:
                 await self._loop.connect_accepted_socket(
-                    partial(_PlaceholderUntilTlsHandshake, self.protocol_factory),
+                    partial(_PlaceholderProtocol, self.protocol_factory),
                     stream,
                     ssl=self.ssl_context,
                     ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_S,
@@ -223,7 +223,7 @@ class SecureServer(msgspec.Struct, eq=False):
                     pass
 
 
-class _PlaceholderUntilTlsHandshake(asyncio.Protocol):
+class _PlaceholderProtocol(asyncio.Protocol):
     """A placeholder asyncio protocol that creates the real one after the TLS handshake (rule 1)."""
 
     def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:

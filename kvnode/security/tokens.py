@@ -127,7 +127,7 @@ class ExternalIssuer(Protocol):
         """Verify a token, and return its grant. Raises Rejected or TokenUnverifiable."""
 
 
-class Signer:
+class TokenSigner:
     """Issues the cluster's own tokens."""
 
     def __init__(self, secret: bytes, cluster_id: str) -> None:
@@ -171,7 +171,7 @@ class Signer:
         return jwt.encode(claims, self._key, ALGORITHM, headers={"kid": self._issuer})
 
 
-class Verifier:
+class TokenVerifier:
     """Verifies the cluster's own tokens, and passes other tokens to any external issuer."""
 
     def __init__(self, secret: bytes, cluster_id: str, other: ExternalIssuer | None = None) -> None:

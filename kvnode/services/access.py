@@ -115,7 +115,7 @@ class AccessRegistrySync(ServiceBase):
         If so, send that host the node's new address (rule 4), and return the reason for rejecting
         the connection. Otherwise return "".
         """
-        if (place := peer_host_identity(connection.certificate)) is None:
+        if (place := peer_host_identity(connection.peer_certificate)) is None:
             return ""
         if (successor := self._access_registry.node_address_if_moved(peer, place)) is None:
             return ""
@@ -133,7 +133,7 @@ class AccessRegistrySync(ServiceBase):
         return f"{peer} is at {successor.host} {HOST_REPLACED_REASON_SUFFIX}"
 
     @property
-    def replaced_hosts_still_dialling(self) -> dict[str, str]:
+    def reconnecting_replaced_hosts(self) -> dict[str, str]:
         """The replaced hosts that have recently tried to reconnect, keyed by node id.
 
         A host is replaced when an operator moves its node to another host.

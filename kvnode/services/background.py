@@ -17,26 +17,26 @@ from kvnode.services.backup.reading import BackupReader
 from kvnode.services.backup.restoring import Restorer
 from kvnode.services.budget import BackgroundThrottle
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.drain import Drain
+from kvnode.services.drain import NodeDrain
 from kvnode.services.indexing import StoredIdIndexBuilder
 from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.services.layout.transfer import PartitionTransfer
-from kvnode.services.membership.checkin import DiskFreshnessCheckIn
-from kvnode.services.membership.clocks import ClockWatch
-from kvnode.services.membership.neighbours import Neighbours
-from kvnode.services.regions.links import RegionStateSync
+from kvnode.services.membership.checkin import StaleDiskDetector
+from kvnode.services.membership.clocks import ClockSkewMonitor
+from kvnode.services.membership.neighbours import NeighbourMonitor
+from kvnode.services.regions.links import GoneRegionTracker
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import CrossRegionShipper
-from kvnode.services.regions.watermark_tree import WatermarkTree
+from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.compaction import Compaction
-from kvnode.services.removal.erasure import Erasure
-from kvnode.services.removal.purge import Purge
+from kvnode.services.removal.erasure import DiskErasureService
+from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.removal.review import ErasedCopyCleaner
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.removal.verification import RemovalVerifier
-from kvnode.services.removal.window import RecoveryWindowEraser
+from kvnode.services.removal.window import DeletedContentEraser
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
@@ -52,7 +52,7 @@ FINAL_HINT_FLUSH_TIMEOUT_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 2.0
 #: The scrub runs at the repair rate divided by this. Corruption is rare, and reads detect it too.
 #: At the full rate, the scrub would take a tenth of a node's time.
-_REPAIR_TO_SCRUB_RATE_RATIO: Final = 8
+_SCRUB_SLOWDOWN_FACTOR: Final = 8
 
 
 class BackgroundServices(ServiceBase):
@@ -64,10 +64,10 @@ class BackgroundServices(ServiceBase):
         watermarks: Watermarks,
         *,
         ledger: RepairLedger,
-        clocks: ClockWatch,
-        neighbours: Neighbours,
-        checkin: DiskFreshnessCheckIn,
-        region_links: RegionStateSync,
+        clocks: ClockSkewMonitor,
+        neighbours: NeighbourMonitor,
+        checkin: StaleDiskDetector,
+        region_links: GoneRegionTracker,
         layouts: LayoutProtocol,
     ) -> None:
         super().__init__(context)
@@ -75,13 +75,15 @@ class BackgroundServices(ServiceBase):
         # Removal of expired records and old tombstones.
         self.sweep = Sweep(context)
         self.compaction = Compaction(context, self.sweep)
-        self.purge = Purge(context, knows_region_states=region_links.peer_agrees_on_region_states)
+        self.purge = TombstonePurger(
+            context, knows_region_states=region_links.peer_agrees_on_region_states
+        )
         self.removal_verifier = RemovalVerifier(context, self.sweep)
         self.stale_copy_resolver = StaleCopyResolver(context)
         # Erasure of dropped content from all files.
-        self.recovery_window = RecoveryWindowEraser(context)
+        self.recovery_window = DeletedContentEraser(context)
         self.copy_review = ErasedCopyCleaner(context)
-        self.erasure = Erasure(context)
+        self.erasure = DiskErasureService(context)
         self.erase_requests = EraseRequests(context, self.erasure)
         # Repair and rebalancing.
         self.handoff = Handoff(context)
@@ -90,7 +92,7 @@ class BackgroundServices(ServiceBase):
             context,
             self.ledger,
             self.sweep.add_to_removed_record_count,
-            all_finished_earlier_requests=layouts.all_finished_prior_phase_requests,
+            all_finished_earlier_requests=layouts.is_previous_phase_drained,
         )
         self.antientropy = AntiEntropy(
             context, self.ledger, lambda: self.transfer.peers_to_repair_with
@@ -102,7 +104,7 @@ class BackgroundServices(ServiceBase):
             for region in self._rings.other_regions(self._node)
         }
         self.region_repair = RegionRepair(context, self.ledger)
-        self.watermark_tree = WatermarkTree(
+        self.watermark_tree = WatermarkAggregator(
             context,
             watermarks,
             neighbours=lambda: neighbours.monitored_peers,
@@ -112,7 +114,7 @@ class BackgroundServices(ServiceBase):
         # Operations that an operator starts.
         self.backup_reader = BackupReader(context)
         self.restorer = Restorer(context)
-        self.drain = Drain(context)
+        self.drain = NodeDrain(context)
 
     @property
     def erasure_overdue_s(self) -> float:
@@ -133,7 +135,7 @@ class BackgroundServices(ServiceBase):
                 peers that now reject its node id. The node then connects to them as a client. It
                 tries for FINAL_HINT_FLUSH_TIMEOUT_S, because it will never restart.
         """
-        if not dismissed_by or not self._replica.hints.targets():
+        if not dismissed_by or not self._replica.hints.target_nodes_with_stats():
             await self.handoff.flush(timeout_s)
             return
         all_connected = asyncio.Event()
@@ -195,7 +197,7 @@ def create_background_rate_limiter(settings: ClusterSettings) -> BackgroundThrot
         {
             Handoff.name: settings.hints.rate_bytes_per_s,
             AntiEntropy.name: repair_bytes_per_s,
-            Scrub.name: repair_bytes_per_s // _REPAIR_TO_SCRUB_RATE_RATIO,
+            Scrub.name: repair_bytes_per_s // _SCRUB_SLOWDOWN_FACTOR,
             Compaction.name: repair_bytes_per_s,
         }
     )

@@ -43,7 +43,7 @@ _SPEED_INCREASE_STEP: Final = 0.1
 _LAG_SMOOTHING_FACTOR: Final = 0.1
 #: The longest duration charged for one run of a service. A longer run means that the process
 #: stalled.
-_RUN_TIME_COUNTED_FOR_PAUSE_MAX_S: Final = 0.05
+_COUNTED_RUN_TIME_MAX_S: Final = 0.05
 
 
 class _TokenBucket(msgspec.Struct):
@@ -93,7 +93,7 @@ class BackgroundThrottle:
             return 0.0
         self._busy_services[service_name] = None
         share = EVENT_LOOP_TIME_SHARE * self.speed_factor / len(self._busy_services)
-        return min(loop_time_s, _RUN_TIME_COUNTED_FOR_PAUSE_MAX_S) * (1 / share - 1)
+        return min(loop_time_s, _COUNTED_RUN_TIME_MAX_S) * (1 / share - 1)
 
     def adjust_speed_to_event_loop_lag(self, delay_s: float) -> None:
         """Speed up or slow down background work, based on how late a service's timer fired.

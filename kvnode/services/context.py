@@ -125,7 +125,7 @@ class ServiceBase:
                     return True
         return False
 
-    def _counters_to_detect_stale_response(self, document_id: bytes) -> tuple[int, int]:
+    def _staleness_counters(self, document_id: bytes) -> tuple[int, int]:
         """Return two counters for detecting that a peer's response about a document is outdated.
 
         One counter changes when a region is declared gone or active again. The other changes when

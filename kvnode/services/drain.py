@@ -1,4 +1,4 @@
-"""``Drain`` takes a running node out of service, so that an operator can stop it safely.
+"""``NodeDrain`` takes a running node out of service, so that an operator can stop it safely.
 
 Rules
 -----
@@ -26,7 +26,7 @@ from kvnode.views.nodes import DrainState
 PROGRESS_CHECK_INTERVAL_S: Final = 0.25
 
 
-class Drain(ServiceBase):
+class NodeDrain(ServiceBase):
     """Tracks this node's drain state, and reports the progress of a drain as a job."""
 
     name = "draining"
@@ -67,9 +67,7 @@ class Drain(ServiceBase):
         if self._is_stopping:
             raise AdminRequestRefused("cannot drain this node: it is already shutting down")
         if self._job is None:
-            self._job = self._jobs.begin(
-                "drain", self._count_deliverable_writes(), self._resume_service
-            )
+            self._job = self._jobs.begin("drain", self._count_deliverable_writes(), self._end_drain)
             self._completed_request_count = None
             self._log.info("node.draining", job=self._job.id)
             self._update_progress(self._job)
@@ -82,14 +80,14 @@ class Drain(ServiceBase):
         if self._job.state is JobState.RUNNING:
             self._jobs.cancel(self._job)
         else:
-            self._resume_service()
+            self._end_drain()
 
     async def run_once(self) -> RunOutcome:
         if self._job is not None and self._job.state is JobState.RUNNING:
             self._update_progress(self._job)
         return RunOutcome.IDLE
 
-    def _resume_service(self) -> None:
+    def _end_drain(self) -> None:
         self._job = None
         self._log.info("node.drain_ended")
 
@@ -121,7 +119,7 @@ class Drain(ServiceBase):
         replica = self._replica
         hints = sum(
             target_hints.count
-            for target, target_hints in replica.hints.targets()
+            for target, target_hints in replica.hints.target_nodes_with_stats()
             if self._is_up(target)
         )
         regions = [

@@ -9,9 +9,9 @@ from kvnode.services.service import RunOutcome
 _RECORDS_PER_RUN: Final = 500
 #: How far in the future the index of stored ids still considers an id's timestamp plausible, in
 #: addition to the clock tolerance (``kvnode.replica.presence``).
-_ID_TIMESTAMP_FUTURE_MARGIN_MS: Final = 30_000
+_ID_CLOCK_SKEW_MARGIN_MS: Final = 30_000
 #: How often the latest plausible id timestamp is advanced.
-_ID_TIMESTAMP_LIMIT_UPDATE_INTERVAL_S: Final = 10.0
+_ID_TIME_LIMIT_REFRESH_S: Final = 10.0
 _UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 
 
@@ -31,14 +31,12 @@ class StoredIdIndexBuilder(ServiceBase):
     async def run_once(self) -> RunOutcome:
         guard, records = self._replica.clock_guard, self._replica.records
         now_ms = guard.wall_ms()
-        horizon_ms = now_ms + guard.tolerance_ms + _ID_TIMESTAMP_FUTURE_MARGIN_MS
+        horizon_ms = now_ms + guard.tolerance_ms + _ID_CLOCK_SKEW_MARGIN_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
             await self._replica.wait_until_durable()
         if records.load_next_page_into_id_filter(_RECORDS_PER_RUN):
             return RunOutcome.BUSY
         self.interval_s = (
-            _ID_TIMESTAMP_LIMIT_UPDATE_INTERVAL_S
-            if guard.is_reliable
-            else _UNRELIABLE_CLOCK_POLL_INTERVAL_S
+            _ID_TIME_LIMIT_REFRESH_S if guard.is_reliable else _UNRELIABLE_CLOCK_POLL_INTERVAL_S
         )
         return RunOutcome.IDLE

@@ -32,7 +32,7 @@ class Job(msgspec.Struct):
     items_total: int
     started_s: float
     #: The function that cancels the job, or an error message if the job can't be cancelled.
-    cancel_callback_or_refusal: Callable[[], None] | str
+    on_cancel: Callable[[], None] | str
     items_done: int = 0
     ended_s: float | None = None
     state: JobState = JobState.RUNNING
@@ -71,9 +71,9 @@ class Jobs:
     def cancel(self, job: Job) -> None:
         """Cancel a job if it is running. Raises Refused if it can't be cancelled."""
         if job.state is JobState.RUNNING:
-            if isinstance(job.cancel_callback_or_refusal, str):
-                raise AdminRequestRefused(job.cancel_callback_or_refusal)
-            job.cancel_callback_or_refusal()
+            if isinstance(job.on_cancel, str):
+                raise AdminRequestRefused(job.on_cancel)
+            job.on_cancel()
             self.end(job, JobState.CANCELLED)
 
     def admin_api_view(self, job: Job) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Runs background services within their rate limits, and stops them cleanly.
 
 The runner repeatedly calls each service's ``run_once``, which does a small amount of work. That
-method returns a ``Work`` value, or a future to wait for before the next call. A service is stopped
+method returns a ``RunOutcome``, or a future to wait for before the next call. A service is stopped
 only between calls. An exception in a service stops the entire node, because a bug must not leave a
 node half running.
 

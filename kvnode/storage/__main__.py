@@ -16,7 +16,7 @@ from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.errors import CannotStart, ConfigError
 from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import create_database
-from kvnode.storage.identity import Identity, ReplacedDatabaseMarker
+from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.streams import protect_standard_streams
 from kvnode.system import SystemClock
@@ -81,7 +81,7 @@ def _create_databases(arguments: argparse.Namespace) -> None:
     settings = read_cluster_file(arguments.cluster_file)
     for name, directory in zip(arguments.nodes, arguments.directories, strict=True):
         node = find_node(settings, name)
-        identity = Identity.new(settings, node.id)
+        identity = DatabaseIdentity.new(settings, node.id)
         rows: KeyValueChanges = {IDENTITY_KEY: identity.encode()}
         if arguments.replace:
             now_ms = SystemClock().wall_ms()
@@ -111,7 +111,7 @@ def _recover_databases(arguments: argparse.Namespace) -> None:
 
     settings = read_cluster_file(arguments.cluster_file)
     node, directory = find_node(settings, arguments.node), arguments.directory
-    identity = Identity.new(settings, node.id)
+    identity = DatabaseIdentity.new(settings, node.id)
     truncate_torn_writes(directory, synced=settings.storage.fsync == "always")
     replace_if_corrupt(directory, identity, SystemClock().wall_ms())
     recover_old_databases(directory, settings, node)

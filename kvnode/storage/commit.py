@@ -13,10 +13,10 @@ Rules: when a commit starts
    concurrent if one client's write arrived while another client's write was being committed, or if
    a commit held several clients' writes. A single client is therefore never delayed. A large batch
    of creates is not delayed either, because it has already waited.
-3. Commits for which no client waits start at least DEFERRED_COMMIT_INTERVAL_S apart, at any load. A
-   replica whose copy is not needed for the write quorum (W) can thus write more records per fsync.
-   Without this delay, the fsyncs of such replicas were half of the cost of a create (three nodes,
-   32 connections, W=1).
+3. Commits for which no client waits start at least BACKGROUND_COMMIT_INTERVAL_S apart, at any load.
+   A replica whose copy is not needed for the write quorum (W) can thus write more records per
+   fsync. Without this delay, the fsyncs of such replicas were half of the cost of a create (three
+   nodes, 32 connections, W=1).
 
 Rules: visibility and durability
 --------------------------------
@@ -53,7 +53,7 @@ KeyValueChanges = dict[bytes, bytes | None]
 #: The minimum time between the starts of two commits, so that more writes can join the second. The
 #: event loop's timers resolve milliseconds.
 COMMIT_INTERVAL_S: Final = 0.002
-DEFERRED_COMMIT_INTERVAL_S: Final = 0.008
+BACKGROUND_COMMIT_INTERVAL_S: Final = 0.008
 #: After concurrent load was last observed, more writes are expected for this long.
 _EXPECT_MORE_WRITES_FOR_S: Final = 0.02
 #: A batch of this size is committed without a pause.
@@ -65,7 +65,7 @@ PENDING_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The weight of the latest commit in the moving average of commit durations.
 _COMMIT_DURATION_EWMA_WEIGHT: Final = 0.1
 #: After this long without a commit, the average is considered out of date.
-_COMMIT_DURATION_AVERAGE_TTL_S: Final = 60.0
+_AVERAGE_COMMIT_TIME_TTL_S: Final = 60.0
 
 
 class DiskErasureFailed(Exception):
@@ -232,7 +232,7 @@ class Engine(ABC):
         """Return the recent average duration of a commit; 0 if there was none recently."""
         return (
             self._average_commit_s
-            if self._loop.time() - self._commit_ended_s < _COMMIT_DURATION_AVERAGE_TTL_S
+            if self._loop.time() - self._commit_ended_s < _AVERAGE_COMMIT_TIME_TTL_S
             else 0.0
         )
 
@@ -344,7 +344,7 @@ class Engine(ABC):
         ):
             pause_s = (
                 self._commit_started_s
-                + (COMMIT_INTERVAL_S if self._has_waiting_client else DEFERRED_COMMIT_INTERVAL_S)
+                + (COMMIT_INTERVAL_S if self._has_waiting_client else BACKGROUND_COMMIT_INTERVAL_S)
                 - now_s
             )
         if pause_s > 0.0:

@@ -36,7 +36,7 @@ BALLAST_FILE_NAME: Final = "ballast"
 DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 #: The entries that file systems and NAS devices create by themselves. A directory that contains
 #: only these counts as empty. They must not be moved.
-FILESYSTEM_OWNED_FILE_NAMES: Final = frozenset(
+SYSTEM_FILE_NAMES: Final = frozenset(
     {
         "lost+found",  # ext4
         *("System Volume Information", "$RECYCLE.BIN"),  # Windows
@@ -94,7 +94,7 @@ class DiskGuard:
         )
         self.is_low_on_space = self.is_out_of_space or self.free_bytes < enough_bytes
 
-    def copy_detection_id(self) -> bytes:
+    def database_file_identity(self) -> bytes:
         """Return an identifier that changes if the database's files are copied or restored.
 
         Raises CannotStart on an I/O error.

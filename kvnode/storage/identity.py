@@ -23,29 +23,29 @@ from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.settings import ClusterSettings
 
 #: The kind of note that records a start on a full disk: number(8) id(8).
-_NODE_START_NOTE_KIND: Final = "start"
+_STARTUP_NOTE_KIND: Final = "start"
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True):
+class DatabaseIdentity(msgspec.Struct, frozen=True, array_like=True):
     """A database's cluster, node and start count. It is stored in one row of that database."""
 
     cluster_id: str
     node: str
     partitions: int
     incarnation: int = 0
-    format: int = NEWEST_FORMAT
+    format_version: int = NEWEST_FORMAT
 
     @classmethod
-    def new(cls, settings: ClusterSettings, node: str) -> "Identity":
+    def new(cls, settings: ClusterSettings, node: str) -> "DatabaseIdentity":
         """Return the identity of an empty database."""
         partitions = settings.replication.partitions
-        return cls(settings.cluster_id, node, partitions, format=settings.initial_format)
+        return cls(settings.cluster_id, node, partitions, format_version=settings.initial_format)
 
     def encode(self) -> bytes:
         fields = [self.cluster_id, self.node, self.partitions, self.incarnation]
-        return msgspec.msgpack.encode([self.format, *fields])
+        return msgspec.msgpack.encode([self.format_version, *fields])
 
-    def check(self, expected: "Identity") -> None:
+    def check(self, expected: "DatabaseIdentity") -> None:
         """Raise CannotStart if this is the identity of another cluster's or node's database."""
         for name in ("cluster_id", "node", "partitions"):
             found, configured = getattr(self, name), getattr(expected, name)
@@ -87,7 +87,7 @@ def decode_replaced_database_marker(encoded: bytes) -> ReplacedDatabaseMarker:
         raise CorruptBlock(msg) from error
 
 
-def decode_identity(encoded: bytes | None) -> Identity:
+def decode_identity(encoded: bytes | None) -> DatabaseIdentity:
     """Decode the identity row. Raises CannotStart if it is missing or unreadable."""
     if encoded is None:
         msg = (
@@ -98,7 +98,9 @@ def decode_identity(encoded: bytes | None) -> Identity:
     try:
         version, *fields = msgspec.msgpack.decode(encoded)
         if version in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
-            return msgspec.structs.replace(msgspec.convert(fields, Identity), format=version)
+            return msgspec.structs.replace(
+                msgspec.convert(fields, DatabaseIdentity), format_version=version
+            )
     except (ValueError, TypeError) as error:
         msg = f"the database's identity row (cluster id and node id) is unreadable: {error}"
         raise CannotStart(msg) from error
@@ -110,8 +112,8 @@ def decode_identity(encoded: bytes | None) -> Identity:
 
 
 def begin_incarnation(
-    engine: Engine, expected: Identity, incarnation_id: bytes, done: Callable[[], None]
-) -> Identity:
+    engine: Engine, expected: DatabaseIdentity, incarnation_id: bytes, done: Callable[[], None]
+) -> DatabaseIdentity:
     """Check the database's identity, and increment the node's start count (incarnation).
 
     ``done`` is called once the new count is durable. The node must not serve before then. Raises
@@ -125,11 +127,11 @@ def begin_incarnation(
         numbers.append(int.from_bytes(start[:8]))
         engine.put(own_incarnation_key(numbers[-1], start[8:]), b"")
 
-    engine.replay_disk_full_notes(_NODE_START_NOTE_KIND, replay_start)
+    engine.replay_disk_full_notes(_STARTUP_NOTE_KIND, replay_start)
     started = msgspec.structs.replace(stored, incarnation=max(numbers) + 1)
     _put_identity(engine, started, incarnation_id)
     engine.call_when_durable_even_if_disk_full(
-        DiskFullNote(_NODE_START_NOTE_KIND, started.incarnation.to_bytes(8) + incarnation_id), done
+        DiskFullNote(_STARTUP_NOTE_KIND, started.incarnation.to_bytes(8) + incarnation_id), done
     )
     return started
 
@@ -148,7 +150,7 @@ def pop_replaced_database_marker(engine: Engine) -> ReplacedDatabaseMarker | Non
 
 
 def increase_incarnation(
-    engine: Engine, identity: Identity, incarnation_id: bytes, count: int
+    engine: Engine, identity: DatabaseIdentity, incarnation_id: bytes, count: int
 ) -> None:
     """Increase the node's start count (incarnation) to ``count``.
 
@@ -156,7 +158,7 @@ def increase_incarnation(
     """
     # The format may have been raised since ``identity`` was read.
     raised = msgspec.structs.replace(
-        identity, incarnation=count, format=read_format_version(engine)
+        identity, incarnation=count, format_version=read_format_version(engine)
     )
     _put_identity(engine, raised, incarnation_id)
 
@@ -164,15 +166,15 @@ def increase_incarnation(
 def read_format_version(engine: Engine) -> int:
     """Return the database's format version, or the newest one if it has no identity row yet."""
     encoded = engine.get_including_uncommitted(IDENTITY_KEY)
-    return NEWEST_FORMAT if encoded is None else decode_identity(encoded).format
+    return NEWEST_FORMAT if encoded is None else decode_identity(encoded).format_version
 
 
 def write_format_version(engine: Engine, number: int) -> None:
     """Add a write of the database's new format version to the pending batch."""
     identity = decode_identity(engine.get_including_uncommitted(IDENTITY_KEY))
-    engine.put(IDENTITY_KEY, msgspec.structs.replace(identity, format=number).encode())
+    engine.put(IDENTITY_KEY, msgspec.structs.replace(identity, format_version=number).encode())
 
 
-def _put_identity(engine: Engine, identity: Identity, incarnation_id: bytes) -> None:
+def _put_identity(engine: Engine, identity: DatabaseIdentity, incarnation_id: bytes) -> None:
     engine.put(IDENTITY_KEY, identity.encode())
     engine.put(own_incarnation_key(identity.incarnation, incarnation_id), b"")

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import Family
+from kvnode.codec import LifetimeFamily
 from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.topology.ids import DocumentId, NodeId
@@ -27,7 +27,7 @@ class TimeBucket(msgspec.Struct, frozen=True, order=True):
     identifies the interval.
     """
 
-    family: Family
+    family: LifetimeFamily
     partition: int
     number: int
 
@@ -49,7 +49,7 @@ TAKE_VOTING_PROBATION_PREFIX: Final = b"R"
 QUARANTINE_PREFIX: Final = b"q"
 PEER_INCARNATION_PREFIX: Final = b"b"
 #: The row that detects whether the database's files were copied or restored from a backup.
-DATABASE_COPY_DETECTION_KEY: Final = b"p"
+FILE_IDENTITY_KEY: Final = b"p"
 OWN_INCARNATION_PREFIX: Final = b"o"
 OUTBOX_PREFIX: Final = b"w"
 OUTBOX_CURSOR_PREFIX: Final = b"a"
@@ -179,7 +179,7 @@ def bucket_digest_key(bucket: TimeBucket) -> bytes:
 
 def parse_bucket_digest_key(key: bytes) -> TimeBucket:
     partition, number = int.from_bytes(key[2:4], "big"), int.from_bytes(key[4:], "big")
-    return TimeBucket(Family(key[1]), partition, number)
+    return TimeBucket(LifetimeFamily(key[1]), partition, number)
 
 
 def expiry_index_prefix(bucket: TimeBucket) -> bytes:

@@ -39,7 +39,7 @@ from kvnode.storage.disk import sync_directory
 from kvnode.storage.notes import DiskFullNote, read_disk_full_notes, write_disk_full_note
 from kvnode.storage.recovery.replacement import (
     OLD_DATABASE_DIRECTORY_PREFIX,
-    RECOVERY_WORKING_COPY_DIRECTORY,
+    RECOVERY_TEMP_DIRECTORY,
     truncate_torn_writes,
 )
 from kvnode.storage.tables import Table, file_numbers, live_tables
@@ -202,7 +202,9 @@ class LevelDBEngine(Engine):
         if self.out_of_space:
             await self.wait_until_durable()
         before_bytes = self._total_table_bytes_written()
-        await self._run_in_compactor(partial(self._database.compact_range, start=start, stop=stop))
+        await self._run_in_compaction_thread(
+            partial(self._database.compact_range, start=start, stop=stop)
+        )
         return self._bytes_written_since(before_bytes, start, stop)
 
     async def erase_deleted_from_disk(self, start: bytes, stop: bytes) -> int:
@@ -229,7 +231,7 @@ class LevelDBEngine(Engine):
             await self._flush_logs()
             await self._rewrite_tables(start, stop)
             await self._remove_obsolete_tables()
-            await self._run_in_compactor(partial(sync_directory, self._directory))
+            await self._run_in_compaction_thread(partial(sync_directory, self._directory))
         except (OSError, CorruptBlock) as error:
             raise DiskErasureFailed(f"the database's files can't be read: {error}") from error
         return self._bytes_written_since(before_bytes, start, stop)
@@ -263,7 +265,7 @@ class LevelDBEngine(Engine):
         files = file_numbers(self._directory, ".ldb")
         for _ in range(_DISK_ERASURE_ATTEMPTS_MAX):
             # A table that is being written is not live yet. The flush waits for it.
-            live = await self._run_in_compactor(partial(live_tables, self._database))
+            live = await self._run_in_compaction_thread(partial(live_tables, self._database))
             files &= file_numbers(self._directory, ".ldb") - {table.file_number for table in live}
             if not files:
                 return
@@ -278,7 +280,7 @@ class LevelDBEngine(Engine):
             self.put(key, value)
 
     async def _tables_in_range(self, start: bytes, stop: bytes) -> list[Table]:
-        tables = await self._run_in_compactor(partial(live_tables, self._database))
+        tables = await self._run_in_compaction_thread(partial(live_tables, self._database))
         return [table for table in tables if table.first_key < stop and table.last_key >= start]
 
     async def _wait_for_commits(self) -> None:
@@ -287,7 +289,9 @@ class LevelDBEngine(Engine):
 
     async def _compact_range(self, start: bytes, stop: bytes) -> None:
         self._require_writable()
-        await self._run_in_compactor(partial(self._database.compact_range, start=start, stop=stop))
+        await self._run_in_compaction_thread(
+            partial(self._database.compact_range, start=start, stop=stop)
+        )
 
     def _require_writable(self) -> None:
         if self._is_closing or self.has_failed:
@@ -297,7 +301,7 @@ class LevelDBEngine(Engine):
         if self.out_of_space or not self._is_writable:
             raise DiskErasureFailed("the disk is full: free up some space")
 
-    async def _run_in_compactor(self, call: Callable[[], _T]) -> _T:
+    async def _run_in_compaction_thread(self, call: Callable[[], _T]) -> _T:
         self._last_compaction_task = future = self._compaction_executor.submit(call)
         return await asyncio.wrap_future(future)
 
@@ -309,9 +313,7 @@ class LevelDBEngine(Engine):
         return [
             str(path)
             for path in paths
-            if path.name.startswith(
-                (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_WORKING_COPY_DIRECTORY)
-            )
+            if path.name.startswith((OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_TEMP_DIRECTORY))
         ]
 
     def _bytes_written_since(self, before_bytes: int, start: bytes, stop: bytes) -> int:

@@ -72,13 +72,13 @@ from kvnode.topology.ring import Owners, stable_hash
 from kvnode.topology.settings import NodeSettings
 
 #: The holders of each partition, as node numbers.
-OwnerNumbersByPartition = tuple[tuple[int, ...], ...]
+OwnerIndexesByPartition = tuple[tuple[int, ...], ...]
 
 #: A set of nodes, as a bit mask.
 _NodeMask = int
 #: The node that gives up a replica slot in a move, or ``_EMPTY_REPLICA_SLOT`` if no node held the
 #: slot.
-_NodeGivingUpReplica = int
+_DonorNode = int
 _EMPTY_REPLICA_SLOT: Final = -1
 #: A move costs 1 if it copies a replica to a new node, -1 if it undoes such a move, and otherwise
 #: 0.
@@ -149,7 +149,7 @@ def _node_locations(nodes: Sequence[NodeSettings]) -> _NodeLocations:
 @lru_cache(maxsize=8)
 def _initial_assignment(
     shape: _NodeLocations, partitions: int, copies: int
-) -> OwnerNumbersByPartition:
+) -> OwnerIndexesByPartition:
     """Return the initial assignment of partitions to nodes for a new region.
 
     The result depends on the nodes' zones, hosts and weights (``shape``), but not on their names.
@@ -159,8 +159,8 @@ def _initial_assignment(
 
 
 def _assign_partitions(
-    shape: _NodeLocations, copies: int, before: OwnerNumbersByPartition
-) -> OwnerNumbersByPartition:
+    shape: _NodeLocations, copies: int, before: OwnerIndexesByPartition
+) -> OwnerIndexesByPartition:
     limits = _replica_placement_limits(shape, min(copies, len(shape)))
     low, high = _partition_quotas_per_node(shape, len(before), limits)
     in_zone, on_host = defaultdict[int, int](int), defaultdict[int, int](int)
@@ -287,7 +287,7 @@ class _Assignment:
 
     def __init__(
         self,
-        before: OwnerNumbersByPartition,
+        before: OwnerIndexesByPartition,
         slots_per_partition: int,
         quotas: Sequence[int],
         allowed_nodes: Callable[[int, Sequence[int]], _NodeMask],
@@ -318,9 +318,9 @@ class _Assignment:
         #: The cached results of ``_candidate_nodes_by_move_cost`` for every partition. The
         #: partition whose holders changed least recently comes first, so that it wins ties (rule
         #: 6).
-        self._candidate_cache_by_partition: dict[
-            int, dict[_NodeGivingUpReplica, _NodeMasksByMoveCost]
-        ] = {partition: {} for partition in range(len(before))}
+        self._candidate_cache_by_partition: dict[int, dict[_DonorNode, _NodeMasksByMoveCost]] = {
+            partition: {} for partition in range(len(before))
+        }
         #: Maps each partition with an empty replica slot to the nodes that may take the slot. The
         #: least recently changed partition comes first.
         self._unfilled_partitions = {
@@ -328,7 +328,7 @@ class _Assignment:
             for partition, holders in enumerate(self.holders)
             if len(holders) < slots_per_partition
         }
-        #: The move cost for which ``_nodes_that_fill_slot_in_one_move`` has cached the next three
+        #: The move cost for which ``_direct_candidates_for_slot`` has cached the next three
         #: attributes.
         self._cost_of_cached_candidates = 0
         #: The nodes that can fill an empty slot directly, by the first partition that they can
@@ -359,7 +359,7 @@ class _Assignment:
                 return
             # Costs never fall from one path to the next, so a single step at the last cost is a
             # cheapest path. Most paths are found in this way.
-            if found := self._nodes_that_fill_slot_in_one_move(sinks, cost):
+            if found := self._direct_candidates_for_slot(sinks, cost):
                 end = _draw_weighted_node(
                     missing if found == sinks else _quota_shortfall_per_node(found, missing)
                 )
@@ -380,7 +380,7 @@ class _Assignment:
                 sinks ^= 1 << end
 
     def _candidate_nodes_by_move_cost(
-        self, partition: int, source: _NodeGivingUpReplica
+        self, partition: int, source: _DonorNode
     ) -> _NodeMasksByMoveCost:
         known = self._candidate_cache_by_partition[partition]
         if source not in known:
@@ -394,7 +394,7 @@ class _Assignment:
             known[source] = (0, home, away) if was_there else (home, away, 0)
         return known[source]
 
-    def _nodes_that_fill_slot_in_one_move(self, sinks: _NodeMask, cost: int) -> _NodeMask:
+    def _direct_candidates_for_slot(self, sinks: _NodeMask, cost: int) -> _NodeMask:
         """Return the nodes that can fill an empty replica slot directly, with a single move.
 
         Args:
@@ -437,9 +437,7 @@ class _Assignment:
 
     def _cheapest_replica_move_chains(
         self, sinks: _NodeMask
-    ) -> tuple[
-        dict[_NodeGivingUpReplica, tuple[int, int]], dict[int, tuple[_NodeGivingUpReplica, int]]
-    ]:
+    ) -> tuple[dict[_DonorNode, tuple[int, int]], dict[int, tuple[_DonorNode, int]]]:
         """Find the cheapest ways to fill an empty replica slot, with the Bellman-Ford algorithm.
 
         A *path* is a chain of moves: one node takes the empty slot and passes another slot to a
@@ -449,20 +447,20 @@ class _Assignment:
         Returns two mappings, keyed by the node at which a path ends. The first gives the path's
         (cost, length). The second gives its last move, as (node that gives up the slot, partition).
         """
-        held = defaultdict[_NodeGivingUpReplica, list[int]](
+        held = defaultdict[_DonorNode, list[int]](
             list, {_EMPTY_REPLICA_SLOT: list(self._unfilled_partitions)}
         )
         for partition in self._candidate_cache_by_partition:
             for source in self.holders[partition]:
                 held[source].append(partition)
         every = (1 << len(self.partition_count_by_node)) - 1
-        labels: dict[_NodeGivingUpReplica, tuple[int, int]] = {_EMPTY_REPLICA_SLOT: (0, 0)}
+        labels: dict[_DonorNode, tuple[int, int]] = {_EMPTY_REPLICA_SLOT: (0, 0)}
         labelled = defaultdict[tuple[int, int], _NodeMask](int)
-        last_steps: dict[int, tuple[_NodeGivingUpReplica, int]] = {}
-        frontier: list[_NodeGivingUpReplica] = [_EMPTY_REPLICA_SLOT]
+        last_steps: dict[int, tuple[_DonorNode, int]] = {}
+        frontier: list[_DonorNode] = [_EMPTY_REPLICA_SLOT]
         # One round per node is enough, because a cheapest path visits no node twice.
         for _ in range(len(self.partition_count_by_node) + 1):
-            improved: dict[_NodeGivingUpReplica, None] = {}
+            improved: dict[_DonorNode, None] = {}
             for source in frontier:
                 cost, steps = labels[source]
                 takers = [
@@ -497,7 +495,7 @@ class _Assignment:
         return labels, last_steps
 
     def _apply_replica_move_chain(
-        self, last_steps: Mapping[int, tuple[_NodeGivingUpReplica, int]], end: int
+        self, last_steps: Mapping[int, tuple[_DonorNode, int]], end: int
     ) -> None:
         node = end
         while node != _EMPTY_REPLICA_SLOT:

@@ -41,12 +41,12 @@ UUID7_RANDOM_BYTES: Final = 10
 _UUID7_RANDOM_BITS: Final = 8 * UUID7_RANDOM_BYTES
 #: The bits of an id that a tenant's mask may change: the random bits of a UUIDv7, except for the
 #: last 16, which select the partition (rule 5).
-_ID_BITS_UNDER_TENANT_MASK: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
+_MASKABLE_ID_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
 #: The version and the variant of a UUIDv7.
 _UUID7_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 #: The HTTP header that identifies the cluster in admin API requests and responses.
 CLUSTER_ID_HEADER: Final = "Stele-Cluster"
-_ID_LAST_16_BITS_VALUE_COUNT: Final = 1 << 16
+_UINT16_VALUE_COUNT: Final = 1 << 16
 _TENANT_MASK_HMAC_LABEL: Final = b"stele tenant "
 _UUID_TEXT_LENGTH: Final = 36
 
@@ -72,12 +72,12 @@ def uuid7(
     The last 16 bits are chosen so that the id falls into ``partition``. A node can thus generate
     ids in its own partitions.
     """
-    width = _ID_LAST_16_BITS_VALUE_COUNT // partitions
+    width = _UINT16_VALUE_COUNT // partitions
     drawn = int.from_bytes(random, "big")
     tail = partition * width + drawn % width
     number = (
         wall_ms << _UUID7_RANDOM_BITS
-        | drawn & _ID_BITS_UNDER_TENANT_MASK
+        | drawn & _MASKABLE_ID_BITS
         | _UUID7_VERSION_AND_VARIANT
         | tail
     )
@@ -90,7 +90,7 @@ def creation_time_ms(document_id: bytes) -> int:
     return int.from_bytes(document_id[:6], "big") if is_time_ordered else 0
 
 
-def uuid8_of_key(cluster_id: bytes, tenant: str, idempotency_key: str) -> DocumentId:
+def id_from_idempotency_key(cluster_id: bytes, tenant: str, idempotency_key: str) -> DocumentId:
     """Derive the id for an idempotency key, so that a retry on any node finds the same record.
 
     Args:
@@ -120,7 +120,7 @@ def mask_of_tenant(secret: bytes, tenant: str) -> int:
     if not tenant:
         return 0
     digest = hmac.digest(secret, _TENANT_MASK_HMAC_LABEL + tenant.encode(), "sha256")
-    return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _ID_BITS_UNDER_TENANT_MASK
+    return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _MASKABLE_ID_BITS
 
 
 def apply_tenant_mask(document_id: bytes, mask: int) -> DocumentId:

@@ -177,10 +177,10 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return msgspec.msgpack.encode(plain)
 
     def partitions_gained_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _owned_partitions_difference(self.new, self.old, node)
+        return _partitions_owned_only_in(self.new, self.old, node)
 
     def partitions_lost_by(self, node: NodeId) -> tuple[PartitionId, ...]:
-        return _owned_partitions_difference(self.old, self.new, node)
+        return _partitions_owned_only_in(self.old, self.new, node)
 
     def replica_moves_left(self) -> int:
         """Return the number of replicas still to be moved, including those of this step."""
@@ -208,9 +208,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return Ring(self.epoch, self.partitions, self.copies, tuple(holders), moves)
 
 
-def _owned_partitions_difference(
-    here: Owners, there: Owners, node: NodeId
-) -> tuple[PartitionId, ...]:
+def _partitions_owned_only_in(here: Owners, there: Owners, node: NodeId) -> tuple[PartitionId, ...]:
     """Return the partitions that ``node`` owns in ``here`` but not in ``there``."""
     return tuple(
         PartitionId(partition)

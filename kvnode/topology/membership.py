@@ -32,8 +32,8 @@ Rules: detecting failures
 The gossip exchange
 -------------------
 In one exchange, node A sends its ``digest``. Node B responds with the updates that A lacks
-(``updates_for_digest``), and with its own digest. A merges the updates, and sends those that B
-lacks. Nodes with an equal ``state_hash`` skip the exchange.
+(``updates_newer_than_digest``), and with its own digest. A merges the updates, and sends those that
+B lacks. Nodes with an equal ``state_hash`` skip the exchange.
 
 Source: Das, Gupta, Motivala, "SWIM", DSN 2002, section 4.2 (suspicion, incarnation); van Renesse et
 al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", LADIS 2008 (digests of
@@ -240,7 +240,7 @@ class Membership:
             for known in self.members()
         )
 
-    def updates_for_digest(self, digest: Iterable[MemberVersion]) -> tuple[Member, ...]:
+    def updates_newer_than_digest(self, digest: Iterable[MemberVersion]) -> tuple[Member, ...]:
         """Return the members whose state is newer here than in a peer's ``digest``."""
         theirs = {row.node: row.sort_key() for row in digest}
         return tuple(

@@ -194,7 +194,7 @@ def preference_list(
     return tuple(targets)
 
 
-def read_order(
+def sort_targets_fastest_first(
     targets: Sequence[ReplicaTarget],
     self_node: NodeId | None,
     zones: Mapping[NodeId, str],

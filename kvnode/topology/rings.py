@@ -82,7 +82,7 @@ class Rings:
     def owners_in_region(self, region: str, partition: int) -> tuple[NodeId, ...]:
         return self.by_region[region].primaries(PartitionId(partition))
 
-    def nodes_with_read_replicas_first(self, region: str, partition: int) -> list[NodeId]:
+    def nodes_in_read_order(self, region: str, partition: int) -> list[NodeId]:
         """Return all nodes of a region, starting with those that serve reads of a partition."""
         readers = self.by_region[region].replicas_serving_reads(PartitionId(partition))
         return list(dict.fromkeys([*readers, *self.nodes_of(region)]))

@@ -40,7 +40,7 @@ def is_large_cluster(node_count: int) -> bool:
     return node_count > SMALL_CLUSTER_NODES_MAX
 
 
-def cluster_closes_idle_links(node_count: int) -> bool:
+def is_too_large_for_full_mesh(node_count: int) -> bool:
     return node_count > FULL_MESH_NODES_MAX
 
 
@@ -67,7 +67,7 @@ def neighbours_to_monitor(node: NodeId, others: Collection[NodeId]) -> tuple[Nod
     return tuple(found)
 
 
-def remote_monitoring_order(
+def rank_remote_nodes_to_monitor(
     node: NodeId, region: Sequence[NodeId], other: Sequence[NodeId]
 ) -> Sequence[NodeId]:
     """Return another region's nodes, in the order in which ``node`` prefers to monitor them.

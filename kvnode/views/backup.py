@@ -35,7 +35,7 @@ REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 #: A copy of ``kvnode.record.V1_CONTENT_BYTES_MAX``, which this layer cannot import.
 V1_CONTENT_BYTES_MAX: Final = 2048
 #: The key of the entry that records the time of the latest backup.
-BACKUP_TIME_KEY: Final = b"b"
+LAST_BACKUP_TIME_KEY: Final = b"b"
 
 #: A key-value pair that holds a token revocation, a tenant quota or the latest backup's time.
 AccessEntry = tuple[bytes, bytes]
@@ -179,7 +179,7 @@ class MerkleTreeDigests(msgspec.Struct, frozen=True, array_like=True):
     #: the partition from another replica.
     is_fenced: bool
     #: Whether the node holds hints for this partition.
-    has_hints: bool
+    has_hinted_writes: bool
     #: The digest of each leaf, 8 bytes each.
     leaf_digests: bytes = b""
     #: The record family, number and digest of each time bucket that is not yet due for removal.
@@ -227,7 +227,7 @@ class RecordsRequest(msgspec.Struct, tag="records", frozen=True):
 
     ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_PER_REQUEST_MAX)]
     #: A Unix time at which, according to the backup, these documents existed (0 = unknown).
-    known_live_at_ms: int = msgspec.field(default=0, name="alive_ms")
+    known_to_exist_at_ms: int = msgspec.field(default=0, name="alive_ms")
     #: The newest record format version that the sender can read. A sender that specifies 2 or more
     #: must also handle ``BackupPage.skipped_id_count``.
     record_version: int = 1
@@ -256,7 +256,7 @@ class BackupPage(msgspec.Struct, frozen=True):
     #: Ids for which no record was found, as confirmed by a majority of the replicas in each region.
     absent_ids: list[bytes] = msgspec.field(default_factory=list, name="absent")
     #: Ids of documents that were lost. No replica has a record of them. A delete cannot explain
-    #: that, because no tombstone was purged since ``RecordsRequest.known_live_at_ms``.
+    #: that, because no tombstone was purged since ``RecordsRequest.known_to_exist_at_ms``.
     lost_document_ids: list[bytes] = msgspec.field(default_factory=list, name="lost")
     #: The Merkle tree ranges to request next.
     remaining_ranges: list[MerkleTreeRange] = msgspec.field(default_factory=list, name="places")
@@ -269,12 +269,12 @@ class BackupPage(msgspec.Struct, frozen=True):
     skipped_id_count: int = msgspec.field(default=0, name="skipped")
 
 
-def encode_backup_time_entry(complete_to_ms: int) -> AccessEntry:
+def encode_last_backup_time(complete_to_ms: int) -> AccessEntry:
     """Encode the time of the latest backup as a key-value pair, for the nodes to store.
 
     That backup contains all writes made before the Unix time ``complete_to_ms``.
     """
-    return BACKUP_TIME_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
+    return LAST_BACKUP_TIME_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
 
 
 # The request and response of ``stele restore``. Both are JSON.

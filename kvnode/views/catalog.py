@@ -3,7 +3,7 @@
 Each finding has a code, for which the catalog gives the severity, symptom, advice and cause.
 
 Codes are public and never change. To add a finding, add its code to ``FindingCode`` and its entry
-to ``FINDING_TYPES_BY_HEADING``, declare any new value in ``kvnode.views.templates.FindingValues``,
+to ``FINDING_TYPES_BY_CATEGORY``, declare any new value in ``kvnode.views.templates.FindingValues``,
 and run ``make reference`` to update docs/troubleshooting.md.
 """
 
@@ -39,7 +39,7 @@ FindingCode = Literal[
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
-FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[FindingCode, FindingType]]] = {
+FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]] = {
     "A node's process, seen from outside": {
         "down": FindingType(
             Severity.CRITICAL,
@@ -846,5 +846,5 @@ FINDING_TYPES_BY_HEADING: Final[Mapping[str, Mapping[FindingCode, FindingType]]]
 }
 
 FINDING_TYPES_BY_CODE: Final[Mapping[str, FindingType]] = {
-    code: entry for section in FINDING_TYPES_BY_HEADING.values() for code, entry in section.items()
+    code: entry for section in FINDING_TYPES_BY_CATEGORY.values() for code, entry in section.items()
 }

@@ -49,18 +49,18 @@ ReplicasByPartition = Sequence[Sequence[str]]
 #: For each node, the peers from which it is disconnected, as reported by either side.
 _DisconnectedPeers = Mapping[str, frozenset[str]]
 #: The response to ``GET /admin/settings``: the tables of a node's cluster file, by name.
-SettingsTables = Mapping[str, Mapping[str, Any]]
+SettingsBySection = Mapping[str, Mapping[str, Any]]
 
 #: Backups run daily, and one may take two hours longer than the previous one.
 _BACKUP_AGE_WARNING_S: Final = 26 * 3600.0
 #: Two disconnected nodes are reported after this time. A normal reconnect is faster.
-DISCONNECTED_WARNING_S: Final = 3.0
+DISCONNECT_WARNING_AFTER_S: Final = 3.0
 #: A node's queue of writes for another region is reported when it reaches this share of its limit.
 _OUTBOX_FULLNESS_WARNING_RATIO: Final = 0.5
 #: A layout change is reported as stuck after this long without progress.
 LAYOUT_STUCK_AFTER_S: Final = 300.0
 #: Tables of the cluster file that may differ between machines.
-_MACHINE_SPECIFIC_SETTINGS_TABLES: Final = frozenset({"storage", "http", "trace", "log", "edge"})
+_PER_MACHINE_CONFIG_SECTIONS: Final = frozenset({"storage", "http", "trace", "log", "edge"})
 #: Settings that are file paths. The paths may differ, but either all hosts or none must set them.
 #: ``jwks`` may also be a URL, which must be the same everywhere.
 _FILE_PATH_SETTINGS: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
@@ -117,12 +117,12 @@ def diagnose(
         item: None
         for view in views
         if view.status
-        for item in view.status.reconnecting_replaced_hosts.items()
+        for item in view.status.old_hosts_trying_to_rejoin.items()
     }
     findings = [
         *extra_findings,
         *_network_partition_findings(views),
-        *_handshake_findings(views),
+        *_failed_handshake_findings(views),
         *(make_finding("returned", name, host=host) for name, host in returned),
         *fenced,
         *_node_findings(views, stuck),
@@ -172,7 +172,10 @@ def suspected_peers(view: NodeView) -> dict[str, str]:
         member.id: "unreachable" if member.state == "alive" else member.state
         for member in members
         if member.state != "alive"
-        or (member.disconnected_s is not UNSET and member.disconnected_s >= DISCONNECTED_WARNING_S)
+        or (
+            member.disconnected_s is not UNSET
+            and member.disconnected_s >= DISCONNECT_WARNING_AFTER_S
+        )
     }
 
 
@@ -307,7 +310,7 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
 # Nodes that reject each other's handshakes, or are running but disconnected
 
 
-def _handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
+def _failed_handshake_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report failed RPC handshakes between nodes.
 
     Either node of a failed handshake may be at fault. The finding blames the node that has more
@@ -365,7 +368,7 @@ def _disconnected_peers_by_node(views: Sequence[NodeView]) -> _DisconnectedPeers
             regions = frozenset((status.region, region_of.get(peer, status.region)))
             if (
                 peer in running
-                and for_s >= DISCONNECTED_WARNING_S
+                and for_s >= DISCONNECT_WARNING_AFTER_S
                 and regions not in cut
                 # Rejected handshakes get their own finding, and a region that was declared gone is
                 # disconnected on purpose.
@@ -380,7 +383,7 @@ def _disconnected_peers_by_node(views: Sequence[NodeView]) -> _DisconnectedPeers
 def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Report network partitions, with one finding for all nodes that lost the same peers."""
     unready = {view.node.id for view in views if view.state is NodeState.NOT_READY}
-    for group, peers in _disconnected_node_group_pairs(_disconnected_peers_by_node(views)):
+    for group, peers in _find_network_splits(_disconnected_peers_by_node(views)):
         involved = dict.fromkeys((*group, *peers))
         nodes = [view.node for view in views if view.node.id in involved]
         is_mutual = group == peers or len(involved) == 2
@@ -394,7 +397,7 @@ def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         )
 
 
-def _disconnected_node_group_pairs(
+def _find_network_splits(
     disconnected: _DisconnectedPeers,
 ) -> Iterator[tuple[list[str], list[str]]]:
     """Group the nodes by the peers that they cannot reach, and yield the disconnected groups.
@@ -584,7 +587,9 @@ def _layout_change_finding(
 # Settings
 
 
-def settings_mismatch_findings(tables_by_node: Mapping[str, SettingsTables]) -> Iterator[Finding]:
+def settings_mismatch_findings(
+    tables_by_node: Mapping[str, SettingsBySection],
+) -> Iterator[Finding]:
     """Yield one finding for each node whose settings differ from the majority's."""
     flattened = {name: _settings_that_must_match(tables) for name, tables in tables_by_node.items()}
     shared = (
@@ -602,12 +607,12 @@ def settings_mismatch_findings(tables_by_node: Mapping[str, SettingsTables]) -> 
         yield make_finding("settings", name, others=others, keys=keys)
 
 
-def _settings_that_must_match(tables: SettingsTables) -> dict[tuple[str, str], str]:
+def _settings_that_must_match(tables: SettingsBySection) -> dict[tuple[str, str], str]:
     """Return the settings that must be equal on all nodes, keyed by TOML table and key."""
     values = {
         (table, key): repr(value)
         for table, settings in tables.items()
-        if table not in _MACHINE_SPECIFIC_SETTINGS_TABLES
+        if table not in _PER_MACHINE_CONFIG_SECTIONS
         for key, value in settings.items()
     }
     for name in _FILE_PATH_SETTINGS.intersection(values):

@@ -124,14 +124,14 @@ def group_findings(findings: Iterable[Finding]) -> list[Finding]:
 
 def _merge_findings(group: Sequence[Finding]) -> Finding:
     values = {
-        name: _distinct_values_or_single_value([finding.values.get(name) for finding in group])
+        name: _merge_distinct_values([finding.values.get(name) for finding in group])
         for name in group[0].values
     }
     nodes = list(dict.fromkeys(name for finding in group for name in finding.nodes))
     return Finding(group[0].code, group[0].severity, nodes, values)
 
 
-def _distinct_values_or_single_value(values: Iterable[object]) -> object:
+def _merge_distinct_values(values: Iterable[object]) -> object:
     distinct = list(dict.fromkeys(item for value in values for item in as_list(value)))
     return distinct[0] if len(distinct) == 1 else distinct
 

@@ -179,7 +179,7 @@ class NodeStatus(msgspec.Struct):
         default_factory=dict, name="refused_codes"
     )
     #: By node id, the address of a replaced host that is trying to rejoin.
-    reconnecting_replaced_hosts: dict[str, str] = msgspec.field(
+    old_hosts_trying_to_rejoin: dict[str, str] = msgspec.field(
         default_factory=dict, name="returned"
     )
     #: A warning that the event loop lags; empty if it keeps up.
@@ -194,7 +194,7 @@ class NodeStatus(msgspec.Struct):
     nodes_unaware_of_gone_regions: list[str] = msgspec.field(default_factory=list, name="unaware")
     #: The Unix time at which the node detected that its data files were copied, and so may be out
     #: of date. 0 if they were not copied, or if they have since been confirmed as current.
-    copied_data_files_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
+    copied_files_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
     capacity: CapacityView | None = None
     #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
@@ -217,7 +217,7 @@ class NodeStatus(msgspec.Struct):
     )
 
 
-class HintsView(msgspec.Struct):
+class HintedHandoffView(msgspec.Struct):
     """Response to ``GET /admin/hints``: the writes that a node stores for hinted handoff."""
 
     #: By the id of the hints' target node.
@@ -290,7 +290,7 @@ class RecordLifecycleView(msgspec.Struct):
     #: Removed documents that a replica was found to still serve. Any value above 0 indicates a bug.
     removed_but_still_served_count: int = msgspec.field(name="contradicted")
     blocked_purges: list[BlockedPurgeView] = msgspec.field(name="vetoes")
-    purge_blocked_partition_count: int = msgspec.field(name="vetoed_partitions")
+    unpurgeable_partition_count: int = msgspec.field(name="vetoed_partitions")
     #: Partitions that the node does not serve until they are rebuilt, because they may lack writes.
     fenced_partitions: list[int] = msgspec.field(name="fenced")
     #: The progress of anti-entropy repair, by peer.
@@ -325,7 +325,7 @@ class QuarantineView(msgspec.Struct):
     #: The number of stale copies that are being checked with their document's replicas.
     copies_being_checked_count: int = msgspec.field(name="asked")
     #: The number of stale copies of documents that no replica knows.
-    orphan_count: int = msgspec.field(name="orphans")
+    orphaned_copy_count: int = msgspec.field(name="orphans")
     #: A limited list of the quarantined copies, without their content.
     copies: list[dict[str, str | int]] = []
 
@@ -397,7 +397,7 @@ class ReplicaView(msgspec.Struct):
     record: RecordView | None = None
     is_corrupt: bool = msgspec.field(default=False, name="damaged")
     #: The nodes for which this node stores a write of the document, for hinted handoff.
-    holds_hints_for_nodes: list[str] = msgspec.field(default_factory=list, name="hints_for")
+    hinted_handoff_targets: list[str] = msgspec.field(default_factory=list, name="hints_for")
     #: Set if the node has quarantined a stale copy of the document: "asked" while it checks the
     #: copy with the replicas, or "orphan" if no replica knows the document.
     quarantine_state: str | None = msgspec.field(default=None, name="quarantined")
@@ -423,7 +423,7 @@ class RecoveredDocumentView(msgspec.Struct):
     deleted_id: str = msgspec.field(name="deleted")
 
 
-class JobView(msgspec.Struct):
+class AdminJobProgress(msgspec.Struct):
     """The progress of a long-running admin action, as ``GET /admin/jobs/ID`` returns it."""
 
     id: str
@@ -452,7 +452,7 @@ class LogLine(msgspec.Struct, frozen=True):
     line: str
 
 
-class TrafficHistoryStep(msgspec.Struct, frozen=True, array_like=True):
+class TrafficSample(msgspec.Struct, frozen=True, array_like=True):
     """One node's traffic and replication lag in one time interval, for the console's plots."""
 
     #: The wall time at which the step ended, divided by the step length.
@@ -467,7 +467,7 @@ class NodeStatusSnapshot(msgspec.Struct, frozen=True):
     """Response to ``GET /ui/glance``, which the console and live commands poll."""
 
     status: NodeStatus
-    hints: HintsView
+    hints: HintedHandoffView
     lifecycle: RecordLifecycleView
     quarantine: QuarantineView
     #: All requests since the node started.
@@ -477,7 +477,7 @@ class NodeStatusSnapshot(msgspec.Struct, frozen=True):
     #: The events after the id in the request's ``after`` parameter.
     events: list[LogLine]
     #: The history steps after the request's ``step`` parameter. Older releases send none.
-    steps: list[TrafficHistoryStep] = []
+    steps: list[TrafficSample] = []
 
 
 # Tokens, tenant quotas and node addresses

@@ -48,11 +48,11 @@ class PolledNode(msgspec.Struct):
     #: Whether the console requests the node's traffic history, and may fail over to the node. In a
     #: large cluster, this is true only for an evenly spread sample of at most
     #: LARGE_CLUSTER_THRESHOLD nodes.
-    is_sampled_for_traffic_history: bool = True
+    should_fetch_traffic_history: bool = True
     #: Whether ``Poller.node_views`` last found a problem with the node.
     is_unhealthy: bool = False
     last_event_id: str = ""
-    last_traffic_history_step: int = 0
+    last_traffic_sample_number: int = 0
     #: When ``Poller.choose_nodes_to_poll`` last chose the node, on the monotonic clock.
     last_polled_at_s: float = 0.0
     #: When the node last responded, on the monotonic clock.
@@ -74,9 +74,7 @@ class PolledNode(msgspec.Struct):
         next poll requests only newer entries.
         """
         if self.snapshot is not None:
-            self.traffic_between_responses = snapshot.traffic.minus_earlier_counts(
-                self.snapshot.traffic
-            )
+            self.traffic_between_responses = snapshot.traffic.delta_since(self.snapshot.traffic)
             self.time_between_responses_s = max(
                 now_s - self.last_response_at_s, _RATE_INTERVAL_MIN_S
             )
@@ -84,7 +82,7 @@ class PolledNode(msgspec.Struct):
         if snapshot.events:
             self.last_event_id = snapshot.events[-1].id
         if snapshot.steps:
-            self.last_traffic_history_step = snapshot.steps[-1].interval_number
+            self.last_traffic_sample_number = snapshot.steps[-1].interval_number
 
     def discard_snapshot(self, failure: Finding | None = None) -> None:
         """Discard the latest response, because a poll has failed or polling was paused."""
@@ -119,7 +117,7 @@ class Poller:
                 node.ops_port,
             ):
                 polled = PolledNode(node)
-            polled.is_sampled_for_traffic_history = index % stride == 0
+            polled.should_fetch_traffic_history = index % stride == 0
             self.nodes[node.id] = polled
 
     def choose_nodes_to_poll(self, now_s: float) -> list[PolledNode]:
@@ -144,8 +142,8 @@ class Poller:
         cluster, only a sample of the nodes is asked for it.
         """
         query = {"after": polled.last_event_id}
-        if with_history and polled.is_sampled_for_traffic_history:
-            query["step"] = str(polled.last_traffic_history_step)
+        if with_history and polled.should_fetch_traffic_history:
+            query["step"] = str(polled.last_traffic_sample_number)
         if self.is_large_cluster:
             query["brief"] = ""
         return f"{STATUS_SNAPSHOT_URL_PATH}?{urlencode(query)}"

@@ -43,7 +43,7 @@ class Traffic(msgspec.Struct, frozen=True):
     #: The cumulative latency histogram. Keys are upper bounds in seconds, in Prometheus's format.
     buckets: dict[str, float] = {}
 
-    def minus_earlier_counts(self, before: "Traffic") -> "Traffic":
+    def delta_since(self, before: "Traffic") -> "Traffic":
         """Return these counts minus the earlier counts ``before``.
 
         A restart resets the counters to 0. If the process has restarted since ``before``, nothing

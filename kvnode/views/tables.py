@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from kvnode.views.cluster import RegionReplicationState
 from kvnode.views.formatting import format_duration, format_size, format_time
-from kvnode.views.nodes import DocumentReplicasView, HintsView, ReplicaView
+from kvnode.views.nodes import DocumentReplicasView, HintedHandoffView, ReplicaView
 from kvnode.views.traces import TraceView, walk_spans
 
 #: A longer table shows only this many of its most important rows.
@@ -98,13 +98,13 @@ def _replica_remarks(replica: ReplicaView) -> list[str]:
         f"no response ({replica.failure_reason})": not replica.has_responded,
         f"not serving yet: {replica.not_serving_reason}": replica.not_serving_reason,
         "its copy is corrupt": replica.is_corrupt,
-        f"hint for {', '.join(replica.holds_hints_for_nodes)}": replica.holds_hints_for_nodes,
+        f"hint for {', '.join(replica.hinted_handoff_targets)}": replica.hinted_handoff_targets,
         f"has a stale copy in quarantine: {replica.quarantine_state}": replica.quarantine_state,
     }
     return [remark for remark, applies in remarks.items() if applies]
 
 
-def hints_table(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
+def hints_table(by_holder: Mapping[str, HintedHandoffView], limit: int = ROWS_MAX) -> Table:
     """Tabulate the writes that await hinted handoff, with one row per sender and target node."""
     rows = [
         (

@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.security.contexts import client_context
-from kvnode.security.tokens import Grant, Scope, Signer
+from kvnode.security.tokens import Grant, Scope, TokenSigner
 from kvnode.topology.settings import LOAD_BALANCER_NAME
 from scripts.bench.kinds import KEY_PREFIX, TOKENS
 from scripts.bench.load import Endpoint
@@ -162,7 +162,7 @@ class SecureStele(Stele):
         assert trust is not None, "a node file has a trust section"
         self.tls = client_context(trust.authority)
         # Signed here, because `stele token new` takes most of a second for each token.
-        signer = Signer(trust.secret_bytes, read_cluster_file(host_file).cluster_id)
+        signer = TokenSigner(trust.secret_bytes, read_cluster_file(host_file).cluster_id)
         scopes = frozenset({Scope.CREATE, Scope.READ, Scope.DELETE, Scope.METRICS})
         now_s = int(time.time())
         self.token, *self.tokens = (

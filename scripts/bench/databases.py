@@ -118,7 +118,7 @@ def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replic
         cluster_id="0" * 32, replication=ReplicationSettings(partitions=_PARTITIONS), node=()
     )
     replica = Replica(engine, clock, settings, lambda _: True, region="", regions=())
-    assert replica.restore(), "the saved Merkle trees must match the records"
+    assert replica.load_from_disk(), "the saved Merkle trees must match the records"
     return engine, replica
 
 

@@ -15,7 +15,7 @@ from random import Random
 from statistics import median
 from typing import Final, NamedTuple
 
-from kvnode.topology.ids import NodeId, partition_of, uuid8_of_key
+from kvnode.topology.ids import NodeId, id_from_idempotency_key, partition_of
 from kvnode.topology.rings import build_initial_rings
 from scripts.bench.clusters import Stele
 from scripts.bench.load import Load, connected
@@ -57,7 +57,10 @@ def _creates(cluster: Stele, node: str, quorum: int, *, routed: bool) -> Iterato
     owned = set(rings.partitions_of(NodeId(node)))
     for number in count():
         key = f"{node}-{quorum}-{routed}-{number}"
-        if not routed or partition_of(uuid8_of_key(cluster_id, "", key), rings.partitions) in owned:
+        if (
+            not routed
+            or partition_of(id_from_idempotency_key(cluster_id, "", key), rings.partitions) in owned
+        ):
             body = {"content": texts[number % _TEXTS]}
             yield Request(http("POST", f"/documents?w={quorum}", body, key=key), succeeds)
 

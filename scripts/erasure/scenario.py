@@ -15,7 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvnode.topology.ids import format_document_id, uuid8_of_key
+from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 from scripts.erasure.search import search, traces_of
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 
@@ -155,7 +155,7 @@ class Scenario:
         cluster_id = bytes.fromhex(self._cluster.var.settings().cluster_id)
         owners = self._cluster.view(node, "ring")["owners"]
         for key in self._keys:
-            tail = format_document_id(uuid8_of_key(cluster_id, "", key))[-4:]
+            tail = format_document_id(id_from_idempotency_key(cluster_id, "", key))[-4:]
             if node not in owners[int(tail, 16) * len(owners) >> 16]:
                 yield key
 

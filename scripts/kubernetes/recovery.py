@@ -5,7 +5,7 @@ import time
 from functools import partial
 from typing import Final
 
-from kvnode.security.authority import new_authority
+from kvnode.security.authority import new_certificate_authority
 from scripts.kubernetes import clients
 from scripts.kubernetes.lifecycle import succeeded
 from scripts.kubernetes.release import NAME, Object, Release, Setup, expect, namespace, until
@@ -154,7 +154,7 @@ def regions(setup: Setup) -> bool:
 
 def _certificate(release: Release) -> str:
     """Store a certificate as cert-manager would, and return that of its issuer."""
-    issuer = new_authority("0" * 32, "issuer", now_s=time.time())
+    issuer = new_certificate_authority("0" * 32, "issuer", now_s=time.time())
     issued = issuer.issue_credentials("service", "0" * 32, NAME, [NAME], now_s=time.time())
     data = {"tls.crt": issued.certificate, "tls.key": issued.key}
     release.kubectl("delete", "secret", "certificate", "--ignore-not-found")

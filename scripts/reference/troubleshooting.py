@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvnode.views.catalog import FINDING_TYPES_BY_CODE, FINDING_TYPES_BY_HEADING, FindingCode
+from kvnode.views.catalog import FINDING_TYPES_BY_CATEGORY, FINDING_TYPES_BY_CODE, FindingCode
 from kvnode.views.findings import describe_finding, make_finding
 from kvnode.views.rejections import ADVICE_BY_REJECTION, HandshakeRejection
 from kvnode.views.templates import FindingType, FindingValues
@@ -57,7 +57,7 @@ def blocks() -> list[str]:
         if entry.degrades_cluster is False
     )
     page += ["## Findings", paragraph(_DEGRADED.format(tolerated=tolerated))]
-    for title, entries in FINDING_TYPES_BY_HEADING.items():
+    for title, entries in FINDING_TYPES_BY_CATEGORY.items():
         rows = [row for code, entry in entries.items() for row in _finding_rows(code, entry)]
         page += [f"### {title}", table(("code", "severity", "symptom", "cause", "fix"), rows)]
     fixes = [

@@ -16,7 +16,7 @@ import msgspec
 from cluster.admin.api import NoResponse
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
-from cluster.edge.policy import READY_PATH, EdgeTlsFiles, backend_name
+from cluster.edge.policy import READY_PATH, LoadBalancerTlsFiles, backend_name
 from cluster.local.balancer import envoy_command, find_envoy, load_balancer_url, nodes_in_rotation
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
@@ -64,7 +64,10 @@ def missing(name: str) -> str:
 
 @contextmanager
 def running_balancer(
-    name: str, settings: ClusterSettings, directory: Path, secure: EdgeTlsFiles | None = None
+    name: str,
+    settings: ClusterSettings,
+    directory: Path,
+    secure: LoadBalancerTlsFiles | None = None,
 ) -> Iterator[Balancer]:
     """Run a load balancer for ``settings``, and yield it after its first health checks."""
     program = _find_program(name)

@@ -3,7 +3,7 @@
 import pytest
 
 from deploy.helm.stele_chart.tokens import Change, Token, changes_for, read_token, rights_of
-from kvnode.security.tokens import Grant, Scope, Signer
+from kvnode.security.tokens import Grant, Scope, TokenSigner
 
 NOW_S = 2_000_000_000
 READ = rights_of({"allow": ["read"]})
@@ -45,7 +45,7 @@ def test_token_with_more_scopes_than_configured_is_revoked_even_if_the_config_is
 def test_token_in_a_secret_is_ignored_if_malformed_or_from_another_cluster():
     cluster_id = "ab" * 16
     grant = Grant("shop", "other", frozenset({Scope.READ}), NOW_S, NOW_S + 60)
-    secret = {"token": Signer(bytes(32), cluster_id).sign(grant), "ca.crt": "authority"}
+    secret = {"token": TokenSigner(bytes(32), cluster_id).sign(grant), "ca.crt": "authority"}
     assert read_token(secret, cluster_id, "authority") == Token(OTHER_TENANT, NOW_S)
     assert read_token(secret, "cd" * 16, "authority") is None
     assert read_token(secret, cluster_id, "another authority") is None

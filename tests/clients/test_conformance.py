@@ -19,7 +19,7 @@ import stele.testing
 
 from docservice.client.errors import CATALOGUE
 from docservice.http.routing import RoutingHints
-from kvnode.topology.ids import uuid8_of_key
+from kvnode.topology.ids import id_from_idempotency_key
 from tests.clients import proxy as faults
 from tests.clients.drivers import (
     PATIENCE_S,
@@ -686,7 +686,9 @@ def node_that_owns(half, tenant, misses, partitions=8):
     def behaviour(request):
         path, _, query = request.target.partition("?")
         key = request.headers.get("idempotency-key", "").strip('"') or unquote(query[4:])
-        document_id = uuid8_of_key(CLUSTER_ID, tenant, key) if key else UUID(path[-36:]).bytes
+        document_id = (
+            id_from_idempotency_key(CLUSTER_ID, tenant, key) if key else UUID(path[-36:]).bytes
+        )
         line = hints.header_line(document_id, tenant)
         misses.extend([request] if line else [])
         document = {"id": str(UUID(bytes=document_id)), "content": "", "checksum": ""}

@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from cluster.backup.locations import storage_at
-from cluster.backup.storage import Locked
+from cluster.backup.storage import BackupLocked
 from scripts.erasure.search import search, traces_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -86,7 +86,7 @@ def test_lock_excludes_other_writers_and_expires(bucket, monkeypatch):
     with pytest.raises(OSError, match="lock could not be renewed"):
         first.write_or_replace_file("manifest.json", b"")
     with first.lock():
-        with pytest.raises(Locked), second.lock():
+        with pytest.raises(BackupLocked), second.lock():
             pass
         bucket.create_multipart_upload(Bucket="backups", Key="prod/1.records/000.jsonl.zst")
         first.remove_unused_layer_files(keep=())

@@ -24,8 +24,8 @@ from cluster.hosts.files import ClusterFiles
 from cluster.local.survey import query_nodes
 from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.authority import Authority
-from kvnode.security.tokens import Grant, Scope, Signer
+from kvnode.security.authority import CertificateAuthority
+from kvnode.security.tokens import Grant, Scope, TokenSigner
 from kvnode.views.doctor import ClusterState, cluster_state
 from scripts.browser import chromium, find_chromium, open_page
 from scripts.stage.cluster import claim_ports, complete_lines, wait_until
@@ -108,7 +108,7 @@ class Hosts:
         """Issue a token that is valid for an hour."""
         now_s = int(time.time())
         grant = Grant("shop", tenant, frozenset(scopes), now_s, now_s + 3600)
-        return Signer(bytes.fromhex(self.signing.secret), self.nodes[0].cluster_id).sign(grant)
+        return TokenSigner(bytes.fromhex(self.signing.secret), self.nodes[0].cluster_id).sign(grant)
 
     def connection(self, host, port):
         """Connect to a client-facing listener, and verify the host name as clients do."""
@@ -172,7 +172,7 @@ def test_application_tokens_can_be_issued_and_revoked(hosts):
 
 def test_document_is_readable_via_every_node_and_a_document_service(hosts):
     """Reads use HTTPS and a token. Without a token they are rejected."""
-    authority = Authority(hosts.signing.certificate, hosts.signing.key)
+    authority = CertificateAuthority(hosts.signing.certificate, hosts.signing.key)
     cluster_id, now_s = hosts.nodes[0].cluster_id, time.time()
     own = authority.issue_credentials("service", cluster_id, "web", ["127.0.0.1"], now_s=now_s)
     trust = TrustBundle(hosts.signing.certificate, (own,), hosts.signing.secret)

@@ -12,7 +12,7 @@ import pytest
 from cluster.loading.documents import Document
 from cluster.loading.files import find_input_files, parse_input_files
 from cluster.loading.formats import InputOptions
-from kvnode.topology.ids import format_document_id, uuid8_of_key
+from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 from scripts.stage.cluster import call, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -46,7 +46,7 @@ def _counts(printed):
 
 def _is_stored(cluster, document):
     cluster_id = bytes.fromhex(cluster.var.settings().cluster_id)
-    document_id = uuid8_of_key(cluster_id, "", document.idempotency_key)
+    document_id = id_from_idempotency_key(cluster_id, "", document.idempotency_key)
     url = f"{cluster.http_url('a1')}/documents/{format_document_id(document_id)}"
     return call("GET", url).status == 200
 

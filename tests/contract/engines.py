@@ -12,7 +12,7 @@ from unittest.mock import patch
 from kvnode.native import leveldb
 from kvnode.storage.commit import Engine
 from kvnode.storage.database import create_database
-from kvnode.storage.identity import Identity
+from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from tests.support.memory import MemoryDisk, MemoryEngine
@@ -104,7 +104,9 @@ class LevelDBBench(Bench):
 
     def __init__(self, directory):
         self.directory = directory / "database"
-        create_database(self.directory, {IDENTITY_KEY: Identity("0" * 32, "a1", 16).encode()})
+        create_database(
+            self.directory, {IDENTITY_KEY: DatabaseIdentity("0" * 32, "a1", 16).encode()}
+        )
         super().__init__()
 
     def open(self):

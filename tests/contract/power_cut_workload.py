@@ -8,11 +8,11 @@ from pathlib import Path
 from random import Random
 
 from kvnode.storage.database import create_database
-from kvnode.storage.identity import Identity
+from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 
-IDENTITY = Identity("00" * 16, "a1", 256)
+IDENTITY = DatabaseIdentity("00" * 16, "a1", 256)
 KIB = 1024
 #: Value sizes. Small commits overwrite the log's preallocated zeros and finally use them up. Larger
 #: ones span log blocks, extend the log, and exceed each size that the engine treats differently.

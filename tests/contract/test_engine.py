@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvnode.storage.commit import (
+    BACKGROUND_COMMIT_INTERVAL_S,
     COMMIT_INTERVAL_S,
-    DEFERRED_COMMIT_INTERVAL_S,
     PENDING_BYTES_MAX,
     Engine,
     KeyValueChanges,
@@ -366,7 +366,7 @@ def test_commit_of_deferrable_writes_is_delayed_until_an_urgent_write_or_a_timeo
     start_s = disk.loop.now_s
     disk.commit.put(b"k", b"v")
     disk.commit.call_when_durable(lambda: None, deferrable=True)
-    disk.loop.run_until(start_s + DEFERRED_COMMIT_INTERVAL_S)
+    disk.loop.run_until(start_s + BACKGROUND_COMMIT_INTERVAL_S)
     assert disk.begun[-1] == {b"k": b"v"}
 
 
@@ -382,13 +382,13 @@ def test_deferrable_writes_are_batched_without_delaying_urgent_writes():
     disk.commit.on_commit_finished(None)
     for step, key in enumerate((b"b", b"c", b"d"), 1):
         replicate(key)
-        disk.loop.run_until(step * DEFERRED_COMMIT_INTERVAL_S / 4)
+        disk.loop.run_until(step * BACKGROUND_COMMIT_INTERVAL_S / 4)
     assert len(disk.begun) == 1
-    disk.loop.run_until(DEFERRED_COMMIT_INTERVAL_S)
+    disk.loop.run_until(BACKGROUND_COMMIT_INTERVAL_S)
     assert disk.begun[1:] == [{b"b": b"v", b"c": b"v", b"d": b"v"}]
     disk.put(b"awaited")
     disk.commit.on_commit_finished(None)
-    disk.loop.run_until(DEFERRED_COMMIT_INTERVAL_S)
+    disk.loop.run_until(BACKGROUND_COMMIT_INTERVAL_S)
     assert disk.begun[2:] == [{b"awaited": b"v"}]
 
 

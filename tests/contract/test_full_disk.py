@@ -253,7 +253,7 @@ async def test_node_starts_on_a_full_disk_and_persists_its_incarnation_number(tm
             assert isinstance(writer.failed.result(), ClosedWhileDiskFull)
     writer, number = await started(tmp_path, b"third id")
     incarnations = Incarnations(writer.engine)
-    incarnations.restore()
+    incarnations.load_from_disk()
     await writer.engine.wait_until_durable()
     assert incarnations.has_own_incarnation(Incarnation(number - 2, b"first id"))
     assert incarnations.has_own_incarnation(Incarnation(number - 1, b"secondid"))

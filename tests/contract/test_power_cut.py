@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.native import leveldb
 from kvnode.storage.database import create_database, open_database
-from kvnode.storage.identity import Identity
+from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import (
@@ -240,7 +240,7 @@ def test_zeros_between_batches_are_detected_as_corruption(tmp_path):
 
 
 def test_log_of_a_database_marked_corrupt_is_not_truncated(tmp_path):
-    create_database(tmp_path, {IDENTITY_KEY: Identity("00" * 16, "a1", 256).encode()})
+    create_database(tmp_path, {IDENTITY_KEY: DatabaseIdentity("00" * 16, "a1", 256).encode()})
     (log,) = tmp_path.glob("*.log")
     log.write_bytes(b"torn")
     mark_corrupt(tmp_path, "a compaction met it")

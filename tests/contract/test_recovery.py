@@ -26,7 +26,11 @@ from kvnode.storage.database import (
     open_database,
 )
 from kvnode.storage.disk import BALLAST_FILE_NAME
-from kvnode.storage.identity import Identity, decode_identity, decode_replaced_database_marker
+from kvnode.storage.identity import (
+    DatabaseIdentity,
+    decode_identity,
+    decode_replaced_database_marker,
+)
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery import replacement
@@ -39,7 +43,7 @@ from kvnode.storage.recovery.mapped import (
 from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
 from tests.support.torn import files_of, found_at_start, memory_directory, rows_in, write
 
-OWN = Identity("00" * 16, "a1", 256)
+OWN = DatabaseIdentity("00" * 16, "a1", 256)
 #: 2026-01-01T00:00:00Z
 NOW_MS = 1_767_225_600_000
 
@@ -247,7 +251,11 @@ def test_directory_without_a_database_is_rejected_and_unchanged(tmp_path, name):
 
 @pytest.mark.parametrize(
     "identity",
-    [Identity("11" * 16, "a1", 256).encode(), Identity("00" * 16, "a2", 256).encode(), b"\x91\x63"],
+    [
+        DatabaseIdentity("11" * 16, "a1", 256).encode(),
+        DatabaseIdentity("00" * 16, "a2", 256).encode(),
+        b"\x91\x63",
+    ],
 )
 def test_database_of_another_node_or_version_is_not_replaced(tmp_path, identity):
     """Such a database is intact, and ``kvnode.storage.identity`` rejects it."""

@@ -51,7 +51,7 @@ def check_taken_back(aside, before):
         assert opened.get(BEFORE) == opened.get(SINCE) == b"vote"
     assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
     assert find_recoverable_databases(directory, synced=True) == []
-    assert not (directory / replacement.RECOVERY_WORKING_COPY_DIRECTORY).exists()
+    assert not (directory / replacement.RECOVERY_TEMP_DIRECTORY).exists()
     assert not replacement.has_unrecovered_database(directory), (
         "so a damaged database is set aside at once"
     )
@@ -84,11 +84,9 @@ def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step)
         patched.setattr(takeback, step, _failing(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
         with pytest.raises(CannotStart, match=r"^cannot recover .*No space left"):
             recover_old_databases(aside.parent, SETTINGS, A1)
-    assert not (aside.parent / replacement.RECOVERY_WORKING_COPY_DIRECTORY).exists()
+    assert not (aside.parent / replacement.RECOVERY_TEMP_DIRECTORY).exists()
     (aside / replacement.RECOVERED_MARKER_NAME).unlink(missing_ok=True)
-    (aside.parent / replacement.RECOVERY_WORKING_COPY_DIRECTORY / "of a killed process").mkdir(
-        parents=True
-    )
+    (aside.parent / replacement.RECOVERY_TEMP_DIRECTORY / "of a killed process").mkdir(parents=True)
     recover_old_databases(aside.parent, SETTINGS, A1)
     check_taken_back(aside, before)
 

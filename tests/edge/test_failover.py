@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from cluster.edge.haproxy import ATTEMPT_TIMEOUT_S
-from cluster.edge.policy import HEDGE_AFTER_S, RETRIES_MAX
+from cluster.edge.policy import HEDGED_REQUEST_DELAY_S, RETRIES_MAX
 from scripts.failover import REPEATABLE, inject_fault
 from scripts.stage.balancers import ENVOY, HAPROXY, balancer_for
 from scripts.stage.cluster import LocalCluster
@@ -66,6 +66,8 @@ def test_node_failure_affects_only_requests_in_flight(site, program, fault, coun
     else:
         assert failures == []
     waits_s = (
-        RETRIES_MAX * (HEDGE_AFTER_S if program == ENVOY else ATTEMPT_TIMEOUT_S) * (fault == "hang")
+        RETRIES_MAX
+        * (HEDGED_REQUEST_DELAY_S if program == ENVOY else ATTEMPT_TIMEOUT_S)
+        * (fault == "hang")
     )
     assert seen.slowest_s(*REPEATABLE) < waits_s + LENIENCE_S or (fault, count) == ("kill", 3)

@@ -16,16 +16,16 @@ from cluster.edge.haproxy import ATTEMPT_TIMEOUT_S
 from cluster.edge.policy import (
     FAILURES_BEFORE_EJECTION,
     HEALTH_CHECK_TIMEOUT_S,
-    HEDGE_AFTER_S,
+    HEDGED_REQUEST_DELAY_S,
     IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S,
     READY_PATH,
     RETRIES_MAX,
-    EdgeTlsFiles,
+    LoadBalancerTlsFiles,
     response_timeout_s,
 )
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
 from kvnode.config.ports import load_balancer_listeners
-from kvnode.security.authority import new_authority
+from kvnode.security.authority import new_certificate_authority
 from kvnode.security.contexts import NodeTlsContexts
 from scripts.failover import REPEATABLE as REPEATABLE_KINDS
 from scripts.failover import prepare, watch
@@ -189,7 +189,7 @@ def test_idempotent_requests_are_retried_on_another_node(balancer, nodes, behavi
     second node. HAProxy abandons the first node and retries.
     """
     behave(nodes, behaviour, "a1")
-    waits_s = HEDGE_AFTER_S if balancer.name == ENVOY else ATTEMPT_TIMEOUT_S
+    waits_s = HEDGED_REQUEST_DELAY_S if balancer.name == ENVOY else ATTEMPT_TIMEOUT_S
     for request in REPEATABLE if behaviour != "hangs" else REPEATABLE[-1:]:
         nodes["a1"].received.clear()
         while not nodes["a1"].received:
@@ -338,12 +338,14 @@ def _protocol(address, trust, offered):
 
 def test_load_balancer_terminates_tls_and_verifies_node_certificates(program, tmp_path):
     """An impostor at a node's address gets no request, and so no client's token."""
-    ours, theirs = (new_authority("0" * 32, name, now_s=time.time()) for name in ("ours", "theirs"))
+    ours, theirs = (
+        new_certificate_authority("0" * 32, name, now_s=time.time()) for name in ("ours", "theirs")
+    )
     shown = certified(ours, "edge")
     files = {"ca.crt": ours.certificate, "edge 1.crt": shown.certificate, "edge 1.key": shown.key}
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    secure = EdgeTlsFiles(*(str(tmp_path / name) for name in files))
+    secure = LoadBalancerTlsFiles(*(str(tmp_path / name) for name in files))
 
     def tls(name):
         signer = theirs if name == "a3" else ours

@@ -22,10 +22,10 @@ from kvnode.security.tokens import (
     TOKEN_LENGTH_MAX,
     Grant,
     Scope,
-    Signer,
     TokenRejectionReason,
+    TokenSigner,
     TokenUnverifiable,
-    Verifier,
+    TokenVerifier,
 )
 from kvnode.topology.settings import HttpSettings, TraceSettings
 from kvnode.views.nodes import Quota
@@ -50,7 +50,7 @@ async def secure(book):
 
 
 def signed(*, secret=SECRET, cluster_id=CLUSTER_ID):
-    return Signer(secret, cluster_id.hex()).sign(
+    return TokenSigner(secret, cluster_id.hex()).sign(
         Grant("shop", "", frozenset(Scope), NOW_S, NOW_S + 3600)
     )
 
@@ -210,9 +210,9 @@ async def test_metrics_limit_the_number_of_tenant_labels(secure, monkeypatch):
 async def test_signature_verification_is_cached(secure, book, monkeypatch):
     """The cache survives the revocation of other tokens, but not a change of an issuer's keys."""
     checked = []
-    verify = tokenchecks.Verifier.verify
+    verify = tokenchecks.TokenVerifier.verify
     monkeypatch.setattr(
-        tokenchecks.Verifier, "verify", lambda *given: checked.append(1) or verify(*given)
+        tokenchecks.TokenVerifier, "verify", lambda *given: checked.append(1) or verify(*given)
     )
     header = bearer()
 
@@ -274,7 +274,7 @@ async def test_unavailable_issuer_keys_give_503_instead_of_401(secure, monkeypat
     def verify(*_):
         raise TokenUnverifiable("its keys are away")
 
-    monkeypatch.setattr(Verifier, "verify", verify)
+    monkeypatch.setattr(TokenVerifier, "verify", verify)
     answer = await secure.call("GET", TARGET, **bearer())
     assert (answer.status, answer.problem.detail) == (503, "its keys are away")
 

@@ -38,7 +38,7 @@ from docservice.client.transport import HttpTransport
 from docservice.client.wire import Request
 from kvnode.errors import Unavailable as StoreUnavailable
 from kvnode.replica.access import AccessRegistry
-from kvnode.security.authority import Authority, new_authority
+from kvnode.security.authority import CertificateAuthority, new_certificate_authority
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.tokens import Scope
 from tests.support.http import CLUSTER_ID, NOW_MS, PATIENCE_S, bearer, one_loop, serving
@@ -349,7 +349,7 @@ def token(*scopes, tenant="", name="app"):
 
 
 def authority():
-    return new_authority(CLUSTER, "prod", now_s=time.time())
+    return new_certificate_authority(CLUSTER, "prod", now_s=time.time())
 
 
 @asynccontextmanager
@@ -377,7 +377,7 @@ def ca(tmp_path):
 
 
 def signer(ca):
-    return Authority(ca.read_text(), ca.with_suffix(".key").read_text())
+    return CertificateAuthority(ca.read_text(), ca.with_suffix(".key").read_text())
 
 
 async def test_client_works_over_tls_with_a_token(ca):

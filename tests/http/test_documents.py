@@ -12,8 +12,8 @@ from docservice.http.bodies import Document
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
+    IdempotencyKeyDeleted,
     IdempotencyKeyReused,
-    KeyDeleted,
     Overloaded,
     ReadTimeout,
     Unavailable,
@@ -21,7 +21,7 @@ from kvnode.errors import (
 )
 from kvnode.record import V1_CONTENT_BYTES_MAX
 from kvnode.store import ReadOptions, WriteOptions
-from kvnode.topology.ids import parse_document_id, uuid8_of_key
+from kvnode.topology.ids import id_from_idempotency_key, parse_document_id
 from kvnode.topology.settings import HttpSettings, ReplicationSettings
 from tests.support.http import CLUSTER_ID, NOW_MS, RETENTION_S, one_loop, request, serving
 
@@ -116,7 +116,7 @@ async def test_repeated_idempotency_key_replays_the_first_response(served):
     assert told[0] == told[1]
     assert "idempotency-replayed" not in first.headers
     assert again.headers["idempotency-replayed"] == "true"
-    assert list(served.store.records) == [uuid8_of_key(CLUSTER_ID, "", "order-1")]
+    assert list(served.store.records) == [id_from_idempotency_key(CLUSTER_ID, "", "order-1")]
 
 
 async def test_every_response_has_a_unique_request_id(served):
@@ -253,7 +253,7 @@ async def test_store_errors_keep_their_status_outcome_and_retryability(served):
         (Overloaded("the write queue is full"), 429, (None, None)),
         (DiskLow("12 MiB are free"), 507, (None, None)),
         (IdempotencyKeyReused("another body"), 422, (None, None)),
-        (KeyDeleted("deleted"), 410, (None, None)),
+        (IdempotencyKeyDeleted("deleted"), 410, (None, None)),
         (CorruptRecord("checksum"), 503, (None, None)),
     ]:
         served.store.failure = error

@@ -110,7 +110,7 @@ async def test_quorum_read_that_falls_back_to_python_keeps_its_deadline_and_sees
         return await store_read(document_id, options, deadline_s)
 
     def confirm(_partition, _document_id, _header, options, deadline_s, done):
-        calls.append((replace(options, already_sent_peer_request="the request"), deadline_s))
+        calls.append((replace(options, peer_request_to_reuse="the request"), deadline_s))
         served.clock.ahead_s += 0.5
         served.store.read = read
         asyncio.get_running_loop().call_soon(done, calls[0][0])
@@ -230,7 +230,9 @@ async def test_concurrent_creates_are_batched_only_within_one_tenant():
             return_exceptions=True,
         )
     assert sizes == [2, 1]
-    assert (results.pop(2).code, sessions.pop(2).packed_entries) == ("content-too-large", b"")
+    assert (results.pop(2).code, sessions.pop(2).encoded_entries) == ("content-too-large", b"")
     assert [created.stored_document.content for created in results] == [b"a", b"b", b"c"]
     for created, session in zip(results, sessions, strict=True):
-        assert [other for other in results if session.entry_for(other.document_id)] == [created]
+        assert [other for other in results if session.get_document_entry(other.document_id)] == [
+            created
+        ]

@@ -29,7 +29,7 @@ def session_of(answer):
 def known_of(answer, document_id):
     raw = parse_document_id(document_id)
     assert raw is not None
-    return session_of(answer).entry_for(raw)
+    return session_of(answer).get_document_entry(raw)
 
 
 async def test_every_document_response_carries_an_updated_session_token(served):

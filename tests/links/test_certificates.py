@@ -14,7 +14,7 @@ from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import peer_subject
-from kvnode.security.listener import ALL_INTERFACES, SecureServer
+from kvnode.security.listener import ALL_INTERFACES, TlsServer
 from kvnode.topology.settings import TlsSettings
 from tests.support.trusted import CLUSTER, DAY_S, authority, credentials, write_cluster
 
@@ -73,7 +73,7 @@ async def seen(certificates):
         certificates.contexts.rpc_server_context,
         certificates.contexts.http_server_context,
     ):
-        server = SecureServer(asyncio.Protocol, context)
+        server = TlsServer(asyncio.Protocol, context)
         await server.start(HOST, 0)
         port = server.sockets[0].getsockname()[1]
         tls = client_context(authority().certificate, credentials("a2"))

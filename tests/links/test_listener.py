@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from kvnode.security import listener as listener_module
-from kvnode.security.listener import ALL_INTERFACES, SecureServer
+from kvnode.security.listener import ALL_INTERFACES, TlsServer
 from tests.support.trusted import contexts
 
 HOST = "127.0.0.1"
@@ -23,7 +23,7 @@ class Greeter(asyncio.Protocol):
 
 @pytest.fixture
 async def server():
-    made = SecureServer(Greeter, contexts("a1").rpc_server_context, handshakes_max=4)
+    made = TlsServer(Greeter, contexts("a1").rpc_server_context, handshakes_max=4)
     await made.start(HOST, 0)
     yield made
     made.close()
@@ -57,7 +57,7 @@ async def test_server_listens_on_all_available_address_families(monkeypatch, mis
         return create(address, family=family, backlog=backlog)
 
     monkeypatch.setattr(socket, "create_server", create_server)
-    server = SecureServer(Greeter, contexts("a1").rpc_server_context)
+    server = TlsServer(Greeter, contexts("a1").rpc_server_context)
     await server.start(ALL_INTERFACES, 0)
     try:
         families = {one.family for one in server.sockets}

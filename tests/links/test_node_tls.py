@@ -173,10 +173,10 @@ async def test_renewed_certificate_applies_only_to_new_connections(link):
 
     assert await dialler.ask("a2", b"x").outcome() == [b"x"]
     assert dialler.connection("a2") is before
-    shown = before.certificate
+    shown = before.peer_certificate
     before.abort("a cut")
     await dialler.until(lambda: len(dialler.changes) == 3)
-    later = dialler.connection("a2").certificate
+    later = dialler.connection("a2").peer_certificate
     assert shown
     assert later
     assert later["notAfter"] != shown["notAfter"]

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from kvnode.admin import listener
 from kvnode.admin.console import pages
 from kvnode.admin.console.pages import SIGN_OUT_PATH, SignInPage
-from kvnode.admin.events import EventRing
+from kvnode.admin.events import EventRingBuffer
 from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
 from kvnode.admin.operators import (
     SESSION_COOKIE_NAME,
@@ -26,9 +26,9 @@ from kvnode.admin.traces import TraceEndpoints
 from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.contexts import client_context
-from kvnode.security.identity import operator_name_in_revocation_list
+from kvnode.security.identity import operator_revocation_key
 from kvnode.security.listener import CERTIFICATE_EXPIRED, CERTIFICATE_OF_OTHER_CLUSTER
-from kvnode.security.tokens import Grant, Scope, Signer, Verifier
+from kvnode.security.tokens import Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.services.jobs import Jobs
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.settings import AuthSettings, ClusterSettings, TraceSettings
@@ -41,7 +41,7 @@ GRANT = Grant("anna", "", frozenset([Scope.OPERATE]), NOW_S, NOW_S + 100 * SESSI
 
 
 def token(**changed):
-    return Signer(SECRET, CLUSTER).sign(replace(GRANT, **changed))
+    return TokenSigner(SECRET, CLUSTER).sign(replace(GRANT, **changed))
 
 
 class Listening:
@@ -49,7 +49,7 @@ class Listening:
         self.clock = clock = SystemClock()
         settings = ClusterSettings(cluster_id=CLUSTER, secure=True, auth=auth, node=())
         self.book = AccessRegistry()
-        verifier = Verifier(SECRET, CLUSTER)
+        verifier = TokenVerifier(SECRET, CLUSTER)
         operators = OperatorAuthenticator(settings, SECRET, verifier, self.book, clock)
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         self.operations = AdminListenerConfig(
@@ -60,7 +60,7 @@ class Listening:
                 Route("POST", "repair", lambda: {"done": True}),
             ],
             jobs=Jobs(clock),
-            log_event_buffer=EventRing("b00t"),
+            log_event_buffer=EventRingBuffer("b00t"),
             trace_endpoints=TraceEndpoints(tracer, None, list),  # type: ignore[arg-type]
             add_console_routes=SignInPage(operators, "a1").add_routes,
             cluster_id=CLUSTER,
@@ -147,7 +147,8 @@ async def test_metrics_token_grants_no_other_access(listening):
     assert (status, text) == (403, "The token lacks the required scope: metrics.\n")
 
 
-#: The Authorization header, and the response's status and first words. ``Verifier`` has more cases.
+#: The Authorization header, and the response's status and first words. ``TokenVerifier`` has more
+#: cases.
 TOKENS = {
     "an operator's": (f"Bearer {token()}", 200, '{"version"'),
     "none": ("Basic YTpi", 401, "The Authorization header has no bearer token"),
@@ -247,7 +248,7 @@ async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
             assert (sent or "<b>") not in await answer.text()
 
         # Providers name people as they like; only the cluster's own tokens have plain names.
-        provided = Signer(SECRET, CLUSTER).sign_without_validating_grant(
+        provided = TokenSigner(SECRET, CLUSTER).sign_without_validating_grant(
             replace(GRANT, name="auth0|5f7c8ec7")
         )
         for given in (provided, f" {token()}\n"):
@@ -290,7 +291,7 @@ async def test_operator_certificate_can_be_revoked(listening):
     """This is for a stolen laptop. A token with the same name is not affected."""
     listening.book.revoke("anna", NOW_S, 5)
     assert (await listening.ask(as_="operator"))[0] == 200
-    listening.book.revoke(operator_name_in_revocation_list("anna"), int(time.time()), 5)
+    listening.book.revoke(operator_revocation_key("anna"), int(time.time()), 5)
     status, text = await listening.ask(as_="operator")
     assert (status, text) == (403, "The operator file for anna was revoked.\n")
 

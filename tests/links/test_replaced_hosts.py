@@ -57,7 +57,7 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
         Op.ACCESS,
         [list(one) for one in news._access_registry.page_of_entries()],
     )
-    assert news.replaced_hosts_still_dialling == {name: OLD}
+    assert news.reconnecting_replaced_hosts == {name: OLD}
     # The rejection is not counted against the replacement.
     assert a2.transport.handshake_failures == {}
     assert not a2.transport.connected(NodeId(name))

@@ -9,7 +9,7 @@ from docservice.creation import NewDocument, new_documents
 from docservice.http.bodies import count_json_strings
 from kvnode.native import core
 from kvnode.record import Create
-from kvnode.topology.ids import uuid8_of_key
+from kvnode.topology.ids import id_from_idempotency_key
 from tests.native.building import needs_core
 
 pytestmark = needs_core
@@ -57,6 +57,8 @@ def test_core_and_python_build_identical_documents(
     wanted, now_ms, random, place, cluster_id, tenant, mask
 ):
     for key in filter(None, (new.key for new in wanted)):
-        assert core.id_of_key(cluster_id, tenant, key) == uuid8_of_key(cluster_id, tenant, key)
+        assert core.id_of_key(cluster_id, tenant, key) == id_from_idempotency_key(
+            cluster_id, tenant, key
+        )
     arguments = wanted, now_ms, random, *place, cluster_id, tenant, mask
     assert core.new_documents(Create, *arguments) == new_documents(*arguments)

@@ -9,7 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docservice.http import bodies
-from docservice.session import InvalidToken, Session, SessionTokenCodec, deleted_entry, live_entry
+from docservice.session import (
+    InvalidToken,
+    Session,
+    SessionTokenCodec,
+    entry_for_deleted_document,
+    entry_for_live_document,
+)
 from kvnode.codec import encode
 from kvnode.native import core
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
@@ -43,13 +49,15 @@ def database():
 
 def read_live(database, document_id, now_ms=5, mask=0, session=None):
     session = session or Session()
-    wanted = document_id, session.packed_added_entries, session.packed_received_entries
+    wanted = document_id, session.encoded_new_entries, session.encoded_client_entries
     terms = Create, REGION, KEPT_MS, PARTITIONS
     return core.read_live(*terms, database, mask.to_bytes(16, "big"), now_ms, wanted)
 
 
 def entry_of(create, now_ms, region=REGION):
-    return live_entry(create, region=region, now_ms=now_ms, retention_ms=KEPT_MS, clock_skew_ms=0)
+    return entry_for_live_document(
+        create, region=region, now_ms=now_ms, retention_ms=KEPT_MS, clock_skew_ms=0
+    )
 
 
 @given(
@@ -82,7 +90,7 @@ def test_core_read_returns_the_same_document_and_session_as_python(
     create = Create(b"text", created_ms, expires_ms, sha256(b"text").digest(), b"f" * 16)
     write(database, {record_key(stored_id): encode(stored_id, Record(create))})
     other = entry_of(Create(b"", created_ms, 0, bytes(32)), now_ms)
-    deleted = deleted_entry(None, region=b"ab", now_ms=now_ms, clock_skew_ms=1)
+    deleted = entry_for_deleted_document(None, region=b"ab", now_ms=now_ms, clock_skew_ms=1)
     same = entry_of(create, max(0, now_ms + earlier_ms), earlier_region)
     session = Session()
     for other_id, is_deleted in others:
@@ -91,22 +99,22 @@ def test_core_read_returns_the_same_document_and_session_as_python(
     if earlier:
         session.add_entry(document_id, {"same": same, "other": other, "deleted": deleted}[earlier])
     if in_token:
-        session = Session(session.packed_entries)
+        session = Session(session.encoded_entries)
     found = read_live(database, document_id, now_ms, mask, session)
     noted = core.note_shown(
         REGION,
         KEPT_MS,
         document_id,
         create,
-        session.packed_added_entries,
-        session.packed_received_entries,
+        session.encoded_new_entries,
+        session.encoded_client_entries,
         now_ms,
     )
     if earlier in ("other", "deleted"):
         assert (found, noted) == (None, None)
         return
     session.add_entry(document_id, entry_of(create, now_ms))
-    assert noted == session.packed_added_entries
+    assert noted == session.encoded_new_entries
     assert NATIVE_TOKENS.write(session) == TOKENS.write(session)
     is_expired = ttl_ms is not None and ttl_ms <= read_after_ms
     assert found == (None if is_expired else (partition_of(stored_id, PARTITIONS), create, noted))
@@ -124,13 +132,15 @@ def test_core_treats_a_document_as_expired_exactly_from_its_expiry_time(database
 def test_core_and_python_accept_the_same_session_tokens(ids, random):
     session = Session()
     for document_id in ids:
-        session.add_entry(document_id, deleted_entry(None, region=b"ab", now_ms=1, clock_skew_ms=1))
+        session.add_entry(
+            document_id, entry_for_deleted_document(None, region=b"ab", now_ms=1, clock_skew_ms=1)
+        )
     token, native = TOKENS.write(session), NATIVE_TOKENS._native_codec
-    assert native.read(token) == session.packed_entries
+    assert native.read(token) == session.encoded_entries
     assert native.read(SessionTokenCodec(b"another secret").write(session)) is None
     for text in ("", token[:-4], changed([token.encode()], random).decode("latin-1")):
         try:
-            expected = TOKENS._decode_token(text).packed_entries
+            expected = TOKENS._decode_token(text).encoded_entries
         except InvalidToken:
             expected = None
         assert native.read(text) == expected

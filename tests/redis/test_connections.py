@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from docservice.redis.connection import BUFFERED_INPUT_BYTES_MAX, STALLED_CLIENT_INPUT_BYTES_MAX
+from docservice.redis.connection import BUFFERED_INPUT_BYTES_MAX, SLOW_CLIENT_BUFFER_BYTES_MAX
 from kvnode.topology.settings import HttpSettings
 from tests.redis.support import NIL, OK, PONG, RedisWire, bulk, command, serving, until
 from tests.support import http
@@ -102,9 +102,9 @@ async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(s
     capacity = served.http.capacity
     wire.pause()
     wire.send(command("ECHO", bytes(100_000)) * 300)
-    await until(lambda: capacity.reserved_bytes > STALLED_CLIENT_INPUT_BYTES_MAX)
+    await until(lambda: capacity.reserved_bytes > SLOW_CLIENT_BUFFER_BYTES_MAX)
     assert not connection_of(served).transport.is_reading()
-    assert capacity.reserved_bytes < STALLED_CLIENT_INPUT_BYTES_MAX + MIB
+    assert capacity.reserved_bytes < SLOW_CLIENT_BUFFER_BYTES_MAX + MIB
     served.http.let_pass(11)
     await until(lambda: not served.http.listener.connections)
     assert capacity.reserved_bytes == 0

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from docservice.http.replies import acks_header
+from docservice.http.replies import replica_acks_header
 from scripts.mutants.forks import run_in_forks
 from scripts.mutants.mistakes import Functions, mutations_in
 from scripts.mutants.reach import Coverage
@@ -126,9 +126,9 @@ def test_mutation_applies_to_already_imported_functions(gate, tmp_path):
 
 def test_reverting_a_mutation_clears_function_caches(functions):
     """Otherwise the test that caught it would also fail without the mutation, and not count."""
-    assert acks_header(1, 2, 3)
+    assert replica_acks_header(1, 2, 3)
     functions.replace_code([])
-    assert acks_header.cache_info().currsize == 0
+    assert replica_acks_header.cache_info().currsize == 0
 
 
 def test_each_job_runs_in_its_own_process():

@@ -99,7 +99,7 @@ def progress(cluster):
     """Return each node's view of the progress of its region's layout change."""
     return [
         f"{machine.name}: {_of(machine.serving.layouts)}, "
-        f"moved {machine.serving.background.transfer.moved_and_total_partition_counts()}, "
+        f"moved {machine.serving.background.transfer.transfer_progress()}, "
         f"holds back {machine.serving.background.transfer.describe_pending_handover()}"
         for machine in cluster.alive()
         if machine.node is not None
@@ -121,7 +121,7 @@ def strays(cluster):
         owned = set(cluster.rings.by_region[machine.region].partitions_of(machine.own.node_id))
         replica = machine.serving.replica
         for partition in range(cluster.rings.partitions):
-            if partition not in owned and replica.records.forest.root(partition, 0, 0):
+            if partition not in owned and replica.records.forest.root_digest(partition, 0, 0):
                 found.append(f"{machine.name} has records of partition {partition}")
         if not owned and machine.disk.record_count():
             found.append(f"{machine.name} owns nothing and has {machine.disk.record_count()}")

@@ -13,7 +13,7 @@ from docservice.documents import DEFAULT_TENANT, CreateSuccess
 from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions
-from kvnode.topology.ids import uuid8_of_key
+from kvnode.topology.ids import id_from_idempotency_key
 from kvnode.work import await_callback
 from tests.simulation.checker.history import Kind, NoAnswer, Operation, Refused
 from tests.simulation.machine import SECRET
@@ -177,7 +177,7 @@ class Clients:
 
 
 def id_of_key(key):
-    return uuid8_of_key(bytes.fromhex(CLUSTER_ID), DEFAULT_TENANT, key)
+    return id_from_idempotency_key(bytes.fromhex(CLUSTER_ID), DEFAULT_TENANT, key)
 
 
 def _nobody_listens(task):

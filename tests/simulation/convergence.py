@@ -8,7 +8,7 @@ from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.admin.reports import report_status
 from kvnode.codec import lifetime_of
 from kvnode.errors import Unavailable
-from kvnode.replica.hashtree import HashForest
+from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key
 from tests.simulation.atlas import readable
@@ -182,7 +182,7 @@ def damage(cluster):
 
 def forest_of(machine, like):
     """Rebuild the hash trees from the contents of a disk."""
-    forest = HashForest(like.partitions, like.bucket_ms)
+    forest = MerkleForest(like.partitions, like.bucket_ms)
     for key, encoded in machine.disk.values.items():
         if key.startswith(RECORD_PREFIX) and readable(document_id_of(key), encoded) is not None:
             forest.add_or_remove_record(document_id_of(key), encoded, lifetime_of(encoded))
@@ -193,7 +193,7 @@ def differing(one, other):
     return [
         partition
         for partition in range(one.partitions)
-        if one.root(partition, 0, 0) != other.root(partition, 0, 0)
+        if one.root_digest(partition, 0, 0) != other.root_digest(partition, 0, 0)
     ]
 
 
@@ -228,7 +228,7 @@ def unlevel(cluster):
         seen = {}
         for owner in cluster.rings.owners(partition):
             purged_up_to = replicas[owner].lifecycle.purge_state(partition).purged_up_to_bucket
-            root = replicas[owner].records.forest.root(partition, expiring, purged_up_to)
+            root = replicas[owner].records.forest.root_digest(partition, expiring, purged_up_to)
             seen[owner] = (purged_up_to, root)
         if len(set(seen.values())) > 1:
             found.append(f"partition {partition}: {seen}")
@@ -260,7 +260,7 @@ def hints(cluster):
         if machine.documents is None:
             found.append(f"{machine.name} starts")
         else:
-            held_for = machine.serving.replica.hints.targets()
+            held_for = machine.serving.replica.hints.target_nodes_with_stats()
             found += [f"{machine.name} holds {held.count} hints for {t}" for t, held in held_for]
     return found
 

@@ -85,7 +85,7 @@ class SimSpace:
         #: The device and path of the files, as the file system reports them.
         self.where = b""
 
-    def copy_detection_id(self):
+    def database_file_identity(self):
         return self.where
 
     def refresh_free_space(self):

@@ -25,7 +25,7 @@ from kvnode.codec import decode
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, Subject, subject_uri
-from kvnode.storage.identity import Identity, ReplacedDatabaseMarker
+from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, record_key
 from kvnode.topology.ids import NodeId
 from tests.simulation.disk import SimDisk, SimSpace
@@ -147,7 +147,7 @@ class Papers:
 class _Uncounted:
     """The ``HttpMetrics`` of a node whose metrics nobody reads."""
 
-    def observe_native(self, method, route, status, durations_s):
+    def observe_native_core_requests(self, method, route, status, durations_s):
         """Count nothing."""
 
     def observe(self, method, route, status, seconds, native):
@@ -184,7 +184,7 @@ class NodeMachine(Machine):
         self._on_absent = on_absent
         self._latencies = loop.stream(f"disk/{own.id}")
         self._power = loop.stream(f"power/{own.id}")
-        identity = Identity(settings.cluster_id, own.id, settings.replication.partitions)
+        identity = DatabaseIdentity(settings.cluster_id, own.id, settings.replication.partitions)
         self._identity = identity.encode()
         #: The initial contents of the machine's own disk.
         self.empty = {IDENTITY_KEY: self._identity}

@@ -22,7 +22,7 @@ from docservice.client import AsyncClient, How, NewDocument, SteleError, errors,
 from docservice.client.model import CreatedDocument, Document
 from docservice.client.transport import HttpTransport
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, Unavailable, WriteTimeout
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, Unavailable, WriteTimeout
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record
 from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId, creation_time_ms, format_document_id
@@ -259,7 +259,7 @@ def _refusal(operation, error):
         return DocumentNotFound(**acks)
     if isinstance(error, errors.Deleted):
         gone = DocumentDeleted(**acks)
-        return gone if operation.kind is Kind.READ else KeyDeleted(str(error))
+        return gone if operation.kind is Kind.READ else IdempotencyKeyDeleted(str(error))
     if isinstance(error, errors.KeyReused):
         return IdempotencyKeyReused(str(error))
     assert error.is_transient, f"{operation}: {error!r}"

@@ -6,7 +6,13 @@ If a count is zero over many seeds, the checks of that path no longer check anyt
 from collections import Counter
 
 from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, ReadTimeout, Unavailable, WriteTimeout
+from kvnode.errors import (
+    IdempotencyKeyDeleted,
+    IdempotencyKeyReused,
+    ReadTimeout,
+    Unavailable,
+    WriteTimeout,
+)
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.topology.layout import RebalancePhase
 from tests.simulation.checker.history import Kind, NoAnswer
@@ -17,7 +23,7 @@ _ERRORS = (
     ReadTimeout,
     Unavailable,
     IdempotencyKeyReused,
-    KeyDeleted,
+    IdempotencyKeyDeleted,
     DocumentNotFound,
     DocumentDeleted,
 )

@@ -333,7 +333,7 @@ def say(cluster, via, region, *, gone):
     machine = cluster.nodes[via]
     # Run it in the node's process, so that a power cut ends it.
     machine.process.context.copy().run(
-        partial(machine.serving.region_links.declare_region_gone_or_active, region, gone=gone)
+        partial(machine.serving.region_links.declare_region_state, region, gone=gone)
     )
     cluster.note(f"{via} is told that region {region} is {'gone' if gone else 'back'}")
     if gone:

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backup import comparing, taking, writing
-from cluster.backup.comparing import Comparison
+from cluster.backup.comparing import BackupComparison
 from cluster.backup.manifest import write_manifest
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
@@ -354,7 +354,7 @@ def deletions_left_out(document_id, encoded):
 
 
 @instead(
-    Comparison,
+    BackupComparison,
     "_fetch_hinted_records",
     "only a fallback node has it",
     partial(test_backup_includes_documents_stored_only_as_hints, 0),

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from cluster.backup import taking
-from cluster.backup.comparing import Comparison, compare_with_cluster
+from cluster.backup.comparing import BackupComparison, compare_with_cluster
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError
 from kvnode.services.backup.reading import BackupReader
@@ -210,10 +210,10 @@ def test_backup_keeps_a_document_that_the_cluster_lost_after_an_incomplete_backu
 def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
     """The hint is delivered after the trees were read, so reading hints later would miss it."""
     monkeypatch.setattr(taking, "_PARTITION_GROUPS_MIN", 1)
-    is_ready, trees, deliver = Handoff._should_process_target, Comparison._fetch_trees, []
+    is_ready, trees, deliver = Handoff._should_process_hints_for, BackupComparison._fetch_trees, []
     monkeypatch.setattr(
         Handoff,
-        "_should_process_target",
+        "_should_process_hints_for",
         lambda self, target: bool(deliver) and is_ready(self, target),
     )
 
@@ -230,7 +230,7 @@ def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
             await cluster.create(DOCS, str(number), write=3)
         with TemporaryDirectory() as place:
             await backed_up(cluster, Path(place))
-            monkeypatch.setattr(Comparison, "_fetch_trees", then_delivered)
+            monkeypatch.setattr(BackupComparison, "_fetch_trees", then_delivered)
             owners = cluster.owners(bytes(16))
             await cluster.lose(*owners)
             made = [await cluster.create(DOCS, "hinted", write=2) for _ in range(30)]

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from kvnode.replica.cluster_state import Incarnations
-from kvnode.services.removal.purge import Purge
+from kvnode.services.removal.purge import TombstonePurger
 from tests.simulation.ablations import ablation, instead
 from tests.simulation.ablations.requests import hint_dropped_without_acknowledgement
 from tests.simulation.crash_points import (
@@ -75,7 +75,7 @@ def hint_released_when_it_was_sent(patch):
     hint_dropped_without_acknowledgement(patch)
 
 
-@instead(Purge, "_run_proposal", "I22: ", cut_at("purge", "power", "a1", stride=50))
+@instead(TombstonePurger, "_run_proposal", "I22: ", cut_at("purge", "power", "a1", stride=50))
 async def purged_before_promises(self, original, proposal):
     """The proposer purges before it has collected the promises of the other replicas."""
     self._voter.commit(proposal)

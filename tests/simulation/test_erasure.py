@@ -250,7 +250,7 @@ async def test_shorter_recovery_window_applies_to_earlier_deletes_after_the_upgr
     for machine in cluster.nodes.values():
         machine.settings = erasing(recovery_window_s=0.0)
         identity = decode_identity(machine.disk.values[IDENTITY_KEY])
-        machine.disk.values[IDENTITY_KEY] = replace(identity, format=4).encode()
+        machine.disk.values[IDENTITY_KEY] = replace(identity, format_version=4).encode()
     await cluster.restart(*cluster.nodes)
     await asyncio.sleep(2 * DEADLINE_S)
     assert all(machine.stored(created.document_id).create for machine in cluster.alive())

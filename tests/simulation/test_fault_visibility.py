@@ -27,7 +27,7 @@ from kvnode.admin import health
 from kvnode.admin.console.overview import build_overview
 from kvnode.admin.console.pages import build_status_snapshot
 from kvnode.admin.console.sections import render_sections
-from kvnode.admin.events import EventRing
+from kvnode.admin.events import EventRingBuffer
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.topology.settings import LifecycleSettings
@@ -150,7 +150,7 @@ def look(cluster):
         polled.discard_snapshot(make_finding("down", name))
         if machine.process.running:
             node = machine.serving
-            said = build_status_snapshot(node, Traffic(), EventRing("b00t"), None)
+            said = build_status_snapshot(node, Traffic(), EventRingBuffer("b00t"), None)
             polled.record_snapshot(
                 msgspec.json.decode(msgspec.json.encode(said), type=NodeStatusSnapshot), 0.0
             )
@@ -164,11 +164,13 @@ def look(cluster):
     shown = build_overview(cluster.settings, cluster.rings, poller, 0.0)
     history = SimpleNamespace(plot_points=[])
     page = render_sections(SimpleNamespace(overview=shown, history=history, now_s=0.0, events=[]))
-    views = [one.state_and_status for region in shown.nodes_by_region.values() for one in region]
+    views = [one.node_view for region in shown.nodes_by_region.values() for one in region]
     at_once = status.HealthSnapshot(views, None, shown.findings)
     said = {one.code: describe_finding(one, VAR).symptom for one in group_findings(shown.findings)}
     texts = {
-        "status": printed(lambda screen: tables.show(screen, *status.format_status(VAR, at_once))),
+        "status": printed(
+            lambda screen: tables.print_renderables(screen, *status.format_status(VAR, at_once))
+        ),
         "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR, screen)),
         "console": unescape("\n".join(page.values())),
     }

@@ -120,7 +120,7 @@ def in_doubt(cluster):
     return [
         one.name
         for one in cluster.alive()
-        if report_status(one.serving).copied_data_files_detected_at_ms
+        if report_status(one.serving).copied_files_detected_at_ms
     ]
 
 

@@ -474,7 +474,7 @@ async def test_quorum_read_reports_a_delete_only_after_a_quorum_stores_the_tombs
     with pytest.raises(Unavailable):
         await cluster.read("a1", document_id, read=2, sloppy=False)
     # The read alone must bring the tombstone to a second replica.
-    cluster.nodes["a1"].serving.background.handoff._should_process_target = lambda _: False
+    cluster.nodes["a1"].serving.background.handoff._should_process_hints_for = lambda _: False
     await cluster.restart("a2")
     with pytest.raises(DocumentDeleted):
         await cluster.read("a1", document_id, read=2, sloppy=False)

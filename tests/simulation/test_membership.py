@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvnode.rpc.links import DIAL_BACK_BACKOFF_MAX_S
+from kvnode.rpc.links import ASK_TO_DIAL_BACKOFF_MAX_S
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
@@ -135,7 +135,7 @@ async def test_half_open_connection_is_reestablished(cluster):
     assert not connected(cluster, waits, dials)
     cluster.loop.network.heal_all()
     await cluster.until(
-        lambda: connected(cluster, waits, dials), 2 * DIAL_BACK_BACKOFF_MAX_S, "no link"
+        lambda: connected(cluster, waits, dials), 2 * ASK_TO_DIAL_BACKOFF_MAX_S, "no link"
     )
     assert not cluster.loop.network.half_open()
 

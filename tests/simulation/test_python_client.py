@@ -6,7 +6,7 @@ import pytest
 
 from docservice.client import How, NewDocument, Retrying, SteleError, errors
 from docservice.documents import DocumentDeleted, DocumentNotFound
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.topology.ids import format_document_id
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
@@ -105,7 +105,7 @@ _WORDS = {
     DocumentNotFound: "unknown",
     errors.NotFound: "unknown",
     DocumentDeleted: "deleted",
-    KeyDeleted: "deleted",
+    IdempotencyKeyDeleted: "deleted",
     errors.Deleted: "deleted",
     IdempotencyKeyReused: "reused",
     errors.KeyReused: "reused",

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.replica.hints import Hints
-from kvnode.services.removal.purge import Purge
+from kvnode.services.removal.purge import TombstonePurger
 from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
 from tests.simulation.histories import (
     large_history,
@@ -96,7 +96,7 @@ def test_random_region_faults_exercise_declaring_a_region_gone_and_readmitting_i
 def test_random_disk_faults_and_purges_exercise_the_expected_rare_events(monkeypatch):
     """The histories must take the paths that remove documents and that fence nodes."""
     met = Counter({"vetoed": 0, "debt paid by comparing": 0})
-    veto, repay = Purge._record_veto, Hints.complete_repair
+    veto, repay = TombstonePurger._record_veto, Hints.complete_repair
 
     def vetoed(*arguments):
         met["vetoed"] += 1
@@ -107,7 +107,7 @@ def test_random_disk_faults_and_purges_exercise_the_expected_rare_events(monkeyp
         met["debt paid by comparing"] += paid
         return paid
 
-    monkeypatch.setattr(Purge, "_record_veto", vetoed)
+    monkeypatch.setattr(TombstonePurger, "_record_veto", vetoed)
     monkeypatch.setattr(Hints, "complete_repair", complete_repair)
     for seed in (16, 20, 116):
         cluster = random_lifetimes(seed)

@@ -53,7 +53,7 @@ def phases(cluster):
             own = layouts.own_region_layout
             found.append(
                 f"{machine.name}: {own.epoch} {own.phase.name}, {layouts._member_progress}, "
-                f"{machine.serving.background.transfer.moved_and_total_partition_counts()}, "
+                f"{machine.serving.background.transfer.transfer_progress()}, "
                 f"{machine.serving.background.transfer.describe_pending_handover()}, "
                 f"unaware {layouts.remote_nodes_with_outdated_layout()}"
             )

@@ -283,7 +283,7 @@ async def _left_to(cluster, newcomer):
     def all_finished_earlier_requests():
         newest = cluster.rings.layouts[REGION].epoch
         return all(
-            one.own_region_layout.epoch == newest and one.all_finished_prior_phase_requests()
+            one.own_region_layout.epoch == newest and one.is_previous_phase_drained()
             for one in told
         )
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from kvnode.admin.health import CheckSeverity, failed_check_messages, failed_handshakes, run_checks
-from kvnode.rpc.rejections import Refusal
+from kvnode.rpc.rejections import ConnectionRejection
 from kvnode.security.listener import UNRESOLVABLE_HOST_REASON
 from kvnode.views.rejections import HandshakeRejection
 from tests.simulation.cluster import settings_of
@@ -20,7 +20,7 @@ async def test_an_unresolvable_host_is_reported_only_while_its_node_is_a_member(
     cluster.kill("a3", "a4")
     await asyncio.sleep(1.0)
     node.transport._record_rejection(
-        "a4", Refusal(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
+        "a4", ConnectionRejection(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
     )
     assert not [
         text
@@ -28,8 +28,8 @@ async def test_an_unresolvable_host_is_reported_only_while_its_node_is_a_member(
         if "a4" in text
     ]
     node.transport._record_rejection(
-        "a3", Refusal(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
+        "a3", ConnectionRejection(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
     )
     assert failed_handshakes(node) == {
-        "a3": Refusal(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
+        "a3": ConnectionRejection(UNRESOLVABLE_HOST_REASON, HandshakeRejection.UNKNOWN_HOST)
     }

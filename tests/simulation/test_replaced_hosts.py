@@ -21,7 +21,7 @@ async def test_replaced_host_exits_and_its_replacement_keeps_serving(cluster, na
         await cluster.until(lambda host=host: host.process.dead, 20.0, "it goes on")
         assert f"{name} was replaced and now runs on {name};" in host.ended_for
         values = dict(host.disk.values)
-    assert name in cluster.nodes["a2"].serving.access_sync.replaced_hosts_still_dialling
+    assert name in cluster.nodes["a2"].serving.access_sync.reconnecting_replaced_hosts
     assert cluster.agree("a1", "a2", "a3")
     assert not cluster.nodes[name].events("node.fenced")
     assert not cluster.nodes["a2"].events("peer.disconnected")

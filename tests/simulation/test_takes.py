@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
-from kvnode.errors import KeyDeleted, StoreError, Unavailable, WriteTimeout
+from kvnode.errors import IdempotencyKeyDeleted, StoreError, Unavailable, WriteTimeout
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
@@ -295,7 +295,7 @@ async def test_take_request_fails_until_an_unreachable_region_is_declared_gone(c
 async def test_take_request_succeeds_on_a_new_document_that_reuses_the_key_of_a_purged_one(cluster):
     document_id = await secret(cluster, key="key")
     assert await race(cluster, document_id) == ONE_WINNER
-    with pytest.raises(KeyDeleted):
+    with pytest.raises(IdempotencyKeyDeleted):
         await secret(cluster, key="key")
     await purged(cluster, document_id)
     # The history checker does not know that a key may be reused.

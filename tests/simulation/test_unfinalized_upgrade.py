@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from kvnode.errors import UpgradeNotFinalized
 from kvnode.record import V1_CONTENT_BYTES_MAX
-from kvnode.storage.identity import Identity
+from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.settings import DocumentSettings
@@ -25,7 +25,9 @@ def old_format(monkeypatch):
 
     async def start_at_old_format(cluster):
         for name, machine in cluster.nodes.items():
-            identity = Identity(CLUSTER_ID, name, cluster.ring.partitions, format=OLDEST_FORMAT)
+            identity = DatabaseIdentity(
+                CLUSTER_ID, name, cluster.ring.partitions, format_version=OLDEST_FORMAT
+            )
             machine.disk.replace({IDENTITY_KEY: identity.encode()})
         await start(cluster)
 

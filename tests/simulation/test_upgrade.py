@@ -6,14 +6,14 @@ from kvnode.codec import encode
 from kvnode.errors import UpgradeNotFinalized
 from kvnode.record import Record, Tombstone
 from kvnode.rpc import transport
-from kvnode.storage.identity import Identity, decode_identity
+from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 
 
 def stored_format(machine):
-    return decode_identity(machine.disk.values[IDENTITY_KEY]).format
+    return decode_identity(machine.disk.values[IDENTITY_KEY]).format_version
 
 
 async def restart_at_format_4(cluster):
@@ -21,8 +21,10 @@ async def restart_at_format_4(cluster):
         cluster.kill(name)
         stored = decode_identity(machine.disk.values[IDENTITY_KEY])
         fields = stored.cluster_id, stored.node, stored.partitions
-        machine.empty = {IDENTITY_KEY: Identity(*fields, format=4).encode()}
-        machine.disk.apply({IDENTITY_KEY: Identity(*fields, stored.incarnation, 4).encode()})
+        machine.empty = {IDENTITY_KEY: DatabaseIdentity(*fields, format_version=4).encode()}
+        machine.disk.apply(
+            {IDENTITY_KEY: DatabaseIdentity(*fields, stored.incarnation, 4).encode()}
+        )
     await cluster.restart(*cluster.nodes)
 
 

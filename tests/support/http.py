@@ -24,7 +24,7 @@ from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode, header_of
-from kvnode.security.tokens import Grant, Scope, Signer, Verifier
+from kvnode.security.tokens import Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.storage.keys import record_key
 from kvnode.system import SystemEntropy
 from kvnode.topology.ids import partition_of
@@ -121,7 +121,7 @@ class CountedRequests:
         self.observed += [(method, route, status)]
         self.native.append(native)
 
-    def observe_native(self, method, route, status, durations_s):
+    def observe_native_core_requests(self, method, route, status, durations_s):
         for seconds in durations_s:
             self.observe(method, route, status, seconds, native=True)
 
@@ -299,7 +299,7 @@ class Served:
             wire.send(raw)
             response = await wire.receive(head=head)
         # So the metrics have it, even if it was a native read.
-        self.listener.app.tick()
+        self.listener.app.run_periodic_tasks()
         return response
 
     async def call(self, method, target, body=None, **headers):
@@ -314,7 +314,7 @@ def bearer(*scopes, name="shop", tenant="", issued_s=0, life_s=3600):
     """
     issued_s += NOW_MS // 1000
     grant = Grant(name, tenant, frozenset(scopes or Scope), issued_s, issued_s + life_s)
-    return {"Authorization": f"Bearer {Signer(SECRET, CLUSTER_ID.hex()).sign(grant)}"}
+    return {"Authorization": f"Bearer {TokenSigner(SECRET, CLUSTER_ID.hex()).sign(grant)}"}
 
 
 def request(method, target, body=None, **headers):
@@ -397,7 +397,7 @@ async def serving(
     )
     authenticator = None
     if book is not None:
-        verifier = Verifier(SECRET, settings.cluster_id)
+        verifier = TokenVerifier(SECRET, settings.cluster_id)
         authenticator = Authenticator(verifier, book, clock=clock, log=log)
     directory = memory_directory()
     partitions = settings.replication.partitions

@@ -14,7 +14,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
-from kvnode.services.repair.tree_reader import TreeReader
+from kvnode.services.repair.tree_reader import MerkleTreeReader
 from tests.simulation.loop import SimLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
 from tests.support.replicas import disk_failed, new_replica
@@ -65,7 +65,7 @@ class Owner:
         )
         self._handlers = {
             **ReplicaHandlers(self.replica).handlers(),
-            **TreeReader(self.replica).handlers(),
+            **MerkleTreeReader(self.replica).handlers(),
         }
 
     def join(self, document_id, record):

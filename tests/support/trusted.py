@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster.planner import plan_cluster
 from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.authority import new_authority
+from kvnode.security.authority import new_certificate_authority
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.topology.settings import EdgeSettings
 
@@ -26,7 +26,7 @@ def authority(cluster_id=CLUSTER):
 
 @cache
 def _authority(cluster_id):
-    return new_authority(cluster_id, "test", now_s=time.time())
+    return new_certificate_authority(cluster_id, "test", now_s=time.time())
 
 
 @cache

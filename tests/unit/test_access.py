@@ -22,7 +22,7 @@ from kvnode.services import access as access_news
 from kvnode.services.access import AccessRegistrySync
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.topology.ids import NodeId
-from kvnode.views.backup import encode_backup_time_entry
+from kvnode.views.backup import encode_last_backup_time
 from kvnode.views.nodes import NodeAddress, Quota
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -261,7 +261,7 @@ def started(disk, now_s=NOW_S):
     """Return the registry of a node started on this disk, and the means to commit its changes."""
     loop = HandCrankedLoop()
     book = AccessRegistry(memory_engine(loop, disk))
-    book.restore(now_s)
+    book.load_from_disk(now_s)
     return book, loop.run_all
 
 
@@ -286,8 +286,8 @@ def test_registry_survives_restarts_and_deletes_expired_rows():
     book, commit = started(disk)
     assert book.backup_complete_until_s == 0
     for complete_to_s in (NOW_S - 5, NOW_S - 9):
-        book.merge([encode_backup_time_entry(complete_to_s * 1000 + 999)], NOW_S)
-    assert book.entries_for_restore() == []
+        book.merge([encode_last_backup_time(complete_to_s * 1000 + 999)], NOW_S)
+    assert book.token_and_quota_entries() == []
     book.revoke("shop", NOW_S, SKEW_S)
     book.set_quota("", Quota(2, 3), NOW_S)
     commit()
@@ -451,9 +451,9 @@ async def test_starting_node_waits_for_missed_registry_entries(count, linked, is
 def test_replaced_host_is_told_the_address_of_its_replacement(monkeypatch):
     monkeypatch.setattr(access_news, "peer_host_identity", lambda certificate: certificate)
     news, sent = Nodes().news[NODES[0]], []
-    connection = SimpleNamespace(certificate=None, request=lambda *asked: sent.append(asked))
+    connection = SimpleNamespace(peer_certificate=None, request=lambda *asked: sent.append(asked))
     assert news.reject_replaced_host(NODES[1], connection) == ""
-    connection.certificate = HostIdentity(("10.0.0.2", "a2.example"), 0)
+    connection.peer_certificate = HostIdentity(("10.0.0.2", "a2.example"), 0)
     assert news.reject_replaced_host(NODES[1], connection) == ""
     news._clock.now_s = 100.0
     news.set_node_address(NODES[1], NodeAddress("10.0.0.7", 1, 2, 3))
@@ -462,7 +462,7 @@ def test_replaced_host_is_told_the_address_of_its_replacement(monkeypatch):
     assert (op, fields) == (Op.ACCESS, [news._access_registry.page_of_entries(), False])
     for now_s, returned in ((160.0, {"a2": "10.0.0.2"}), (161.0, {})):
         news._clock.now_s = now_s
-        assert news.replaced_hosts_still_dialling == returned
+        assert news.reconnecting_replaced_hosts == returned
 
 
 @pytest.mark.parametrize(

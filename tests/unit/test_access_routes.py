@@ -14,11 +14,11 @@ from structlog.testing import capture_logs
 from cluster.admin import api, routes
 from kvnode.admin.access import access_routes
 from kvnode.admin.erasure import erase
-from kvnode.admin.events import EventRing
+from kvnode.admin.events import EventRingBuffer
 from kvnode.admin.listener import AdminListener, AdminListenerConfig
 from kvnode.errors import MalformedAdminRequest
 from kvnode.replica.access import AccessRegistry
-from kvnode.security.tokens import Scope, Signer, Verifier
+from kvnode.security.tokens import Scope, TokenSigner, TokenVerifier
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import NodeId
@@ -48,7 +48,7 @@ class StubNode:
         self.access_sync = AccessRegistrySync(
             context_of(transport=TRANSPORT, clock=self.clock), self.access
         )
-        self.token_signer = Signer(SECRET, CLUSTER)
+        self.token_signer = TokenSigner(SECRET, CLUSTER)
         self.log = structlog.get_logger()
         self.replica = self
         #: Number of waits for all changes to become durable.
@@ -66,7 +66,7 @@ async def listening(node):
         run_health_checks=list,
         routes=access_routes(node),
         jobs=Jobs(node.clock),
-        log_event_buffer=EventRing("b00t", 10),
+        log_event_buffer=EventRingBuffer("b00t", 10),
         trace_endpoints=None,
     )
     listener = await AdminListener(operations).start("127.0.0.1", 0)
@@ -89,7 +89,7 @@ async def test_issued_token_matches_the_request_and_is_listed_until_revoked():
     The tokens themselves are never stored.
     """
     node = StubNode()
-    now_s, verifier = node.access_sync.now_s, Verifier(SECRET, CLUSTER)
+    now_s, verifier = node.access_sync.now_s, TokenVerifier(SECRET, CLUSTER)
     wanted = {"name": "shop", "tenant": "eu", "allow": ["read", "create"], "days": 30}
     with capture_logs() as log:
         async with listening(node) as client:
@@ -130,7 +130,7 @@ async def test_revocation_matches_the_exact_name(name):
             id="a1", region="a", zone="z", http_port=1, rpc_port=1, ops_port=client._base_url.port
         )
         await asyncio.to_thread(routes.revoke_token_request(name), place, 10.0)
-        with pytest.raises(api.Rejected, match="tenant"):
+        with pytest.raises(api.RequestRejected, match="tenant"):
             await asyncio.to_thread(routes.set_quota_request(name, Quota(1, 1)), place, 10.0)
     assert list(node.access.revocation_cutoffs_s) == [name]
     assert not node.access.quotas
@@ -223,7 +223,7 @@ async def test_restoring_access_entries_from_a_backup_is_idempotent(secure):
     told.access_sync.set_quota("shop", Quota(5, 6))
     told.access_sync.set_node_address("a1", NodeAddress(**ADDRESS))
     entries = [
-        [b64encode(part).decode() for part in one] for one in told.access.entries_for_restore()
+        [b64encode(part).decode() for part in one] for one in told.access.token_and_quota_entries()
     ]
     async with listening(node) as client:
         for news in (2, 0):

@@ -15,17 +15,17 @@ from kvnode.security.tokens import (
     TOKEN_LIFETIME_MAX_S,
     Grant,
     Scope,
-    Signer,
     TokenRejected,
     TokenRejectionReason,
-    Verifier,
+    TokenSigner,
+    TokenVerifier,
 )
 
 SECRET = bytes(range(32))
 CLUSTER_ID = "0f" * 16
 NOW_S = 1_767_225_600
 GRANT = Grant("shop", "", frozenset({Scope.READ}), NOW_S - 100, NOW_S + 100)
-SIGNER, VERIFIER = Signer(SECRET, CLUSTER_ID), Verifier(SECRET, CLUSTER_ID)
+SIGNER, VERIFIER = TokenSigner(SECRET, CLUSTER_ID), TokenVerifier(SECRET, CLUSTER_ID)
 TOKEN = SIGNER.sign(GRANT)
 
 names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}", fullmatch=True)
@@ -64,7 +64,7 @@ def part(value):
 @given(grants)
 def test_every_node_verifies_a_signed_token(grant):
     """Nodes share only the secret and the cluster id."""
-    assert Verifier(SECRET, CLUSTER_ID).verify(SIGNER.sign(grant), NOW_S) == grant
+    assert TokenVerifier(SECRET, CLUSTER_ID).verify(SIGNER.sign(grant), NOW_S) == grant
 
 
 @given(st.integers(0, len(TOKEN) - 1), st.characters(max_codepoint=0x7E))
@@ -88,8 +88,8 @@ def test_token_is_valid_until_it_expires():
 
 
 def test_rejects_tokens_of_another_cluster_or_secret():
-    assert reason(Signer(SECRET, "f0" * 16).sign(GRANT)) is TokenRejectionReason.OTHER_CLUSTER
-    assert reason(Signer(bytes(32), CLUSTER_ID).sign(GRANT)) is TokenRejectionReason.SIGNATURE
+    assert reason(TokenSigner(SECRET, "f0" * 16).sign(GRANT)) is TokenRejectionReason.OTHER_CLUSTER
+    assert reason(TokenSigner(bytes(32), CLUSTER_ID).sign(GRANT)) is TokenRejectionReason.SIGNATURE
     assert reason(forged({})) is TokenRejectionReason.SIGNATURE
 
 

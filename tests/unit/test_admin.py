@@ -13,8 +13,8 @@ from prometheus_client import CollectorRegistry
 
 from cluster.edge.policy import SERVING_HEALTH_CHECK_PATH
 from kvnode.admin import events, listener
-from kvnode.admin.events import EventRing, LogEventsEndpoint
-from kvnode.admin.health import Check, CheckSeverity
+from kvnode.admin.events import EventRingBuffer, LogEventsEndpoint
+from kvnode.admin.health import CheckSeverity, HealthCheckResult
 from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.services.jobs import Jobs
@@ -31,8 +31,8 @@ PATIENCE_S = 20.0
 class Offered:
     def __init__(self, kept):
         self.checks = [
-            Check("quorum", CheckSeverity.UNREADY, ""),
-            Check("clock", CheckSeverity.WARNING, CLOCK),
+            HealthCheckResult("quorum", CheckSeverity.UNREADY, ""),
+            HealthCheckResult("clock", CheckSeverity.WARNING, CLOCK),
         ]
         #: The actions that requests have triggered.
         self.done = []
@@ -52,7 +52,7 @@ class Offered:
                 Route("POST", "gone/{region}", self._gone),
             ],
             jobs=Jobs(StoppedWallClock()),
-            log_event_buffer=EventRing("b00t", kept),
+            log_event_buffer=EventRingBuffer("b00t", kept),
             trace_endpoints=None,
             cluster_id="ab" * 16,
         )
@@ -106,7 +106,7 @@ async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes(
         assert quorum == {"name": "quorum", "weight": "unready", "trouble": "", "ok": True}
         assert (clock["ok"], clock["weight"]) == (False, "warning")
         for check in ("quorum", "peers", "joining", "fences", "draining", "region"):
-            offered.checks[0] = Check(check, CheckSeverity.UNREADY, "is not ready")
+            offered.checks[0] = HealthCheckResult(check, CheckSeverity.UNREADY, "is not ready")
             answer = await client.get("/readyz")
             assert (answer.status, (await answer.json())["reasons"]) == (503, ["is not ready"])
             answer, serves = (
@@ -279,7 +279,7 @@ class SlowReader:
 
 async def test_event_reader_that_falls_too_far_behind_is_disconnected():
     """Readers have no queue: the next event was evicted while this reader took the last one."""
-    ring, reader = EventRing("b00t", 10), SlowReader()
+    ring, reader = EventRingBuffer("b00t", 10), SlowReader()
     happen(ring, 1)
     request = SimpleNamespace(headers={})
     following = asyncio.ensure_future(LogEventsEndpoint(ring)._stream_events(request, reader))
@@ -371,7 +371,7 @@ _steps = st.lists(
 @given(_steps)
 def test_event_reader_gets_every_event_in_order_or_is_told_how_many_it_missed(steps):
     """The events received plus those reported as missed add up to all earlier events."""
-    ring = EventRing("b00t", KEPT)
+    ring = EventRingBuffer("b00t", KEPT)
     positions, seen, missed = [0, 0, 0], [0, 0, 0], [0, 0, 0]
     last_ids = [None] * 3
     for step, number in steps:
@@ -397,7 +397,7 @@ def test_event_reader_gets_every_event_in_order_or_is_told_how_many_it_missed(st
 @given(st.text() | st.sampled_from(["b00t-", "b00t-²", "-1", "b00t--1", "b00t-1-1"]))
 def test_ignores_an_invalid_event_id(last_id):
     """A reader that sends an invalid id gets all stored events."""
-    ring = EventRing("b00t", KEPT)
+    ring = EventRingBuffer("b00t", KEPT)
     for _ in range(10):
         ring.append("line")
     position, missed = ring.resume_position(last_id)
@@ -407,7 +407,7 @@ def test_ignores_an_invalid_event_id(last_id):
 
 def test_event_stream_resumes_at_the_oldest_stored_event_if_the_given_id_predates_a_restart():
     """Numbering restarts at 1 after a restart, so the same number means a different event."""
-    before, ring = EventRing("b00t", KEPT), EventRing("0ther", KEPT)
+    before, ring = EventRingBuffer("b00t", KEPT), EventRingBuffer("0ther", KEPT)
     for _ in range(10):
         before.append("line")
         ring.append("line")

@@ -83,7 +83,7 @@ async def test_all_partitions_are_repaired_with_each_peer_once_per_interval():
     region = Region()
     ids = await region.fill(200)
     # With no priority repair pending, the service must not look for one per peer.
-    with patch.object(region.ledger, "next_priority_batch", None):
+    with patch.object(region.ledger, "next_urgent_partitions", None):
         await region.run(0.4 * INTERVAL_S)
     assert region.wire.sent == []
     await region.run(0.3 * INTERVAL_S)

@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.admin.api import Rejected
-from cluster.admin.fanout import Unreachable
+from cluster.admin.api import RequestRejected
+from cluster.admin.fanout import ClusterUnreachable
 from cluster.backup.exporting import ExportFormat as Written
 from cluster.backup.exporting import live_documents, open_export, read_exported_lines
 from cluster.backup.manifest import read_manifest, write_manifest
@@ -232,7 +232,9 @@ def test_restore_warns_that_an_old_backup_has_no_revocations(tmp_path, capsys, b
     assert brought == []
 
 
-@pytest.mark.parametrize("refusal", [Unreachable("no node answers."), Rejected("it is damaged")])
+@pytest.mark.parametrize(
+    "refusal", [ClusterUnreachable("no node answers."), RequestRejected("it is damaged")]
+)
 def test_restore_sends_documents_even_if_nodes_reject_revocations(
     tmp_path, capsys, brought, monkeypatch, refusal
 ):

@@ -20,7 +20,7 @@ from cluster.backup.manifest import (
     BackupLayer,
     LayerPart,
     Manifest,
-    deletes_backed_up_until_lookup,
+    make_delete_cutoff_lookup,
     read_manifest,
     write_manifest,
 )
@@ -170,7 +170,7 @@ def test_merging_backup_layers_preserves_the_time_of_the_last_complete_backup(do
             at = layers.index(chosen[0])
             layers[at : at + len(chosen)] = [replace(chosen[-1], parts=[])]
         assert replace(EMPTY, layers=layers).complete_to_ms >= UNMERGED_LAYERS_MAX - 1
-        assert deletes_backed_up_until_lookup(layers)(0) >= UNMERGED_LAYERS_MAX - 1
+        assert make_delete_cutoff_lookup(layers)(0) >= UNMERGED_LAYERS_MAX - 1
     assert len(layers) <= 2 * UNMERGED_LAYERS_MAX
 
 
@@ -267,7 +267,7 @@ def test_truncated_index_prevents_incremental_backup(tmp_path):
 
 
 def test_empty_index_encodes_as_four_zero_bytes():
-    assert IndexWriter().content() == bytes(4)
+    assert IndexWriter().to_bytes() == bytes(4)
 
 
 @pytest.mark.parametrize("doubt", [{}, {"unread": {"a1": "it is down"}}, {"doubtful": [7]}])

@@ -225,7 +225,7 @@ async def test_merkle_tree_response_reports_whether_the_node_serves_the_partitio
     ).trees
     has_some = owns or hinted
     assert (tree.is_serving, tree.is_fenced) == (is_readable and owns, has_some and not is_readable)
-    assert tree.has_hints == (hinted and is_readable)
+    assert tree.has_hinted_writes == (hinted and is_readable)
     if not tree.is_serving:
         with pytest.raises(ValueError, match="does not serve partition 0"):
             await cluster.reading.handle_decoded_request(

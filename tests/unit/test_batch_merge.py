@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvnode.codec import Family, encode, lifetime_of, verify
+from kvnode.codec import LifetimeFamily, encode, lifetime_of, verify
 from kvnode.errors import CorruptBlock, DiskLow, StoreError
 from kvnode.native import core
 from kvnode.record import Create, Record, Tombstone
@@ -197,7 +197,7 @@ class Life:
         self.loop = HandCrankedLoop()
         engine = memory_engine(self.loop, self.disk)
         self.replica = new_replica(engine, self.loop)
-        self.replica.restore()
+        self.replica.load_from_disk()
 
     def join(self, document_id, record, *, vouched=False):
         self.replica.merge_verified(document_id, encode(document_id, record), vouched=vouched)
@@ -260,11 +260,13 @@ def test_corrupt_expired_record_is_removed_using_the_expiry_index(was):
     life = Life()
     life.join(IDS[0], was)
     life.damage(IDS[0])
-    ends = lifetime_of(encode(IDS[0], was)).family is not Family.LASTING
+    ends = lifetime_of(encode(IDS[0], was)).family is not LifetimeFamily.LASTING
     assert bool(life.indexed()) == ends
     for bucket in list(life.replica.records.forest.all_buckets()):
         for document_id, _ in life.replica.records.expiry_entries_in_bucket(bucket, b"", len(IDS)):
-            assert life.replica.remove_obsolete(document_id, bucket, expiring=LATER, deleted=LATER)
+            assert life.replica.remove_if_expired_or_purged(
+                document_id, bucket, expiring=LATER, deleted=LATER
+            )
     life.loop.run_all()
     assert (record_key(IDS[0]) in life.disk.values) != ends
     assert life.replica.records.count == (0 if ends else 1)
@@ -284,13 +286,17 @@ def test_counts_and_expiry_index_stay_correct_after_corruption(was, becomes, oth
     life.join(IDS[0], becomes, vouched=True)
     records[IDS[0]] = becomes
     families = {one: lifetime_of(encode(one, record)).family for one, record in records.items()}
-    deleted_count = sum(family is Family.DELETED for family in families.values())
+    deleted_count = sum(family is LifetimeFamily.DELETED for family in families.values())
     assert life.replica.records.deleted_count == deleted_count
-    lifetime = sorted(one for one, family in families.items() if family is not Family.LASTING)
+    lifetime = sorted(
+        one for one, family in families.items() if family is not LifetimeFamily.LASTING
+    )
     assert life.indexed() == lifetime
     for bucket in list(life.replica.records.forest.all_buckets()):
         for document_id, _ in life.replica.records.expiry_entries_in_bucket(bucket, b"", len(IDS)):
-            life.replica.remove_obsolete(document_id, bucket, expiring=LATER, deleted=LATER)
+            life.replica.remove_if_expired_or_purged(
+                document_id, bucket, expiring=LATER, deleted=LATER
+            )
     life.loop.run_all()
     assert (life.replica.records.deleted_count, life.indexed()) == (0, [])
     assert life.replica.records.count == len(records) - len(lifetime)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cluster.backup.exporting import ExportFormat as Written
 from cluster.backup.exporting import open_export, read_exported_lines
 from cluster.backup.locations import storage_at
-from cluster.backup.restoring import RestoreItem, batch_by_replicas
+from cluster.backup.restoring import RecordToRestore, batch_by_replicas
 from cluster.backup.storage import BackupError
 from cluster.commands.documents import _print_document
 from cluster.loading.documents import Document, RejectedInput
@@ -87,7 +87,7 @@ def test_invalid_encoding_or_attributes_are_rejected(tmp_path, fields, reason):
 @pytest.mark.parametrize("byte", [b"\x01", b"\xff"])
 def test_restore_batches_of_the_largest_documents_fit_a_request(byte):
     line = line_with(byte * CONTENT_BYTES_MAX, key="k" * 255)
-    for _, batch in batch_by_replicas([RestoreItem(line, 0)] * 2, [["a1"]]):
+    for _, batch in batch_by_replicas([RecordToRestore(line, 0)] * 2, [["a1"]]):
         assert len(msgspec.json.encode(batch)) < REQUEST_BYTES_MAX
         assert [line_to_record(sent) for sent in batch.lines] == [line_to_record(line)]
 

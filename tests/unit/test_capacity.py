@@ -22,7 +22,7 @@ from kvnode.capacity.limits import (
     MemoryMonitor,
     cap_connections_to_file_limit,
     connections_within_file_limit,
-    spare_connections_for_rejecting,
+    overflow_connection_limit,
 )
 from kvnode.errors import CannotStart
 from kvnode.topology.settings import HttpSettings
@@ -136,7 +136,7 @@ def test_low_open_file_limit_lowers_the_connection_limit_and_node_suggests_a_suf
         said = str(refusal)
     else:
         assert found == wanting(min(wanted, room))
-        refused = spare_connections_for_rejecting(found, limit, tables=tables)
+        refused = overflow_connection_limit(found, limit, tables=tables)
         assert 64 <= refused <= 1024
         assert found.http.connections_max + refused - 64 <= room
         if room >= wanted:
@@ -158,7 +158,7 @@ def test_default_settings_fit_the_default_file_limit():
         connections_within_file_limit(4096, len(PLAN.node), tables=True)
         > HttpSettings().connections_max
     )
-    assert spare_connections_for_rejecting(PLAN, 4096, tables=True) == 1024
+    assert overflow_connection_limit(PLAN, 4096, tables=True) == 1024
 
 
 def test_soft_file_limit_is_raised_to_the_hard_limit():

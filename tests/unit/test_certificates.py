@@ -23,7 +23,7 @@ from kvnode.security.authority import (
     CERTIFICATE_VALIDITY_DAYS,
     certificate_subject,
     expires_at_s,
-    new_authority,
+    new_certificate_authority,
 )
 from kvnode.security.contexts import NodeTlsContexts, client_context
 from kvnode.security.identity import Subject, peer_certificate_issued_at_s, peer_subject
@@ -52,7 +52,7 @@ def shake(server, client, host=None):
 
 def test_issued_certificate_has_the_right_subject_and_expiry_time():
     now_s = 1_900_000_000.0
-    signs = new_authority(CLUSTER, "prod", now_s=now_s)
+    signs = new_certificate_authority(CLUSTER, "prod", now_s=now_s)
     node = signs.issue_credentials("node", CLUSTER, "a1", ["10.0.0.1"], now_s=now_s)
     assert certificate_subject(node.certificate) == Subject("node", CLUSTER, "a1")
     assert certificate_subject(signs.certificate) is None

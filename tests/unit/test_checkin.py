@@ -13,8 +13,8 @@ from kvnode.replica.cluster_state import Incarnation, Incarnations
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.checkin import (
-    LEASE_TO_TOMBSTONE_RETENTION_RATIO,
-    DiskFreshnessCheckIn,
+    LEASE_FRACTION_OF_RETENTION,
+    StaleDiskDetector,
     lease_expiry_s,
 )
 from kvnode.topology import watching
@@ -58,7 +58,7 @@ class Node:
         self.sent = []
         self.counts = []
         self.events = []
-        self.checkin = DiskFreshnessCheckIn(
+        self.checkin = StaleDiskDetector(
             context_of(
                 A1,
                 replica=self.replica,
@@ -206,7 +206,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     assert node.sent.pop(0)[1] == [OWN, ()]
     node.checkin._send_checkin(A2)
     vouched, owed = [], []
-    node.replica.incarnations.verify_own_disk_from_peer_report = vouched.append
+    node.replica.incarnations.verify_disk_against_peer = vouched.append
     node.replica.outbox.schedule_full_repair = lambda: owed.append(1)
     others = [["a3", [4, b"the 4th."]]]
     later = Incarnation(7, b"the 7th.")
@@ -317,7 +317,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
 def test_lease_of_a_node_expires_before_its_peers_can_purge_tombstones_without_it(heard_s, kept_s):
     """A peer does not purge without a node that it heard from within the tombstone retention."""
-    end_s = lease_expiry_s(heard_s, LEASE_TO_TOMBSTONE_RETENTION_RATIO * kept_s)
+    end_s = lease_expiry_s(heard_s, LEASE_FRACTION_OF_RETENTION * kept_s)
     if end_s == -inf:
         return
     still_minding = [

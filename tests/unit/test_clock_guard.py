@@ -175,10 +175,10 @@ def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)
     machine.run(2 * PEER_JUMP_REPORT_TIMEOUT_MS)
-    assert (machine.guard.state_to_save(), machine.guard.jump_size_for_peers_ms()) == (None, None)
-    assert not machine.guard.is_future(machine.true_ms + HOUR_MS)
+    assert (machine.guard.state_to_save(), machine.guard.jump_size_to_report_ms()) == (None, None)
+    assert not machine.guard.is_in_future(machine.true_ms + HOUR_MS)
     machine.probe(None)
-    assert machine.guard.is_future(machine.true_ms + HOUR_MS)
-    assert machine.guard.jump_size_for_peers_ms() is None
+    assert machine.guard.is_in_future(machine.true_ms + HOUR_MS)
+    assert machine.guard.jump_size_to_report_ms() is None
     machine.run(PEER_JUMP_REPORT_TIMEOUT_MS)
-    assert machine.guard.jump_size_for_peers_ms() == 0
+    assert machine.guard.jump_size_to_report_ms() == 0

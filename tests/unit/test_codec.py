@@ -174,7 +174,9 @@ def test_record_round_trips_through_its_encoding(document_id, record):
     if tombstone is not None:
         family, expires_or_purge_at_ms = codec.DELETED, tombstone.purge_at_ms
         deleted_at_ms = tombstone.deleted_at_ms
-    lifetime = codec.Lifetime(family, expires_or_purge_at_ms, create.created_at_ms, deleted_at_ms)
+    lifetime = codec.RecordLifetime(
+        family, expires_or_purge_at_ms, create.created_at_ms, deleted_at_ms
+    )
     assert codec.lifetime_of(encoded) == lifetime
     assert codec.has_tombstone(encoded) == (tombstone is not None)
 

@@ -63,7 +63,7 @@ async def test_fast_quorum_read_ignores_a_peers_reply_if_the_local_record_change
     region.wire.fates[A2] = Fate.ANSWERS
     await region.hold(DELETED, None, None)
     # The peer now confirms the header of LIVE, which must not count as a second tombstone.
-    options.already_sent_peer_request._on_peer_outcome([1, None])
+    options.peer_request_to_reuse._on_peer_outcome([1, None])
     assert (await region.coordinator.read(region.id, options, deadline_s)).record == DELETED
     assert len(region.having(DELETED)) >= 2
 

@@ -22,12 +22,12 @@ from cluster.planner import plan_cluster
 from kvnode.admin.console import pages, plots, sections
 from kvnode.admin.console.history import (
     HISTORY_INTERVAL_S,
-    HISTORY_INTERVALS_KEPT,
+    HISTORY_SAMPLES_KEPT,
     NodeTrafficHistory,
 )
 from kvnode.admin.console.monitor import ClusterMonitor, ParsedLogEvent
 from kvnode.admin.console.overview import build_overview
-from kvnode.admin.events import EventRing
+from kvnode.admin.events import EventRingBuffer
 from kvnode.config.clusterfile import find_node
 from kvnode.replica.access import AccessRegistry
 from kvnode.system import SystemClock
@@ -55,14 +55,20 @@ def snapshot_of(status):
     lifecycle = nodes.RecordLifecycleView(
         removed_but_still_served_count=0,
         blocked_purges=[],
-        purge_blocked_partition_count=0,
+        unpurgeable_partition_count=0,
         fenced_partitions=[],
         repair_progress_by_peer={"a2": nodes.RepairProgress(1.0, 0, 256)},
         scrub={},
         uptime_s=1000.0,
     )
     return nodes.NodeStatusSnapshot(
-        status, nodes.HintsView({}, {}), lifecycle, nodes.QuarantineView(0, 0), Traffic(), [], []
+        status,
+        nodes.HintedHandoffView({}, {}),
+        lifecycle,
+        nodes.QuarantineView(0, 0),
+        Traffic(),
+        [],
+        [],
     )
 
 
@@ -81,7 +87,7 @@ SNAPSHOT = snapshot_of(sound()["a1"].status)
 
 
 def step(number):
-    return nodes.TrafficHistoryStep(
+    return nodes.TrafficSample(
         number, 10.0, Traffic(70, reads=70, buckets={"0.1": 70, "+Inf": 70}), {}
     )
 
@@ -106,7 +112,7 @@ class Page(HTMLParser):
 def test_console_shows_the_state_of_each_node_and_why_it_is_unhealthy():
     """The wording matches the command line, and healthy nodes are not blamed."""
     well = look(sound())
-    assert ([one.state_and_status.state for one in well.nodes_by_region["a"]], well.findings) == (
+    assert ([one.node_view.state for one in well.nodes_by_region["a"]], well.findings) == (
         [NodeState.READY] * 3,
         [],
     )
@@ -116,7 +122,7 @@ def test_console_shows_the_state_of_each_node_and_why_it_is_unhealthy():
     says(views, "a1", warnings=["is low on disk"])
     says(views, "a3", ready=False, reasons=["draining"])
     shown = look(views)
-    states = [one.state_and_status.state for one in shown.nodes_by_region["a"]]
+    states = [one.node_view.state for one in shown.nodes_by_region["a"]]
     assert states == [NodeState.READY, NodeState.UNRESPONSIVE, NodeState.NOT_READY]
     tiles = sections.render_nodes(shown)
     assert re.findall(r'class="node ([\w -]+)" data-node="(\w+)"', tiles) == [
@@ -257,7 +263,7 @@ async def listening():
     )
     traces = SimpleNamespace(list_traces=AsyncMock(return_value=TracesView("a1", [])))
     app = web.Application()
-    pages.Console(node, Traffic, EventRing("b00t"), traces).add_routes(app)
+    pages.Console(node, Traffic, EventRingBuffer("b00t"), traces).add_routes(app)
     held = AsyncMock(return_value=nodes.DocumentReplicasView(ID, 1, [], []))
     with (
         patch.object(pages.reports, "report_document_replicas", held),
@@ -323,30 +329,30 @@ async def test_update_stream_sends_only_changed_sections():
 async def test_history_is_limited_to_an_hour():
     """A node that was delayed reports a longer step, which must not inflate its rates."""
     history, late = NodeTrafficHistory(), NodeTrafficHistory()
-    for number in range(2 * HISTORY_INTERVALS_KEPT + 1):
+    for number in range(2 * HISTORY_SAMPLES_KEPT + 1):
         asked = 50.0 * (number + 1)
         counted = Traffic(asked, reads=asked, buckets={"0.01": asked, "+Inf": asked})
-        history.record_interval(
+        history.record_sample(
             number * HISTORY_INTERVAL_S * 1000,
             number * float(HISTORY_INTERVAL_S),
             counted,
             {"b": 0.5},
         )
-    steps = history.intervals_after(0)
+    steps = history.samples_after(0)
     assert [one.interval_number for one in steps] == list(
-        range(HISTORY_INTERVALS_KEPT + 1, 2 * HISTORY_INTERVALS_KEPT + 1)
+        range(HISTORY_SAMPLES_KEPT + 1, 2 * HISTORY_SAMPLES_KEPT + 1)
     )
     assert {one.traffic.requests for one in steps} == {50.0}
-    assert HISTORY_INTERVALS_KEPT * HISTORY_INTERVAL_S == 3600
+    assert HISTORY_SAMPLES_KEPT * HISTORY_INTERVAL_S == 3600
     assert len(msgspec.json.encode(steps)) < 100_000
-    late.record_interval(0, 0.0, Traffic(), {})
+    late.record_sample(0, 0.0, Traffic(), {})
     now = round(SystemClock().wall_ms() / 1000 / HISTORY_INTERVAL_S)
     counted = Traffic(100, reads=100, buckets={"0.1": 100, "+Inf": 100})
-    late.record_interval(now * HISTORY_INTERVAL_S * 1000, 20.0, counted, {"b": 2.0})
+    late.record_sample(now * HISTORY_INTERVAL_S * 1000, 20.0, counted, {"b": 2.0})
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
     told = [
-        late.intervals_after(0)[0],
-        nodes.TrafficHistoryStep(now, *msgspec.structs.astuple(steps[0])[1:]),
+        late.samples_after(0)[0],
+        nodes.TrafficSample(now, *msgspec.structs.astuple(steps[0])[1:]),
     ]
     for seen, one in zip(watch._poller.nodes.values(), told, strict=False):
         watch._record_snapshot(seen, replace(SNAPSHOT, steps=[one]))
@@ -359,14 +365,14 @@ async def test_history_is_limited_to_an_hour():
 async def test_plots_show_history_as_soon_as_the_page_opens():
     """Regression: plots started empty, which was useless to an operator woken by an alert."""
     now = round(SystemClock().wall_ms() / 1000 / HISTORY_INTERVAL_S)
-    steps = [step(now - ago) for ago in range(HISTORY_INTERVALS_KEPT - 1, 0, -1)]
+    steps = [step(now - ago) for ago in range(HISTORY_SAMPLES_KEPT - 1, 0, -1)]
     watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
     assert sections.render_sections(watch) == {}, "rather than a cluster of dead nodes"
     for seen in watch._poller.nodes.values():
         watch._record_snapshot(seen, replace(SNAPSHOT, steps=steps))
     watch._update_overview()
     await watch.history.update_plot_points(watch.now_s, len(watch._poller.nodes))
-    assert len(watch.history.plot_points) == HISTORY_INTERVALS_KEPT
+    assert len(watch.history.plot_points) == HISTORY_SAMPLES_KEPT
     assert {
         point.traffic_rates.reads_per_s
         for point in watch.history.plot_points[:-1]
@@ -374,7 +380,7 @@ async def test_plots_show_history_as_soon_as_the_page_opens():
     } == {21.0}
     shown = sections.render_sections(watch)["throughput"]
     assert "60 min ago" in shown
-    assert shown.split('class="line reads" d="')[1].count("L") > HISTORY_INTERVALS_KEPT - 5
+    assert shown.split('class="line reads" d="')[1].count("L") > HISTORY_SAMPLES_KEPT - 5
 
 
 def test_poller_follows_membership_and_address_changes():
@@ -392,9 +398,7 @@ def test_poller_follows_membership_and_address_changes():
         rings.install_layout(layout)
         watch._update_overview()
         asked.append(list(watch._poller.nodes))
-        assert [
-            one.state_and_status.node.id for one in watch.overview.nodes_by_region["a"]
-        ] == asked[-1]
+        assert [one.node_view.node.id for one in watch.overview.nodes_by_region["a"]] == asked[-1]
         layout = next_phase_layout(layout, layout.ids)
     assert (asked[0], asked[-1]) == (["a1", "a2", "a3", "a4"], ["a1", "a3", "a4"])
 

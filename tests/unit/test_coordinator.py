@@ -18,17 +18,17 @@ import pytest
 
 from kvnode.codec import encode
 from kvnode.coordinator import batching, coordinator, handlers, write, writes
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.coordinator import Coordinator
-from kvnode.coordinator.placement import Latencies, Placement
+from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
+    IdempotencyKeyDeleted,
     IdempotencyKeyReused,
-    KeyDeleted,
-    NotMember,
+    NotActiveMember,
     Overloaded,
     ReadTimeout,
     StoreError,
@@ -43,9 +43,9 @@ from kvnode.store import (
     CoordinatorCounts,
     ReadOptions,
     ReadResult,
+    UniformWriteResults,
     WriteOptions,
     WriteResult,
-    WriteResultsWithSameAcks,
     single_result_or_raise,
 )
 from kvnode.system import SystemEntropy
@@ -97,12 +97,12 @@ class Region:
         }
         self.wire = Line(self.nodes)
         rings = rings_with({"a": PARTITIONS})
-        latencies = Latencies()
+        latencies = PeerLatencyEstimator()
         zones = dict.fromkeys(NODES, "z")
         self.placement = Placement(
             rings.by_region["a"], here, zones, self.wire.connected, latencies.estimate_s_by_node
         )
-        self.context = RequestContext(
+        self.context = CoordinatorContext(
             node=here,
             rings=rings,
             placement=self.placement,
@@ -772,7 +772,7 @@ async def test_healthy_requests_take_the_fast_path(monkeypatch):
     for kind, options in enumerate(kinds):
         keys = [(bytes([3 * kind + number] * 16), LIVE) for number in range(3)]
         found = await region.coordinator.create(keys, options, region._deadline_s)
-        assert isinstance(found, WriteResultsWithSameAcks), "they are one write"
+        assert isinstance(found, UniformWriteResults), "they are one write"
 
 
 @heres
@@ -930,7 +930,7 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     assert await create(other) is IdempotencyKeyReused
     assert (counts.idempotency_key_replays, counts.idempotency_key_conflicts) == (1, 1)
     await region.hold(DELETED, DELETED, DELETED)
-    assert await create(LIVE) is KeyDeleted
+    assert await create(LIVE) is IdempotencyKeyDeleted
     assert (counts.idempotency_key_replays, counts.idempotency_key_conflicts) == (1, 1)
 
     # Replicas have voted for this content, and its coordinator has died.
@@ -947,7 +947,7 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     ("here", "quorum"), [(None, 1), (None, 2), (None, 3), (LIVE, 2), (LIVE, 3)]
 )
 @pytest.mark.parametrize(
-    ("held", "refusal"), [(FIRST, IdempotencyKeyReused), (DELETED, KeyDeleted)]
+    ("held", "refusal"), [(FIRST, IdempotencyKeyReused), (DELETED, IdempotencyKeyDeleted)]
 )
 @pytest.mark.parametrize("is_sure", [True, False])
 @virtually
@@ -985,7 +985,7 @@ async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypat
     assert await error_of_create() is DiskLow
     here.disk_low = False
     region.coordinator.writes.may_coordinate = False
-    assert await error_of_create() is NotMember
+    assert await error_of_create() is NotActiveMember
     region.coordinator.writes.may_coordinate = True
     here.region_states.merge({here.region_states.own_region: 1})
     assert await error_of_create() is Unavailable

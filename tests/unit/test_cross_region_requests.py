@@ -19,7 +19,7 @@ from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.store import ReadOptions, ReadResult, WriteResult
-from kvnode.topology.ids import NodeId, uuid7, uuid8_of_key
+from kvnode.topology.ids import NodeId, id_from_idempotency_key, uuid7
 from tests.support.owners import LoopClock, virtually
 from tests.support.rings import rings_with
 
@@ -261,7 +261,10 @@ async def test_read_skips_a_remote_region_whose_writes_have_arrived_up_to_the_id
     for node in ("b1", "b2", "b3"):
         world.watermarks.update_node(NodeId(node), 1000 + 10 + 1 - before_ms)
     assert world.others.regions_that_may_have_created(ID) == (["b", "c"] if before_ms else ["c"])
-    assert world.others.regions_that_may_have_created(uuid8_of_key(bytes(16), "", "key")) == []
+    assert (
+        world.others.regions_that_may_have_created(id_from_idempotency_key(bytes(16), "", "key"))
+        == []
+    )
 
 
 @virtually

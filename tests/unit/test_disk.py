@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from kvnode.errors import CannotStart
 from kvnode.storage.database import create_database
 from kvnode.storage.disk import BALLAST_FILE_NAME, DiskGuard, file_identity_of
-from kvnode.storage.identity import Identity, begin_incarnation, decode_identity
+from kvnode.storage.identity import DatabaseIdentity, begin_incarnation, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, own_incarnation_key
 from kvnode.topology.formats import NEWEST_FORMAT
 
@@ -172,7 +172,7 @@ def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_pat
     lock = tmp_path / "LOCK"
     os.utime(lock, (1, 1))
     place = file_identity_of(tmp_path)
-    assert DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).copy_detection_id() == place
+    assert DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).database_file_identity() == place
     assert lock.stat().st_mtime > 1, "a backup from before this start has another time"
 
 
@@ -188,7 +188,7 @@ def test_copy_detection_is_skipped_if_the_statx_system_call_is_forbidden(tmp_pat
     assert file_identity_of(tmp_path) == b""
 
 
-IDENTITY = Identity("0" * 32, "a1", 256, incarnation=4)
+IDENTITY = DatabaseIdentity("0" * 32, "a1", 256, incarnation=4)
 INCARNATION_ID = b"an id..."
 
 

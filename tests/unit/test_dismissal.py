@@ -11,7 +11,12 @@ from msgspec.structs import replace
 
 from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
-from kvnode.rpc.rejections import REJECTION_TTL_S, REPEAT_LOG_INTERVAL_S, RecentRejections, Refusal
+from kvnode.rpc.rejections import (
+    REJECTION_TTL_S,
+    REPEAT_LOG_INTERVAL_S,
+    ConnectionRejection,
+    RecentRejections,
+)
 from kvnode.services.membership.dismissal import (
     EXIT_DELAY_WITHOUT_PEERS_S,
     REPLACED_NODE_EXIT_DELAY_S,
@@ -32,7 +37,7 @@ _LINES_S = 1.0
 
 
 def refusal(reason):
-    return Refusal(reason, classify_rejection(reason))
+    return ConnectionRejection(reason, classify_rejection(reason))
 
 
 @given(tries=st.lists(st.tuples(st.floats(0, 3), st.sampled_from(["x", "y"])), max_size=200))

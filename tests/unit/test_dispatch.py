@@ -16,7 +16,7 @@ from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavaila
 from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, Tombstone, VersionSeenByClient
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
-from kvnode.replica.handlers import DocumentInspection, ReplicaHandlers, inspection_from_wire
+from kvnode.replica.handlers import DocumentInspection, ReplicaHandlers, decode_inspect_response
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import TakeReservations
 from kvnode.replica.watermarks import Watermarks
@@ -32,16 +32,16 @@ from kvnode.rpc.operations import (
 )
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.layout.phases import LayoutProtocol
-from kvnode.services.membership.checkin import DiskFreshnessCheckIn
+from kvnode.services.membership.checkin import StaleDiskDetector
 from kvnode.services.membership.gossip import Gossip
-from kvnode.services.membership.upgrade import Upgrade
-from kvnode.services.regions.links import RegionStateSync
-from kvnode.services.regions.watermark_tree import WatermarkTree
-from kvnode.services.removal.erasure import Erasure
-from kvnode.services.removal.purge import Purge
+from kvnode.services.membership.upgrade import RollingUpgrade
+from kvnode.services.regions.links import GoneRegionTracker
+from kvnode.services.regions.watermark_tree import WatermarkAggregator
+from kvnode.services.removal.erasure import DiskErasureService
+from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.repair.tree_reader import TreeReader
+from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.storage.commit import PENDING_BYTES_MAX
 from kvnode.store import ReadOptions, ReadResult, TakeResult, WriteOptions, WriteResult
 from kvnode.system import SystemClock, SystemEntropy
@@ -134,7 +134,7 @@ TRANSPORT = SimpleNamespace(
         ),
         _ignore,
     ),
-    reject_peers_below_format=_ignore,
+    require_cluster_format=_ignore,
     is_secure=True,
 )
 
@@ -157,8 +157,8 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         watermarks = Watermarks(RINGS, A1)
         gossip = Gossip(context, lambda: None, lambda *_: None)
         gossip.membership.set_members([A1, A2], clock.monotonic_s())
-        region_links = RegionStateSync(context, fence_all=lambda: None)
-        checkin = DiskFreshnessCheckIn(
+        region_links = GoneRegionTracker(context, fence_all=lambda: None)
+        checkin = StaleDiskDetector(
             context, increase_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0
         )
         layouts = LayoutProtocol(
@@ -175,21 +175,21 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
             **gossip.handlers(),
             **checkin.handlers(),
-            **Upgrade(context).handlers(),
+            **RollingUpgrade(context).handlers(),
             **region_links.handlers(),
             **AccessRegistrySync(context, AccessRegistry(engine)).handlers(),
             **layouts.handlers(),
-            **WatermarkTree(
+            **WatermarkAggregator(
                 context,
                 watermarks,
                 neighbours=list,
                 checked_in_peers=list,
                 observe_clock=lambda *_: None,
             ).handlers(),
-            **TreeReader(replica).handlers(),
+            **MerkleTreeReader(replica).handlers(),
             **RepairLedger(context_of(replica=replica, rings=RINGS)).handlers(),
-            **Purge(context, knows_region_states=lambda _: True).handlers(),
-            **EraseRequests(context, Erasure(context)).handlers(),
+            **TombstonePurger(context, knows_region_states=lambda _: True).handlers(),
+            **EraseRequests(context, DiskErasureService(context)).handlers(),
         }
         dispatch = RpcDispatcher(handlers, tracer)
         answers = Answers()
@@ -424,7 +424,7 @@ def test_response_with_wrong_fields_fails_validation(op):
 
 def test_inspect_request_responds_at_once_and_does_not_show_uncommitted_writes():
     ((_, _, *fields), merged) = serve(merge(1, None, ID, ENCODED), [Op.INSPECT, 2, 1000, ID]).sent
-    assert inspection_from_wire(fields) == DocumentInspection(
+    assert decode_inspect_response(fields) == DocumentInspection(
         is_owner=True,
         not_serving_reason=None,
         record=None,

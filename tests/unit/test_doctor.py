@@ -133,7 +133,7 @@ ALL = ("a1", "a2", "a3")
             *(NOTE, "hints", "a3", {"count": 10, "others": ["a1", "a2"]}),
         ),
         (
-            lambda views: says(views, "a1", "a2", reconnecting_replaced_hosts={"a3": "10.0.0.3"}),
+            lambda views: says(views, "a1", "a2", old_hosts_trying_to_rejoin={"a3": "10.0.0.3"}),
             *(WARNING, "returned", "a3", {"host": "10.0.0.3"}),
         ),
         (

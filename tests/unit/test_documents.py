@@ -20,9 +20,9 @@ from docservice.documents import (
     DocumentService,
 )
 from docservice.session import Session, SessionTokenCodec
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import FINGERPRINT_BYTES, Create, Record
-from kvnode.topology.ids import DocumentId, partition_of, uuid8_of_key
+from kvnode.topology.ids import DocumentId, id_from_idempotency_key, partition_of
 from kvnode.topology.settings import ClusterSettings, LifecycleSettings, ReplicationSettings
 from kvnode.work import await_callback
 from tests.support.http import NOW_MS, StoppedWallClock
@@ -91,7 +91,7 @@ def test_document_id_of_a_keyed_create_depends_only_on_the_key():
     """A retry on another node, at another time, finds the same record."""
     here, there = World(partition=1), World(partition=2)
     there.clock.now_ms += 1000
-    expected = uuid8_of_key(CLUSTER_ID, "", "k")
+    expected = id_from_idempotency_key(CLUSTER_ID, "", "k")
     assert here.create("x", key="k").document_id == expected
     assert there.create("y", key="k").document_id == expected
 
@@ -147,7 +147,7 @@ def test_create_with_the_key_of_a_deleted_document_is_rejected(content, create_i
     tombstone = world.delete(document_id)
     if not create_is_known:
         world.store.records[document_id] = Record(tombstone=tombstone)
-    with pytest.raises(KeyDeleted):
+    with pytest.raises(IdempotencyKeyDeleted):
         world.create(content, key="k")
     with pytest.raises(DocumentDeleted):
         world.read(document_id)
@@ -164,7 +164,7 @@ def test_document_and_key_expire_at_the_exact_millisecond(ttl_s, late_ms):
         assert world.create("x", ttl_s=ttl_s, key="k").replayed
         assert world.read(document_id).content == b"x"
         return
-    with pytest.raises(KeyDeleted):
+    with pytest.raises(IdempotencyKeyDeleted):
         world.create("x", ttl_s=ttl_s, key="k")
     with pytest.raises(DocumentDeleted):
         world.read(document_id)
@@ -184,7 +184,7 @@ def test_batched_creates_share_one_partition(wanted, partition):
     ids = [created.document_id for created in results]
     for (content, ttl_s), created in zip(wanted, results, strict=True):
         assert created.stored_document == world.create(content, ttl_s=ttl_s).stored_document
-        assert session.entry_for(created.document_id)
+        assert session.get_document_entry(created.document_id)
     assert len(set(ids)) == len(ids)
     assert {(UUID(bytes=one).version, int.from_bytes(one[:6], "big")) for one in ids} == {
         (7, NOW_MS)

@@ -7,11 +7,11 @@ import pytest
 
 from cluster.commands.repair import _describe_drain_progress
 from kvnode.errors import AdminRequestRefused
-from kvnode.services.drain import Drain
+from kvnode.services.drain import NodeDrain
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import EdgeSettings
-from kvnode.views.nodes import DrainState, JobView
+from kvnode.views.nodes import AdminJobProgress, DrainState
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.rings import rings_with
@@ -69,13 +69,15 @@ class Node:
         self.events = []
         replica = SimpleNamespace(
             hints=SimpleNamespace(
-                targets=lambda: [(one, SimpleNamespace(count=n)) for one, n in self.hints.items()]
+                target_nodes_with_stats=lambda: [
+                    (one, SimpleNamespace(count=n)) for one, n in self.hints.items()
+                ]
             ),
             region_states=SimpleNamespace(other_active_regions=["b"]),
             outbox=SimpleNamespace(backlog_count=lambda _: self.waiting),
         )
         self.rings = rings_with({"a": [(A1, A2, A3)], "b": [(B1, NodeId("b2"))]})
-        self.drain = Drain(
+        self.drain = NodeDrain(
             context_of(
                 A1,
                 replica=replica,
@@ -129,7 +131,7 @@ async def test_drain_lists_clients_that_still_send_requests():
     )
     job = node.drain.begin()
     assert job.extra_progress_fields["clients"] == ["10.0.0.7"]
-    view = msgspec.convert(Jobs(node.clock).admin_api_view(job), JobView)
+    view = msgspec.convert(Jobs(node.clock).admin_api_view(job), AdminJobProgress)
     assert _describe_drain_progress(msgspec.structs.replace(view, undelivered_writes=0)) == (
         "(requests still come from 10.0.0.7)"
     )

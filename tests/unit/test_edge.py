@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from cluster.__main__ import app
 from cluster.commands.nodes import describe_endpoints
-from cluster.commands.tables import show
+from cluster.commands.tables import print_renderables
 from cluster.directory import ClusterDirectory
 from cluster.edge import haproxy, policy
 from cluster.edge.envoy import envoy_configuration, envoy_endpoint_discovery_config
@@ -24,7 +24,7 @@ from cluster.errors import UsageError
 from cluster.local import balancer, launch
 from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.authority import new_authority
+from kvnode.security.authority import new_certificate_authority
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
 from kvnode.views.cluster import LoadBalancerView, NodeState
@@ -168,7 +168,7 @@ def test_haproxy_example_matches_the_generated_config():
     assert EXAMPLE.read_text(encoding="utf-8") == haproxy_configuration(planned({"a": 3, "b": 3}))
     for problem in haproxy._ERROR_RESPONSES:
         assert not set("'%\\") & set(problem["title"] + problem["detail"])
-    text = haproxy_configuration(planned({"a": 1}), policy.EdgeTlsFiles("ca", "crt", "key"))
+    text = haproxy_configuration(planned({"a": 1}), policy.LoadBalancerTlsFiles("ca", "crt", "key"))
     (line,) = (line for line in text.splitlines() if "verifyhost" in line)
     assert f"sni str({SHARED_NODE_DNS_NAME}) check-sni {SHARED_NODE_DNS_NAME}" in line
 
@@ -200,7 +200,7 @@ def test_load_balancer_url_is_shown_only_when_it_is_ready(state, regions):
     """Users try the first URL that is printed. With several regions, each has its own URL."""
     lines = io.StringIO()
     view = LoadBalancerView("http://127.0.0.1:8080", state)
-    show(Console(file=lines), *describe_endpoints(planned(regions), view))
+    print_renderables(Console(file=lines), *describe_endpoints(planned(regions), view))
     said = lines.getvalue()
     is_ready = state is NodeState.READY
     assert re.findall(r"http://[\d.:]+", said)[0] == (
@@ -228,7 +228,7 @@ def test_load_balancer_url_is_shown_only_when_it_is_ready(state, regions):
 )
 def test_haproxy_config_for_a_secure_cluster_validates_tls_options(tmp_path, options, said):
     file, settings = tmp_path / "operator.stele", replace(planned({"a": 3}), secure=True)
-    authority = new_authority(settings.cluster_id, "prod", now_s=time.time())
+    authority = new_certificate_authority(settings.cluster_id, "prod", now_s=time.time())
     own = authority.issue_credentials("operator", settings.cluster_id, "me", now_s=time.time())
     write_credentials_file(file, settings, TrustBundle(authority.certificate, (own,)))
     arguments = ["edge", "config", "--file", str(file), "--for", "haproxy", *options.split()]

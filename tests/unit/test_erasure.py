@@ -18,16 +18,16 @@ from kvnode.services.removal import receipts
 from kvnode.services.removal.erasure import (
     GAP_BETWEEN_RANGES_BYTES_MAX,
     REWRITE_STEP_BYTES_MAX,
-    Erasure,
+    DiskErasureService,
     count_ranges_to_rewrite_together,
 )
 from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.removal.review import ErasedCopyCleaner
-from kvnode.services.removal.window import RecoveryWindowEraser
+from kvnode.services.removal.window import DeletedContentEraser
 from kvnode.services.service import RunOutcome
-from kvnode.storage.identity import Identity
+from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import HINT_PREFIX, IDENTITY_KEY, idempotency_vote_key, record_key
-from kvnode.topology.ids import NodeId, uuid8_of_key
+from kvnode.topology.ids import NodeId, id_from_idempotency_key
 from kvnode.topology.settings import HintSettings, LifecycleSettings
 from tests.support.context import context_of
 from tests.support.memory import MemoryDisk
@@ -36,7 +36,7 @@ from tests.support.replicas import memory_engine, new_replica
 NOW_MS = 1_800_000_000_000
 DAY_S = 86_400
 A2 = NodeId("a2")
-ID = uuid8_of_key(bytes(16), "", "key")
+ID = id_from_idempotency_key(bytes(16), "", "key")
 SECRET = Create(b"a secret", NOW_MS, 0, b"checksum" * 4, b"FINGERPR" * 2)
 OTHER = Create(b"a rival", NOW_MS + 1, 0, b"CHECKSUM" * 4, b"fingerpr" * 2)
 ERASED = Tombstone(NOW_MS, NOW_MS + 1000 * 30 * DAY_S, erased=True)
@@ -58,17 +58,17 @@ class Node:
         self.start()
 
     def start(self, incarnation=1):
-        self.disk.apply({IDENTITY_KEY: Identity("0" * 32, "a1", 1, incarnation).encode()})
+        self.disk.apply({IDENTITY_KEY: DatabaseIdentity("0" * 32, "a1", 1, incarnation).encode()})
         self.engine = memory_engine(disk=self.disk, commit_s=0.0)
         self.replica = replica = new_replica(
             self.engine, self.clock, owned=lambda _: self.is_owner, **self._settings
         )
-        assert replica.restore()
+        assert replica.load_from_disk()
         log = SimpleNamespace(info=lambda *_, **__: None)
         lifecycle = self._settings["lifecycle"]
         context = context_of(replica=replica, clock=self.clock, lifecycle=lifecycle, log=log)
-        self.window, self.review = RecoveryWindowEraser(context), ErasedCopyCleaner(context)
-        self.erasure = Erasure(context)
+        self.window, self.review = DeletedContentEraser(context), ErasedCopyCleaner(context)
+        self.erasure = DiskErasureService(context)
         self.requests = EraseRequests(context, self.erasure)
 
     async def merge(self, create=None, tombstone=None):

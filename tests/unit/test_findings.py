@@ -18,7 +18,7 @@ from kvnode.replica.quarantine import QuarantineState
 from kvnode.security import listener
 from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.catalog import FINDING_TYPES_BY_CODE, FINDING_TYPES_BY_HEADING, FindingCode
+from kvnode.views.catalog import FINDING_TYPES_BY_CATEGORY, FINDING_TYPES_BY_CODE, FindingCode
 from kvnode.views.expiry import CertificateWarning, certificate_findings
 from kvnode.views.findings import (
     Finding,
@@ -181,7 +181,7 @@ class OfProd:
 
 def test_finding_catalog_has_exactly_the_declared_codes():
     assert sorted(
-        code for section in FINDING_TYPES_BY_HEADING.values() for code in section
+        code for section in FINDING_TYPES_BY_CATEGORY.values() for code in section
     ) == sorted(get_args(FindingCode))
 
 

@@ -14,7 +14,7 @@ from kvnode.replica.cluster_state import Incarnation
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.liveness import HEARTBEAT_INTERVAL_S, PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.clocks import ClockWatch
+from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.membership.gossip import Gossip
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
@@ -122,7 +122,7 @@ class Node:
             entropy=SimpleNamespace(uniform=world.random.uniform),
             log=log,
         )
-        self.clocks = ClockWatch(context, watermarks=None)
+        self.clocks = ClockSkewMonitor(context, watermarks=None)
         # Probes are disabled here, because the simulation tests them.
         self.clocks._filter_connected = lambda _: ()
         self.gossip = Gossip(context, self._on_change, self.clocks.record_peer_clock_reading)

@@ -15,12 +15,12 @@ from kvnode import rpc
 from kvnode.rpc.frames import (
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
-    MESSAGES_MAX,
+    MESSAGES_PER_FRAME_MAX,
     FrameDecoder,
     ProtocolError,
     encode_frame,
 )
-from kvnode.rpc.handshake import FEATURES, NONCE_BYTES, Handshake
+from kvnode.rpc.handshake import NONCE_BYTES, SUPPORTED_PROTOCOL_FEATURES, Handshake
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.topology.ids import parse_document_id
 from tests.support.pages import example_bytes
@@ -124,8 +124,8 @@ REFUSED = {
     "two readings of one frame": msgpack.packb([[5]]) + b"\x90",
     # A frame is processed without yielding to the event loop.
     "too many messages": b"\xdd"
-    + struct.pack(">I", MESSAGES_MAX + 1)
-    + b"\x91\x05" * (MESSAGES_MAX + 1),
+    + struct.pack(">I", MESSAGES_PER_FRAME_MAX + 1)
+    + b"\x91\x05" * (MESSAGES_PER_FRAME_MAX + 1),
     **{name: b"\x91\x92\x10" + field for name, field in FIELDS.items()},
     **{
         f"no array of messages: {value!r}": msgpack.packb(value)
@@ -215,8 +215,12 @@ def test_handshake_works_between_older_and_newer_releases(one, other, one_more, 
     dialer = dialing(release=one, process=b"x" if one_more else b"", more=one_more if one else [])
     acceptor = accepting(release=other, process=b"y", more=other_more if other else [])
     assert introduce(dialer, acceptor) == ("a1", "a2")
-    assert acceptor.peer_features == set(FEATURES if one else FEATURES[1:])
-    assert dialer.peer_features == set(FEATURES if other else FEATURES[1:])
+    assert acceptor.peer_features == set(
+        SUPPORTED_PROTOCOL_FEATURES if one else SUPPORTED_PROTOCOL_FEATURES[1:]
+    )
+    assert dialer.peer_features == set(
+        SUPPORTED_PROTOCOL_FEATURES if other else SUPPORTED_PROTOCOL_FEATURES[1:]
+    )
     assert dialer.peer_process_id == (b"y" if other else b"")
 
 

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.codec import Family, encode, lifetime_of
+from kvnode.codec import LifetimeFamily, encode, lifetime_of
 from kvnode.record import Record
 from kvnode.replica import hashtree
 from kvnode.replica.hashtree import (
     FANOUT,
-    HashForest,
     LeafRange,
+    MerkleForest,
     MerkleLeafStore,
     digest_of,
     digests_from_bytes,
@@ -52,14 +52,14 @@ records = (
 
 
 def place_of(document_id, lifetime):
-    if lifetime.family is Family.LASTING:
+    if lifetime.family is LifetimeFamily.LASTING:
         return leaf_number_of(document_id)
     partition = leaf_number_of(document_id) // WIDTH
     return TimeBucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // BUCKET_MS)
 
 
 def forest_of(told):
-    forest = HashForest(PARTITIONS, BUCKET_MS)
+    forest = MerkleForest(PARTITIONS, BUCKET_MS)
     for document_id, record in told:
         encoded = encode(document_id, record)
         forest.add_or_remove_record(document_id, encoded, lifetime_of(encoded))
@@ -69,11 +69,11 @@ def forest_of(told):
 #: The queries to run on a forest right after records were added.
 QUESTIONS = [
     lambda forest: forest.total_digest,
-    lambda forest: forest.root(0, 0, 0),
+    lambda forest: forest.root_digest(0, 0, 0),
     lambda forest: forest.digest_of_leaf_range(LeafRange(0, 2)),
-    lambda forest: forest.pack_leaves(0, 2),
+    lambda forest: forest.pack_leaf_digests(0, 2),
     lambda forest: forest.differing_leaves(0, array("Q", [0])),
-    lambda forest: (forest.restore_leaf(0, 5), forest.pack_leaves(0, 1)),
+    lambda forest: (forest.set_leaf_digest(0, 5), forest.pack_leaf_digests(0, 1)),
     lambda forest: forest.pop_changed_digests(),
 ]
 
@@ -105,7 +105,7 @@ def test_merkle_tree_digests_match_the_stored_records(told):
         in_leaves = reduce(xor, leaves[root.first_leaf : root.first_leaf + WIDTH], 0)
         assert forest.digest_of_leaf_range(root) == in_leaves
         numbers = {}
-        for family in (Family.EXPIRING, Family.DELETED):
+        for family in (LifetimeFamily.EXPIRING, LifetimeFamily.DELETED):
             of_family = {
                 number: digest
                 for number in range(4)
@@ -123,14 +123,14 @@ def test_merkle_tree_digests_match_the_stored_records(told):
             expected = in_leaves
             for first, of_family in zip(firsts, numbers.values(), strict=True):
                 expected ^= reduce(xor, [of_family[one] for one in of_family if one >= first], 0)
-            assert forest.root(partition, *firsts) == expected
+            assert forest.root_digest(partition, *firsts) == expected
 
     found = forest.pop_changed_digests()
     assert {place for places in found for place, _ in places} == changed
     assert all(digest == held.get(place, 0) for places in found for place, digest in places)
     assert forest.pop_changed_digests() == ([], [])
 
-    packed = forest.pack_leaves(WIDTH - 1, 2)
+    packed = forest.pack_leaf_digests(WIDTH - 1, 2)
     assert digests_from_bytes(packed) == leaves[WIDTH - 1 : WIDTH + 1]
     assert digests_to_bytes(leaves[WIDTH - 1 : WIDTH + 1]) == packed
     others = array("Q", leaves[WIDTH - 1 : WIDTH + 2])
@@ -150,7 +150,7 @@ test_forest_digests_match_without_the_native_core = patch.object(
 def test_large_batch_is_hashed_in_chunks(monkeypatch):
     """Otherwise all its records would wait in memory, and hashing them would block the loop."""
     monkeypatch.setattr(hashtree, "_UNHASHED_RECORDS_MAX", 3)
-    forest = HashForest(PARTITIONS, BUCKET_MS)
+    forest = MerkleForest(PARTITIONS, BUCKET_MS)
     waiting = []
     for number in range(5):
         forest.add_or_remove_non_expiring_records([bytes([number]) * 100])
@@ -184,9 +184,9 @@ class Rows(dict[bytes, bytes]):
         self[key] = value
 
     def restored(self):
-        forest, log = HashForest(1, 1000), MerkleLeafStore(cast("Engine", self))
+        forest, log = MerkleForest(1, 1000), MerkleLeafStore(cast("Engine", self))
         ordered = sorted(self.items())
-        log.restore(
+        log.load_from_disk(
             forest,
             [value for key, value in ordered if key.startswith(MERKLE_LEAF_SNAPSHOT_PREFIX)],
             [value for key, value in ordered if key.startswith(MERKLE_LEAF_CHANGES_PREFIX)],
@@ -206,13 +206,13 @@ def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
             forest, log = rows.restored()
             for batch in batches:
                 for tail, digest in batch.items():
-                    forest.restore_leaf(tail, digest)
+                    forest.set_leaf_digest(tail, digest)
                 model.update(batch)
                 log.put(forest, list(batch.items()))
             assert len(rows) <= _SLOTS + 16
             found, _ = rows.restored()
             assert {tail: found.digest_of_leaf_range(LeafRange(tail, 1)) for tail in model} == model
-            assert found.root(0, 0, 0) == found.total_digest == forest.total_digest
+            assert found.root_digest(0, 0, 0) == found.total_digest == forest.total_digest
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -57,7 +57,7 @@ class Disk:
         self.store = Hints(
             self.engine, residue_of(self.engine), self.loop, self._settings, PARTITIONS, self._owned
         )
-        self.store.restore()
+        self.store.load_from_disk()
         self.loop.run_all()
 
     def hold(self, target, document_id, record=LIVE):
@@ -75,7 +75,7 @@ class Disk:
         ]
 
     def owed(self):
-        return [(debt.target, debt.partition) for debt in self.store.pending_repairs()]
+        return [(debt.target_node, debt.partition) for debt in self.store.pending_repairs()]
 
 
 def test_replacing_a_corrupt_hint_counts_one_dropped_hint_and_keeps_the_byte_count_correct():
@@ -245,7 +245,7 @@ def test_hint_counters_match_the_disk(happens):
             assert disk.hold(target, document(number), record) == [True]
         disk.loop.run_all()
         store = disk.store
-        for one, told in store.targets():
+        for one, told in store.target_nodes_with_stats():
             held = [row for key, row in values.items() if key.startswith(hint_prefix(one))]
             assert (told.count, told.size_bytes) == (len(held), sum(map(len, held)))
             assert told.oldest_hint_time_ms <= min(decode_hint(row)[0] for row in held)
@@ -264,7 +264,7 @@ def test_hints_for_one_node_cannot_fill_the_whole_hint_store():
     kept = [disk.hold(target, document(tail))[0] for target in (A2, A3) for tail in range(3)]
     assert kept == [True, True, False, True, False, False]
     assert disk.store.dropped_counts["overflow"] == 3
-    assert [target for target, _ in disk.store.targets()] == [A2, A3]
+    assert [target for target, _ in disk.store.target_nodes_with_stats()] == [A2, A3]
     hint = A2, document(3), encode(document(3), LIVE), lambda _: None
     assert disk.store.store_hint(*hint, capped=False), "its record is removed for it"
 
@@ -279,7 +279,7 @@ def test_expiry_scan_is_due_when_the_oldest_hint_may_have_expired():
         False,
     ]
     # The age check may be late by a sixteenth of the hint window.
-    ((_, told),) = store.targets()
+    ((_, told),) = store.target_nodes_with_stats()
     due_ms = told.oldest_hint_time_ms + 10_626
     assert [store.is_expiry_scan_due(A2, at_ms) for at_ms in (due_ms - 1, due_ms)] == [False, True]
     store.start_expiry_scan(A2, 50_000)

@@ -19,9 +19,9 @@ from cluster.hosts.plan import (
     HostSpec,
     parse_certificate_names,
     parse_host_spec,
-    plan_conversion_to_secure,
     plan_new_host,
     plan_secure_cluster,
+    plan_secure_cluster_from_local,
 )
 from cluster.local import supervisor
 from cluster.planner import plan_cluster
@@ -217,16 +217,16 @@ def test_new_host_is_added_to_every_node_file(prod):
 def test_local_cluster_converts_to_a_secure_cluster(tmp_path):
     """It keeps its id, secret, settings and node names, or its databases would be rejected."""
     old = plan_cluster(cluster_id=ID, nodes=3, regions=2, port_base=8000, config=None)
-    there, _ = plan_conversion_to_secure(old, [])
+    there, _ = plan_secure_cluster_from_local(old, [])
     assert (there.cluster_id, there.replication, there.node) == (ID, old.replication, old.node)
     places = [HostSpec(node.id, f"10.0.0.{n}") for n, node in enumerate(old.node)]
-    apart, hosts = plan_conversion_to_secure(old, places)
+    apart, hosts = plan_secure_cluster_from_local(old, places)
     assert [(one.id, one.region, one.zone) for one in apart.node] == [
         (one.id, one.region, one.zone) for one in old.node
     ]
     assert {node.ports for host in hosts for node in host.nodes} == {(8000, 9000, 10000)}
     with pytest.raises(UsageError, match=r"using the same names.*b3"):
-        plan_conversion_to_secure(old, places[:-1])
+        plan_secure_cluster_from_local(old, places[:-1])
 
 
 def test_cluster_new_command_creates_the_files_and_prints_next_steps(tmp_path, capsys, monkeypatch):

@@ -15,11 +15,11 @@ from kvnode.topology.ids import (
     PartitionId,
     apply_tenant_mask,
     format_document_id,
+    id_from_idempotency_key,
     mask_of_tenant,
     parse_document_id,
     partition_of,
     uuid7,
-    uuid8_of_key,
 )
 
 document_ids = st.binary(min_size=DOCUMENT_ID_BYTES, max_size=DOCUMENT_ID_BYTES)
@@ -87,7 +87,7 @@ def test_ids_generated_for_a_partition_have_uniformly_random_suffixes(partitions
 
 def test_id_derived_from_a_key_is_stable_across_releases():
     """Clients rely on this: a retry after an upgrade must find the same document."""
-    document_id = uuid8_of_key(bytes(range(16)), "tenant", "key-1")
+    document_id = id_from_idempotency_key(bytes(range(16)), "tenant", "key-1")
     assert format_document_id(document_id) == "1aba628b-302f-886d-ab4a-32c521c3f24b"
 
 
@@ -99,7 +99,7 @@ def test_id_derived_from_a_key_is_stable_across_releases():
 def test_different_cluster_tenant_or_key_give_different_ids(a, b):
     """This must hold even if tenant and key concatenate to the same text, to isolate tenants."""
     assume(a != b)
-    assert uuid8_of_key(*a) != uuid8_of_key(*b)
+    assert id_from_idempotency_key(*a) != id_from_idempotency_key(*b)
 
 
 @given(document_ids)

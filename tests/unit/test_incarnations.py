@@ -18,12 +18,12 @@ from kvnode.replica.cluster_state import (
     Incarnation,
     Incarnations,
     decode_incarnations,
-    incarnation_from_wire,
+    parse_incarnation_field,
 )
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.checkin import DiskFreshnessCheckIn
-from kvnode.storage.identity import Identity, begin_incarnation, increase_incarnation
+from kvnode.services.membership.checkin import StaleDiskDetector
+from kvnode.storage.identity import DatabaseIdentity, begin_incarnation, increase_incarnation
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import Ring
@@ -36,7 +36,7 @@ from tests.support.rings import rings_with
 NODE = NodeId("a3")
 PEERS = (NodeId("a1"), NodeId("a2"))
 RING = Ring(1, 1, 3, ((NODE, *PEERS),))
-EMPTY = {IDENTITY_KEY: Identity("0" * 32, NODE, 1).encode()}
+EMPTY = {IDENTITY_KEY: DatabaseIdentity("0" * 32, NODE, 1).encode()}
 _WRITE = b"w"
 #: The number of check-in messages after which the peer has recorded the new incarnation.
 _WHOLE = 4
@@ -86,12 +86,12 @@ class DisksThatAreLost(RuleBasedStateMachine):
         engine, clock = self.disk.engine, self.disk.loop
         incarnation_id = next(self.numbers).to_bytes(INCARNATION_ID_BYTES, "big")
         identity = begin_incarnation(
-            engine, Identity("0" * 32, NODE, 1), incarnation_id, lambda: None
+            engine, DatabaseIdentity("0" * 32, NODE, 1), incarnation_id, lambda: None
         )
         clock.run_all()
         self.replica = new_replica(engine, clock)
-        self.replica.restore()
-        self.checkin = DiskFreshnessCheckIn(
+        self.replica.load_from_disk()
+        self.checkin = StaleDiskDetector(
             context_of(
                 NODE,
                 replica=self.replica,
@@ -219,10 +219,10 @@ def test_node_whose_disk_has_no_record_of_its_previous_start_fails_the_checkin()
 
 def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
     for number in (0, (1 << 64) - 1):
-        assert incarnation_from_wire([number, b"the 1st."]) == Incarnation(number, b"the 1st.")
+        assert parse_incarnation_field([number, b"the 1st."]) == Incarnation(number, b"the 1st.")
     for number in (-1, 1 << 64):
         with pytest.raises(ValueError, match="unsigned 64-bit number"):
-            incarnation_from_wire([number, b"the 1st."])
+            parse_incarnation_field([number, b"the 1st."])
     with pytest.raises(CorruptBlock):
         decode_incarnations(b"")
 
@@ -285,13 +285,13 @@ def test_copied_disk_stays_unverified_until_a_peer_confirms_that_it_is_up_to_dat
         "it may have forgotten a later one"
     )
     for number in (3, 4, 5):
-        incarnations.verify_own_disk_from_peer_report([known[number]])
+        incarnations.verify_disk_against_peer([known[number]])
         assert incarnations.copy_detected_ms == 30, "that is an incarnation of the copy"
-    incarnations.verify_own_disk_from_peer_report([])
+    incarnations.verify_disk_against_peer([])
     incarnations = started(6, b"elsewhere", 40)
     assert incarnations.copy_detected_ms == 30
 
-    incarnations.verify_own_disk_from_peer_report([known[5], known[2]])
+    incarnations.verify_disk_against_peer([known[5], known[2]])
     assert incarnations.copy_detected_ms == 0
     assert [node for node, _ in incarnations.newest_peer_incarnations(PEERS[0])] == [*PEERS]
     assert (
@@ -301,5 +301,5 @@ def test_copied_disk_stays_unverified_until_a_peer_confirms_that_it_is_up_to_dat
     incarnations = started(6, b"elsewhere", 50)
     assert incarnations.copy_detected_ms == 0
     incarnations = started(6, b"again", 60)
-    incarnations.verify_own_disk_from_peer_report([Incarnation(9, b"unknown.")])
+    incarnations.verify_disk_against_peer([Incarnation(9, b"unknown.")])
     assert incarnations.copy_detected_ms == 0, "it is untrusted for that"

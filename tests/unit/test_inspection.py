@@ -12,9 +12,9 @@ from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.replica.handlers import (
     DocumentInspection,
     RecordMetadata,
+    decode_inspect_response,
+    encode_inspect_response,
     inspect_document,
-    inspection_from_wire,
-    inspection_to_wire,
 )
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import NodeId
@@ -112,10 +112,10 @@ _inspections = st.builds(
 
 @given(_inspections)
 def test_inspection_round_trips_over_the_wire(inspection):
-    assert inspection_from_wire(inspection_to_wire(inspection)) == inspection
+    assert decode_inspect_response(encode_inspect_response(inspection)) == inspection
 
 
 @pytest.mark.parametrize("raw", [None, [], [1], [True, "doubt", None, False, [], None], {}])
 def test_rejects_a_malformed_inspection(raw):
     with pytest.raises(ValueError, match=r"Expected|Invalid"):
-        inspection_from_wire(raw)
+        decode_inspect_response(raw)

@@ -11,12 +11,12 @@ from kvnode.storage.keys import (
     idempotency_vote_key,
     idempotency_vote_time_key,
 )
-from kvnode.topology.ids import uuid8_of_key
+from kvnode.topology.ids import id_from_idempotency_key
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
 from tests.support.replicas import disk_failed, new_replica
 
-ID = uuid8_of_key(bytes(16), "", "key")
+ID = id_from_idempotency_key(bytes(16), "", "key")
 FIRST, SECOND, THIRD = (bytes([number]) * 16 for number in (1, 2, 3))
 HOUR_S = 3600
 EXPIRED = Record(Create(b"first", 1000, 2000, bytes(32), FIRST))
@@ -41,7 +41,7 @@ class Voter:
         return self.replica.merge_verified(ID, encode(ID, record))
 
     async def sweep(self):
-        self.replica.remove_obsolete(
+        self.replica.remove_if_expired_or_purged(
             ID, self.replica.records.find_bucket_in_expiry_index(ID), expiring=1, deleted=0
         )
         await self.replica.wait_until_durable()

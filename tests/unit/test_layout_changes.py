@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
-from kvnode.replica.cluster_state import restore_layouts
+from kvnode.replica.cluster_state import load_layouts_from_disk
 from kvnode.services.context import BACKGROUND_REQUEST_TIMEOUT_S
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.layout.changes import LayoutChanges
@@ -60,9 +60,7 @@ class Changes:
                 log=SimpleNamespace(warning=lambda *_, **__: None),
             ),
             self,
-            SimpleNamespace(
-                moved_and_total_partition_counts=lambda: (0, 1), describe_pending_handover=list
-            ),
+            SimpleNamespace(transfer_progress=lambda: (0, 1), describe_pending_handover=list),
             SimpleNamespace(fence_all=self._fence, fenced_partitions=self._fenced),
             lambda node: self.met.append(node.id),
         )
@@ -295,7 +293,7 @@ async def test_layout_change_reports_how_long_it_has_made_no_progress():
     changes.layout, changes.waiting = first, [A1]
     for now_s, progress, still_s in ((10, 0, 0), (20, 0, 10), (30, 1, 0), (45, 1, 15)):
         changes.now_s = float(now_s)
-        changes.changes._transfer.moved_and_total_partition_counts = lambda progress=progress: (
+        changes.changes._transfer.transfer_progress = lambda progress=progress: (
             progress,
             2,
         )
@@ -325,11 +323,11 @@ async def test_startup_loads_the_stored_layout_unless_a_newer_one_is_in_memory()
     durable = loop.create_future()
     engine.call_when_durable(lambda: durable.set_result(None))
     await durable
-    restore_layouts(engine, changes.rings)
+    load_layouts_from_disk(engine, changes.rings)
     assert changes.rings.layouts["a"] == begun
     later = next_phase_layout(begun, begun.ids)
     changes.rings.install_layout(later)
-    restore_layouts(engine, changes.rings)
+    load_layouts_from_disk(engine, changes.rings)
     assert changes.rings.layouts["a"] == later
 
 

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import Family, Lifetime, encode, lifetime_of
+from kvnode.codec import LifetimeFamily, RecordLifetime, encode, lifetime_of
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import (
     ExpiryAndPurgePolicy,
@@ -55,7 +55,7 @@ def test_late_tombstone_gets_a_later_purge_time_if_its_purge_was_already_agreed(
         assert made is held, "another life of its key is deleted by what ended the one before"
     else:
         lifetime = lifetime_of(encode(bytes(16), made))
-        assert lifetime.family is Family.DELETED
+        assert lifetime.family is LifetimeFamily.DELETED
         assert lifetime.expires_or_purge_at_ms // BUCKET_MS >= PROMISED
         assert merge(joined, made) == merge(made, joined) == made, "the old date comes back"
 
@@ -101,7 +101,7 @@ def test_purge_progress_never_regresses_and_a_missed_purge_fences_the_replica(
 
 @given(
     purges=st.tuples(*[st.builds(PurgeState, st.integers(1, 3), _few, st.integers(0, 9_000))] * 2),
-    family=st.sampled_from(Family),
+    family=st.sampled_from(LifetimeFamily),
     expires_or_purge_at_ms=st.integers(0, 4_000) | st.sampled_from([97_999, 98_000]),
     after_ms=st.integers(-1, 1),
     vouched=st.booleans(),
@@ -118,13 +118,13 @@ def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
         lifecycle.set_purge_state(partition, state)
     state = purges[0]
     created_at_ms = max(0, state.newest_purged_deletion_ms + SKEW_MS + after_ms)
-    lifetime = Lifetime(family, expires_or_purge_at_ms, created_at_ms, 0)
-    if family is Family.DELETED:
+    lifetime = RecordLifetime(family, expires_or_purge_at_ms, created_at_ms, 0)
+    if family is LifetimeFamily.DELETED:
         over = expires_or_purge_at_ms // BUCKET_MS < state.purged_up_to_bucket
     else:
         # Every node's clock shows at least this time.
-        over = family is Family.EXPIRING and expires_or_purge_at_ms < NOW_S * 1000 - SKEW_MS
-    late = family is not Family.DELETED and after_ms <= 0 and not vouched
+        over = family is LifetimeFamily.EXPIRING and expires_or_purge_at_ms < NOW_S * 1000 - SKEW_MS
+    late = family is not LifetimeFamily.DELETED and after_ms <= 0 and not vouched
     expected = (
         IncomingRecordDecision.OBSOLETE
         if over
@@ -133,8 +133,8 @@ def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
         else IncomingRecordDecision.STORE
     )
     assert lifecycle.classify_incoming_record(0, lifetime, vouched=vouched) is expected
-    assert lifecycle.cannot_have_been_purged(0, created_at_ms) == (after_ms > 0)
-    assert lifecycle.cannot_have_been_purged(2, 0), "nothing was purged there"
+    assert lifecycle.has_all_tombstones_since(0, created_at_ms) == (after_ms > 0)
+    assert lifecycle.has_all_tombstones_since(2, 0), "nothing was purged there"
     assert lifecycle.purged_partitions() == [*enumerate(purges)]
 
 

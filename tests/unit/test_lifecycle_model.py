@@ -20,12 +20,12 @@ from hypothesis.stateful import (
 )
 
 import kvnode.replica.replica
-from kvnode.codec import Family, decode, encode, lifetime_of
+from kvnode.codec import LifetimeFamily, decode, encode, lifetime_of
 from kvnode.errors import ReplicaFenced, StaleCopy
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, merge
 from kvnode.replica.hashtree import (
-    HashForest,
     LeafRange,
+    MerkleForest,
     MerkleLeafStore,
     digest_of,
     leaf_number_of,
@@ -35,7 +35,7 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.removal.purge import PurgeVoter
 from kvnode.services.repair.exchange import RecordDifferences
-from kvnode.services.repair.tree_reader import TreeReader
+from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.storage.keys import RECORD_PREFIX, TimeBucket, document_id_of
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
@@ -85,7 +85,7 @@ class Owner:
         engine = memory_engine(self._loop, self.disk)
         self.replica = new_replica(engine, self.clock, lifecycle=LIFE)
         self.voter = PurgeVoter(self.replica, rings_with({"": [(NodeId("a1"),)]}))
-        assert self.replica.restore(), "the stored trees add up"
+        assert self.replica.load_from_disk(), "the stored trees add up"
 
     @property
     def records(self):
@@ -245,7 +245,7 @@ class Lives(RuleBasedStateMachine):
         going = [
             document_id
             for document_id, encoded in leader.records.items()
-            if (lifetime := lifetime_of(encoded)).family is Family.DELETED
+            if (lifetime := lifetime_of(encoded)).family is LifetimeFamily.DELETED
             and lifetime.expires_or_purge_at_ms // leader.replica.lifecycle.bucket_ms
             < proposal.purge_up_to_bucket
         ]
@@ -309,13 +309,18 @@ class Lives(RuleBasedStateMachine):
             replica.lifecycle.first_retained_ttl_bucket(),
             replica.lifecycle.purge_state(0).purged_up_to_bucket,
         )
-        for family, first in ((Family.EXPIRING, expiring), (Family.DELETED, deleted)):
+        for family, first in (
+            (LifetimeFamily.EXPIRING, expiring),
+            (LifetimeFamily.DELETED, deleted),
+        ):
             for number in replica.records.forest.bucket_numbers_before(family, 0, first):
                 bucket = TimeBucket(family, 0, number)
                 for document_id, _ in replica.records.expiry_entries_in_bucket(
                     bucket, b"", len(IDS)
                 ):
-                    replica.remove_obsolete(document_id, bucket, expiring=expiring, deleted=deleted)
+                    replica.remove_if_expired_or_purged(
+                        document_id, bucket, expiring=expiring, deleted=deleted
+                    )
 
     # Invariants ---------------------------------------------------------------------------
 
@@ -324,17 +329,17 @@ class Lives(RuleBasedStateMachine):
         """The incrementally updated trees equal freshly built ones, and distinguish records."""
         for owner in self.owners:
             forest = owner.replica.records.forest
-            anew = HashForest(forest.partitions, forest.bucket_ms)
+            anew = MerkleForest(forest.partitions, forest.bucket_ms)
             for document_id, encoded in owner.records.items():
                 anew.add_or_remove_record(document_id, encoded, lifetime_of(encoded))
-            assert (anew.total_digest, anew.root(0, 0, 0)) == (
+            assert (anew.total_digest, anew.root_digest(0, 0, 0)) == (
                 forest.total_digest,
-                forest.root(0, 0, 0),
+                forest.root_digest(0, 0, 0),
             )
             assert owner.replica.records.count == len(owner.records)
         first, *others = self.owners
         for owner in others:
-            roots = [each.replica.records.forest.root(0, 0, 0) for each in (first, owner)]
+            roots = [each.replica.records.forest.root_digest(0, 0, 0) for each in (first, owner)]
             assert (first.records == owner.records) == (roots[0] == roots[1])
 
     @invariant()
@@ -398,7 +403,7 @@ def _exchange(here, there):
     push, pull = not here.fenced[0], not there.fenced[0]
     if not (push or pull):
         return
-    ours, theirs = TreeReader(here), TreeReader(there)
+    ours, theirs = MerkleTreeReader(here), MerkleTreeReader(there)
     first_expiring = here.lifecycle.first_unexpired_ttl_bucket()
     leaves = [LeafRange(leaf_number_of(document_id), 1) for document_id in IDS]
     buckets = ours.bucket_digests(0, first_expiring) | theirs.bucket_digests(0, first_expiring)
@@ -413,7 +418,7 @@ def _exchange(here, there):
         held = there.merge_verified(document_id, encoded, vouched=True)
         if held is not None and pull:
             here.merge_verified(document_id, held, vouched=True)
-    for document_id in found.to_quarantine:
+    for document_id in found.ids_to_quarantine:
         here.quarantine_if_maybe_purged(document_id)
     for document_id in found.ids_to_pull:
         result, known = there.fetch(document_id, None)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvnode.rpc.connection import Connection, RpcFailure
 from kvnode.rpc.frames import FrameDecoder, encode_frame
-from kvnode.rpc.handshake import FEATURES
+from kvnode.rpc.handshake import SUPPORTED_PROTOCOL_FEATURES
 from kvnode.rpc.liveness import (
     FRAME_TIMEOUT_S,
     HEARTBEAT_INTERVAL_S,
@@ -131,12 +131,12 @@ def test_draining_returns_pending_deadlines_in_order_without_firing_them():
 def test_timer_coalescing_shifts_timers_only_slightly(phase_s, one_s, now_s, pause_s):
     """A heartbeat is never late. A service may run early or late, but never without a pause."""
     coalescing = TimerCoalescer(phase_s)
-    assert now_s - COALESCING_INTERVAL_S <= coalescing.round_down_to_tick(now_s) <= now_s
+    assert now_s - COALESCING_INTERVAL_S <= coalescing.round_down_to_interval(now_s) <= now_s
     moved_s = coalescing.align_delay_s(now_s, pause_s)
     assert abs(moved_s - pause_s) <= COALESCING_INTERVAL_S / 2 + 1e-6
     assert moved_s >= pause_s * 0.6
     if pause_s >= 2 * COALESCING_INTERVAL_S:
-        steps = (coalescing.round_down_to_tick(one_s) - now_s - moved_s) / COALESCING_INTERVAL_S
+        steps = (coalescing.round_down_to_interval(one_s) - now_s - moved_s) / COALESCING_INTERVAL_S
         assert steps == pytest.approx(round(steps), abs=1e-3)
 
 
@@ -210,7 +210,9 @@ def ends(*features):
     loop = HandCrankedLoop()
     one, other = (
         End(loop, name, speaks)
-        for name, speaks in zip(("a1", "a2"), features or (FEATURES,) * 2, strict=True)
+        for name, speaks in zip(
+            ("a1", "a2"), features or (SUPPORTED_PROTOCOL_FEATURES,) * 2, strict=True
+        )
     )
     one.other, other.other = other, one
     return loop, one, other
@@ -414,7 +416,10 @@ def test_frame_with_a_corrupt_length_closes_the_connection_only_once_more_data_f
     assert other.closed_for == f"a frame is still incomplete after {FRAME_TIMEOUT_S:g} s"
 
 
-@pytest.mark.parametrize(("one_speaks", "other_speaks"), [((), ()), (FEATURES, ()), ((), FEATURES)])
+@pytest.mark.parametrize(
+    ("one_speaks", "other_speaks"),
+    [((), ()), (SUPPORTED_PROTOCOL_FEATURES, ()), ((), SUPPORTED_PROTOCOL_FEATURES)],
+)
 def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, other_speaks):
     """Such peers close a silent connection, and must never get a message that they do not know."""
     loop, one, other = link(one_speaks, other_speaks)
@@ -440,7 +445,12 @@ def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, oth
 
 def test_heartbeats_are_skipped_only_if_both_sides_support_probes():
     """A connection may be silent only if both sides announce that they respond to probes."""
-    kinds = ((), FEATURES, FEATURES[:1], FEATURES[1:])
+    kinds = (
+        (),
+        SUPPORTED_PROTOCOL_FEATURES,
+        SUPPORTED_PROTOCOL_FEATURES[:1],
+        SUPPORTED_PROTOCOL_FEATURES[1:],
+    )
     for speaks in product(kinds, repeat=2):
         _, one, other = link(*speaks)
         expected = all("quiet" in features for features in speaks)

@@ -20,8 +20,8 @@ from cluster.backup import restoring
 from cluster.backup.manifest import MANIFEST_VERSION_MAX, BackupLayer, Manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import (
+    RecordToRestore,
     RestoreError,
-    RestoreItem,
     Restorer,
     batch_by_replicas,
     documents_then_tombstones,
@@ -187,7 +187,7 @@ def test_restore_delivers_each_document_once_despite_rejections(count, refusals)
     """Each document carries its own time up to which the backup is complete."""
     nodes, advanced = Nodes(refusals), []
     sending = Restorer(OWNERS, nodes.send, advanced.append, retry_for_s=60.0)
-    found = [RestoreItem(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
+    found = [RecordToRestore(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
     asyncio.run(sending.run(found))
     assert nodes.taken == Counter(
         (one.backup_record.id, one.deletes_backed_up_until_ms) for one in found
@@ -205,7 +205,7 @@ def test_stalled_restore_fails_with_the_reason():
         sending = Restorer(OWNERS, nodes.send, print, retry_for_s=patience_s)
         reason = "a1 is low on disk" + ": free some space" * is_full
         with pytest.raises(RestoreError, match=reason):
-            asyncio.run(sending.run(RestoreItem(line, 0) for line in lines_of(3)))
+            asyncio.run(sending.run(RecordToRestore(line, 0) for line in lines_of(3)))
 
 
 def test_restore_sends_live_documents_before_tombstones():
@@ -235,7 +235,7 @@ def test_restore_batch_never_exceeds_the_request_size_limit():
     import msgspec
 
     line = BackupLine(format_document_id(bytes(16)), "\x01" * 2048, 1)
-    made = [batch for _, batch in batch_by_replicas([RestoreItem(line, 0)] * 500, [["a1"]])]
+    made = [batch for _, batch in batch_by_replicas([RecordToRestore(line, 0)] * 500, [["a1"]])]
     assert sum(len(batch.lines) for batch in made) == 500
     assert max(len(msgspec.json.encode(batch)) for batch in made) < 1024 * 1024
 

@@ -172,7 +172,7 @@ def test_process_that_ignores_the_stop_signal_is_killed_and_reported(var, starte
 
 def test_newly_spawned_process_counts_as_alive(var):
     """Otherwise a command that checks at once would conclude that it exited during startup."""
-    place = var.path_in_process_command_line("a1")
+    place = var.path_identifying_process("a1")
     command = [sys.executable, "-S", "-c", "import signal; signal.pause()", str(place)]
     for _ in range(20):
         with processes.spawn(command, var.log_file("a1")) as child:
@@ -188,7 +188,7 @@ def test_node_counts_as_alive_while_it_reexecutes_itself(var):
         "if int(left): os.execv(rest[0], [*rest, str(int(left) - 1), place])\n"
         "print('ended', flush=True)"
     )
-    place = var.path_in_process_command_line("a1")
+    place = var.path_identifying_process("a1")
     command = [sys.executable, "-S", "-E", "-c", anew, "20", str(place)]
     with processes.spawn(command, var.log_file("a1")) as child:
         process = processes.Process(child.pid, place)

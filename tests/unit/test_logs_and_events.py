@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from cluster.admin import polling
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import Unreachable
+from cluster.admin.fanout import ClusterUnreachable
 from cluster.commands import logs
 from cluster.commands.options import Invocation, OutputFormat
 from cluster.local.logfiles import LogFile
-from kvnode.admin.events import EventRing
+from kvnode.admin.events import EventRingBuffer
 from kvnode.config.template import render_cluster_file
 from kvnode.views.nodes import LogLine
 from kvnode.views.poller import Poller
@@ -142,7 +142,7 @@ def serve_events(patch, rings, down=()):
 @given(st.lists(st.none() | st.sampled_from([node.id for node in NODES])))
 def test_events_command_prints_each_event_once_and_in_order(steps):
     """Each step is an event on the named node, or a poll (None)."""
-    rings = {node.id: EventRing("b00t") for node in NODES}
+    rings = {node.id: EventRingBuffer("b00t") for node in NODES}
 
     poller, told = Poller(NODES), []
     with pytest.MonkeyPatch.context() as patch:
@@ -161,12 +161,12 @@ def test_events_command_prints_each_event_once_and_in_order(steps):
 def test_events_command_reports_a_node_outage_and_its_end_only_once(monkeypatch, capsys):
     """If no node responds at the start, there is nothing to follow."""
     down = {node.id for node in NODES}
-    rings = {node.id: EventRing("b00t") for node in NODES}
+    rings = {node.id: EventRingBuffer("b00t") for node in NODES}
     for ring in rings.values():
         ring.append('{"timestamp": "2026-01-01T00:00:00Z"}')
     serve_events(monkeypatch, rings, down)
     poller, silent = Poller(NODES), {}
-    with pytest.raises(Unreachable):
+    with pytest.raises(ClusterUnreachable):
         logs._poll_events(poller, silent)
     down -= {"a1", "a2"}
     assert sum(map(len, logs._poll_events(poller, silent).values())) == 2

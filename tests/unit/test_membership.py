@@ -48,8 +48,8 @@ def member(node, names="abcd", *, now_s=0.0, incarnation=1):
 
 def exchange(a, b, now_s):
     """Run one complete exchange started by ``a``, and return the changes on both sides."""
-    changes = a.merge_gossip_updates(b.updates_for_digest(a.digest()), now_s)
-    return changes + b.merge_gossip_updates(a.updates_for_digest(b.digest()), now_s)
+    changes = a.merge_gossip_updates(b.updates_newer_than_digest(a.digest()), now_s)
+    return changes + b.merge_gossip_updates(a.updates_newer_than_digest(b.digest()), now_s)
 
 
 @settings(max_examples=30)
@@ -79,7 +79,7 @@ def test_one_gossip_exchange_synchronises_both_nodes(left, right):
     exchange(a, b, 2.0)
 
     assert a.members() == b.members()
-    assert a.updates_for_digest(b.digest()) == ()
+    assert a.updates_newer_than_digest(b.digest()) == ()
 
 
 @settings(max_examples=30)
@@ -94,7 +94,9 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
         now_s += random.choice([0.1, 1.0, 1.0, 30.0])
         a.increment_heartbeat(1)
         if step < 6:
-            b.merge_gossip_updates(a.updates_for_digest(b.digest()), now_s)  # the other leg is lost
+            b.merge_gossip_updates(
+                a.updates_newer_than_digest(b.digest()), now_s
+            )  # the other leg is lost
         elif step < 9:
             for second in range(random.choice([1, 10, 60])):
                 a.check_timeouts(now_s + second)
@@ -341,7 +343,7 @@ def test_membership_matches_the_reference_model(seed, interval_s):
         ]
         older = {one.node: one.sort_key() for one in theirs}
         newer = [one for one in known if one.sort_key() > older.get(one.node, (-1, 0, 0))]
-        assert membership.updates_for_digest(theirs) == tuple(newer)
+        assert membership.updates_newer_than_digest(theirs) == tuple(newer)
     assert len({*summaries.values()}) == len(summaries), "who knows the same tells no more"
 
 

@@ -13,8 +13,8 @@ from docservice.tenants import TenantStore
 from kvnode.admin.metrics.node import (
     ALL_PEERS_LABEL,
     OTHER_PEERS_LABEL,
-    PEER_SERIES_MAX,
-    limit_peer_series,
+    PEERS_PER_METRIC_MAX,
+    limit_peer_label_cardinality,
     rpc_durations,
 )
 from kvnode.admin.metrics.requests import (
@@ -109,16 +109,16 @@ def _peers(count):
     return [NodeId(f"a{number}") for number in range(count)]
 
 
-@given(st.lists(st.integers(0, 5), max_size=3 * PEER_SERIES_MAX))
+@given(st.lists(st.integers(0, 5), max_size=3 * PEERS_PER_METRIC_MAX))
 def test_per_peer_metric_keeps_the_largest_series_and_sums_the_rest(counts):
     """The total must stay correct, because `stele top` and the dashboard add up hint counts."""
     values = dict(zip(_peers(len(counts)), counts, strict=True))
-    shown = limit_peer_series(values, sum)
+    shown = limit_peer_label_cardinality(values, sum)
     assert sum(shown.values()) == sum(counts)
-    if len(counts) <= PEER_SERIES_MAX:
+    if len(counts) <= PEERS_PER_METRIC_MAX:
         assert shown == values
         return
-    assert len(shown) <= PEER_SERIES_MAX + 1
+    assert len(shown) <= PEERS_PER_METRIC_MAX + 1
     named = {peer: value for peer, value in shown.items() if peer != OTHER_PEERS_LABEL}
     hidden = [value for peer, value in values.items() if peer not in named]
     assert all(named.values())
@@ -128,14 +128,14 @@ def test_per_peer_metric_keeps_the_largest_series_and_sums_the_rest(counts):
 def test_rpc_counters_never_decrease_as_peers_are_added():
     """A counter that decreases is interpreted as a process restart."""
     by_peer = {}
-    for number, peer in enumerate(_peers(PEER_SERIES_MAX + 20), start=1):
+    for number, peer in enumerate(_peers(PEERS_PER_METRIC_MAX + 20), start=1):
         one = ResponseStats()
         one.count, one.total_latency_s = 2, 0.5
         by_peer[peer] = {Op.READ: one}
         sums = rpc_durations(by_peer)
         assert sum(count for count, _ in sums.values()) == 2 * number
         assert {peer for _, peer in sums} == (
-            set(by_peer) if number <= PEER_SERIES_MAX else {ALL_PEERS_LABEL}
+            set(by_peer) if number <= PEERS_PER_METRIC_MAX else {ALL_PEERS_LABEL}
         )
 
 
@@ -182,7 +182,7 @@ def test_rates_cover_only_document_requests_between_two_snapshots():
         node.observe("GET", "/documents/{id}", status, seconds)
     node.observe("DELETE", "/documents/{id}", 204, 0.004)
     node.observe("GET", "/docs", 500, 9.0)
-    found = node.document_request_totals().minus_earlier_counts(before).to_rates(2.0)
+    found = node.document_request_totals().delta_since(before).to_rates(2.0)
     assert (found.requests_per_s, found.errors_per_s) == (12.5, 1.0)
     assert (found.creates_per_s, found.reads_per_s, found.deletes_per_s) == (10.0, 2.0, 0.5)
     assert found.p50_s is not None
@@ -198,8 +198,6 @@ def test_counter_reset_after_a_restart_gives_no_negative_rate():
         before.observe("GET", "/documents/{id}", 200, 0.001)
     after.observe("GET", "/documents/{id}", 200, 0.001)
     found = (
-        after.document_request_totals()
-        .minus_earlier_counts(before.document_request_totals())
-        .to_rates(1.0)
+        after.document_request_totals().delta_since(before.document_request_totals()).to_rates(1.0)
     )
     assert (found.requests_per_s, found.errors_per_s) == (1.0, 0.0)

@@ -11,14 +11,14 @@ from msgspec.structs import replace
 
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.neighbours import Neighbours, StartupDialDelayPolicy
+from kvnode.services.membership.neighbours import NeighbourMonitor, StartupDialDelayPolicy
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import (
     MONITORS_PER_REMOTE_REGION,
     NEIGHBOUR_HASH_CIRCLE_COUNT,
     neighbours_to_monitor,
-    remote_monitoring_order,
+    rank_remote_nodes_to_monitor,
     remote_region_monitors,
 )
 from tests.support.context import context_of
@@ -84,7 +84,7 @@ def test_updates_reach_nearly_all_nodes_despite_undetected_failures():
 @pytest.mark.parametrize(("own", "other"), [(1, 1), (1, 5), (5, 1), (3, 9), (9, 3), (27, 27)])
 def test_remote_contact_nodes_are_spread_evenly(own, other):
     here, there = names(own), names(other, "b")
-    chosen = Counter(remote_monitoring_order(node, here, there)[0] for node in here)
+    chosen = Counter(rank_remote_nodes_to_monitor(node, here, there)[0] for node in here)
     assert len(chosen) == min(own, other)
     assert max(chosen.values()) == -(-own // other)
 
@@ -103,10 +103,10 @@ def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
 
 def test_each_node_has_a_failover_order_of_remote_nodes_to_monitor():
     here, there = names(3), names(3, "b")
-    assert remote_monitoring_order(here[1], here, there) == [there[1], there[2], there[0]]
+    assert rank_remote_nodes_to_monitor(here[1], here, there) == [there[1], there[2], there[0]]
     assert (
-        remote_monitoring_order(there[1], here, there)
-        == remote_monitoring_order(here[1], here, [])
+        rank_remote_nodes_to_monitor(there[1], here, there)
+        == rank_remote_nodes_to_monitor(here[1], here, [])
         == ()
     )
 
@@ -132,7 +132,7 @@ class Node:
         clock = HandCrankedLoop()
         entropy = SimpleNamespace(random_bytes=Random(name).randbytes)
         context = context_of(name, rings=RINGS, transport=self, clock=clock, entropy=entropy)
-        self.neighbours = Neighbours(context)
+        self.neighbours = NeighbourMonitor(context)
 
     def has_usable_link(self, node):
         return node in self.peers_with_usable_link()
@@ -175,11 +175,11 @@ def test_only_a_few_nodes_open_monitoring_connections_to_another_region():
     """So an unresponsive region costs few probes, whatever the cluster's size."""
     nodes = [Node(name) for name in HERE]
     for node in nodes:
-        node.neighbours.reselect_if_needed()
+        node.neighbours.refresh_monitored_peers()
     looking = [node for node in nodes if node.watched & {*THERE}]
     assert len(looking) == watching.MONITORS_PER_REMOTE_REGION
     nodes[0].watched.clear()
-    nodes[0].neighbours.reselect_if_needed()
+    nodes[0].neighbours.refresh_monitored_peers()
     assert not nodes[0].watched, "no connection has changed"
 
 
@@ -202,7 +202,7 @@ async def test_node_tells_subscribers_in_other_regions_which_local_nodes_are_ali
 
 def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
     node = Node(HERE[0])
-    node.neighbours.reselect_if_needed()
+    node.neighbours.refresh_monitored_peers()
     ((followed, _, _),) = node.sent
     other = next(one for one in THERE if one != followed)
     assert len(node.kept) == 3, "one of them may die"
@@ -215,10 +215,10 @@ def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():
         node.hear(Op.SEEN, "z9", THERE)
     node.lose(followed)
     node.gone.clear()
-    node.neighbours.reselect_if_needed()
+    node.neighbours.refresh_monitored_peers()
     assert len(node.sent) == 2, "it may have missed something meanwhile"
     node.lose(followed)
-    node.neighbours.reselect_if_needed()
+    node.neighbours.refresh_monitored_peers()
     assert node.sent[-1][0] != followed, "it follows the next one"
     assert node.seen == {*THERE[:5]}
     node.lose(*THERE)
@@ -237,7 +237,7 @@ def test_idle_connection_may_close_only_if_the_peer_is_remote_and_shares_no_part
     layout, owners = rings.layouts["b"], owners["b"][::-1]
     rings.install_layout(replace(layout, epoch=2, old=owners, new=owners, target=owners))
     assert [one for one in THERE if may_go_idle(one)] == THERE[3:7]
-    assert [watching.cluster_closes_idle_links(len(HERE) + more) for more in (0, 1)] == [
+    assert [watching.is_too_large_for_full_mesh(len(HERE) + more) for more in (0, 1)] == [
         False,
         True,
     ]
@@ -248,7 +248,7 @@ def test_idle_connection_may_close_only_if_the_peer_is_remote_and_shares_no_part
 def test_failed_subscription_to_liveness_updates_from_a_remote_region_is_retried():
     node = Node(HERE[0])
     for _ in range(2):
-        node.neighbours.reselect_if_needed()
+        node.neighbours.refresh_monitored_peers()
         node.answer(RpcFailure("timeout", "", may_have_executed=True))
     assert [op for _, op, _ in node.sent] == [Op.FOLLOW] * 2
 
@@ -256,7 +256,7 @@ def test_failed_subscription_to_liveness_updates_from_a_remote_region_is_retried
 def test_suspicion_that_a_region_is_down_spreads_to_all_nodes():
     nodes = {name: Node(name) for name in HERE}
     for node in nodes.values():
-        node.neighbours.reselect_if_needed()
+        node.neighbours.refresh_monitored_peers()
         node.sent.clear()
     nodes[HERE[0]].neighbours.probe_all_nodes_in_region("a")
     assert not nodes[HERE[0]].sent, "its own region is heard by everybody"

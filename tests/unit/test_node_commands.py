@@ -12,7 +12,7 @@ from rich.console import Console
 
 from cluster.admin import api
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import Unreachable
+from cluster.admin.fanout import ClusterUnreachable
 from cluster.commands import layout, nodes, repair
 from cluster.commands.options import Invocation, OutputFormat
 from cluster.directory import ClusterDirectory
@@ -22,7 +22,7 @@ from cluster.hosts.plan import HostSpec
 from cluster.local import launch
 from cluster.planner import plan_cluster
 from kvnode.views.layout import MemberPartitionCounts, RegionLayout, StagedChanges
-from kvnode.views.nodes import JobView
+from kvnode.views.nodes import AdminJobProgress
 
 SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=2, port_base=8000, config=None)
 
@@ -119,12 +119,12 @@ def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monke
 
     def all_views(settings, region):
         if region == "b":
-            raise Unreachable("no node answers (asked b1).")
+            raise ClusterUnreachable("no node answers (asked b1).")
         return known(settings, region)
 
     monkeypatch.setattr(members, "fetch_layout_views", all_views)
     every = ["b1", "b2", "b3", "b4"]
-    with pytest.raises(Unreachable, match="stele region gone b"):
+    with pytest.raises(ClusterUnreachable, match="stele region gone b"):
         members.remove_nodes_from_cluster_files(var, every, Console())
     monkeypatch.setattr(members, "fetch_gone_regions", lambda _: ["b"])
     with pytest.raises(CommandError, match="stele forget b1 b2 b3 b4"):
@@ -189,7 +189,7 @@ def play(monkeypatch, answer):
     """Fake nodes that start a job and return these responses when it is polled."""
 
     def post(path, *_, **__):
-        begun = JobView("1", "running", 0, 2)
+        begun = AdminJobProgress("1", "running", 0, 2)
         return lambda node, _: answer(node) if "jobs" in path else begun
 
     monkeypatch.setattr(api, "post", post)
@@ -201,7 +201,7 @@ def test_repair_finishes_when_each_node_is_done_or_unresponsive(idle, monkeypatc
     def answer(node):
         if node.id == "a2":
             raise NoResponse("refused")
-        return JobView("1", "done", 2, 2)
+        return AdminJobProgress("1", "done", 2, 2)
 
     play(monkeypatch, answer)
     with pytest.raises(typer.Exit):
@@ -216,7 +216,7 @@ def test_interrupted_repair_command_says_that_repair_continues_in_the_background
 
     def answer(_):
         os.kill(os.getpid(), signal.SIGINT)
-        return JobView("1", "running", 1, 2)
+        return AdminJobProgress("1", "running", 1, 2)
 
     play(monkeypatch, answer)
     with pytest.raises(Interrupted) as caught:

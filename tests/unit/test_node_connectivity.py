@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.admin import api, findings
 from cluster.admin.api import AccessDenied, NoResponse, WrongCluster
-from cluster.admin.fanout import Unreachable, unreachable_error
+from cluster.admin.fanout import ClusterUnreachable, unreachable_error
 from cluster.admin.routes import readiness_request
 from cluster.commands import access
 from cluster.errors import UsageError
@@ -182,7 +182,7 @@ def test_error_includes_both_cluster_ids_if_only_nodes_of_another_cluster_respon
     """Otherwise a forgotten cluster on the same ports would look like a broken cluster."""
     var = directory(1)
     other |= {one.id: WrongCluster(one, "cd" * 16) for one in var.settings().node}
-    with pytest.raises(Unreachable, match=f"{'cd' * 16}.*{'ab' * 16}"):
+    with pytest.raises(ClusterUnreachable, match=f"{'cd' * 16}.*{'ab' * 16}"):
         access.find_usable_nodes(var, "", 1.0)
 
 

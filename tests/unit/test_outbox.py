@@ -50,11 +50,11 @@ class OutboxModel(RuleBasedStateMachine):
         self.loop = HandCrankedLoop()
         self.engine = memory_engine(self.loop, self.disk)
         self.region_states = RegionStates(self.engine, "a", REGIONS)
-        self.region_states.restore()
+        self.region_states.load_from_disk()
         self.outbox = Outbox(
             self.engine, residue_of(self.engine), self.wall, REGIONS, PARTITIONS, BYTES_MAX
         )
-        self.outbox.restore(is_new=is_new, gone=self.region_states.gone_regions)
+        self.outbox.load_from_disk(is_new=is_new, gone=self.region_states.gone_regions)
         self.gathered.clear()
         self.commit()
 
@@ -125,11 +125,11 @@ class OutboxModel(RuleBasedStateMachine):
         if region not in self.outbox.regions:
             return
         watermark_ms = self.outbox.watermark_ms(region)
-        told_ms = self.outbox.publish_watermark(region)
+        told_ms = self.outbox.advance_sent_watermark(region)
         assert told_ms == max(watermark_ms, self.told[region])
         self.commit()
         self.told[region] = told_ms
-        assert self.outbox.publish_watermark(region) == told_ms
+        assert self.outbox.advance_sent_watermark(region) == told_ms
         assert self.engine.is_all_durable(), "it is written once"
 
     @invariant()
@@ -180,12 +180,12 @@ def test_all_partitions_are_scheduled_for_repair_with_a_newly_added_region():
     disk, loop, wall = MemoryDisk(), HandCrankedLoop(), Wall()
     engine = memory_engine(loop, disk)
     before = Outbox(engine, residue_of(engine), wall, ["b"], PARTITIONS, BYTES_MAX)
-    before.restore(is_new=True)
+    before.load_from_disk(is_new=True)
     before.append(bytes(16), None)
     loop.run_all()
 
     after = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
-    after.restore(is_new=False)
+    after.load_from_disk(is_new=False)
 
     assert (len(after.pending_repairs("b")), len(after.pending_repairs("c"))) == (0, PARTITIONS)
     assert (after.backlog_count("b"), after.backlog_count("c"), after.watermark_ms("c")) == (
@@ -194,7 +194,7 @@ def test_all_partitions_are_scheduled_for_repair_with_a_newly_added_region():
         0,
     )
     others = Outbox(engine, residue_of(engine), wall, ["d"], PARTITIONS, BYTES_MAX)
-    others.restore(is_new=False)
+    others.load_from_disk(is_new=False)
     others.trim()
     loop.run_all()
     assert not any(key.startswith(OUTBOX_PREFIX) for key in disk.values), "nobody wants them"
@@ -205,13 +205,13 @@ def test_single_region_cluster_writes_no_outbox_rows():
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     outbox = Outbox(engine, residue_of(engine), Wall(), [], 4, bytes_max=0)
-    outbox.restore(is_new=False)
+    outbox.load_from_disk(is_new=False)
     loop.run_all()
 
     assert disk.values == {}
     assert not outbox.exceeds_size_limit
     without_room = Outbox(engine, residue_of(engine), Wall(), ["b"], 4, bytes_max=0)
-    without_room.restore(is_new=True)
+    without_room.load_from_disk(is_new=True)
     without_room.append(bytes(16), None)
     assert without_room.backlog_fraction("b") == without_room.largest_backlog_bytes > 0
 
@@ -222,7 +222,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
-    outbox.restore(is_new=True)
+    outbox.load_from_disk(is_new=True)
     for number in range(10):
         outbox.append(bytes([number]) * 16, None)
     loop.run_all()
@@ -246,7 +246,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
         assert sum(key.startswith(OUTBOX_PREFIX) for key in disk.values) == left
         # Regression: entries that remained at a restart were never removed.
         outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
-        outbox.restore(is_new=False)
+        outbox.load_from_disk(is_new=False)
         outbox.trim()
     assert (outbox.largest_backlog_bytes, outbox.exceeds_size_limit) == (0, False)
     outbox.acknowledge("c", last)
@@ -257,7 +257,7 @@ def test_dropped_writes_and_completed_repairs_are_counted():
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
-    outbox.restore(is_new=True)
+    outbox.load_from_disk(is_new=True)
     for tail in (0, 1 << 14, 1 << 14):
         outbox.append(bytes(14) + tail.to_bytes(2, "big"), None)
     loop.run_all()
@@ -283,8 +283,8 @@ def test_replication_watermark_does_not_regress_after_a_restart_with_the_clock_s
     engine = memory_engine(loop, MemoryDisk())
     for is_new in (True, False):
         outbox = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
-        outbox.restore(is_new=is_new)
-        told_ms = outbox.publish_watermark("b")
+        outbox.load_from_disk(is_new=is_new)
+        told_ms = outbox.advance_sent_watermark("b")
         loop.run_all()
         wall.now_ms -= 500
     outbox.append(bytes(16), None)
@@ -296,7 +296,7 @@ def test_scheduling_a_repair_does_not_make_unsent_writes_count_as_replicated():
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())
     outbox = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
-    outbox.restore(is_new=True)
+    outbox.load_from_disk(is_new=True)
     outbox.append(bytes(16), None)
     first_ms, wall.now_ms = wall.now_ms, wall.now_ms + 5
     outbox.schedule_repair("b", 1, wall.now_ms)

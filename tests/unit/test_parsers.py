@@ -20,7 +20,13 @@ from crc32c import crc32c
 
 from docservice.http.headers import parse_consistency
 from docservice.http.server.messages import RequestRefused
-from docservice.session import InvalidToken, Session, SessionTokenCodec, deleted_entry, live_entry
+from docservice.session import (
+    InvalidToken,
+    Session,
+    SessionTokenCodec,
+    entry_for_deleted_document,
+    entry_for_live_document,
+)
 from kvnode.codec import decode, encode
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock, CorruptRecord, UnsupportedFormat
@@ -35,7 +41,7 @@ from kvnode.rpc.batches import (
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION, Handshake
 from kvnode.storage.identity import (
-    Identity,
+    DatabaseIdentity,
     ReplacedDatabaseMarker,
     decode_identity,
     decode_replaced_database_marker,
@@ -121,9 +127,13 @@ def sessions():
     session = Session()
     tokens = [token_of(session)]
     for number in range(3):
-        known = live_entry(CREATE, region=b"aa", now_ms=9, retention_ms=5, clock_skew_ms=5)
+        known = entry_for_live_document(
+            CREATE, region=b"aa", now_ms=9, retention_ms=5, clock_skew_ms=5
+        )
         session.add_entry(bytes([number]) * 16, known)
-        session.add_entry(ID, deleted_entry(RECORDS[2], region=b"aa", now_ms=9, clock_skew_ms=5))
+        session.add_entry(
+            ID, entry_for_deleted_document(RECORDS[2], region=b"aa", now_ms=9, clock_skew_ms=5)
+        )
         tokens.append(token_of(session))
     return [*tokens, b",".join(tokens)]
 
@@ -131,7 +141,7 @@ def sessions():
 def read_rows(rows):
     session = TOKENS.read(TOKENS.write(Session(rows)))
     session.merge(session)
-    return session.entry_for(ID), TOKENS.write(session)
+    return session.get_document_entry(ID), TOKENS.write(session)
 
 
 def log_of(payloads):
@@ -197,9 +207,11 @@ PARSERS = {
     "rows of a token": Parser(
         read_rows,
         (InvalidToken,),
-        [TOKENS.read(one.decode()).packed_entries for one in sessions()[:4]],
+        [TOKENS.read(one.decode()).encoded_entries for one in sessions()[:4]],
     ),
-    "identity": Parser(decode_identity, (CannotStart,), [Identity(CLUSTER_ID, "a1", 64).encode()]),
+    "identity": Parser(
+        decode_identity, (CannotStart,), [DatabaseIdentity(CLUSTER_ID, "a1", 64).encode()]
+    ),
     "replaced": Parser(
         decode_replaced_database_marker,
         (CorruptBlock,),

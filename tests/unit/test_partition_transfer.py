@@ -113,7 +113,7 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
         assert all(leaver.is_elsewhere(one) for one in doubted if one not in leaver.left(doubted))
         if leaver.transfer.is_done():
             break
-        done, total = leaver.transfer.moved_and_total_partition_counts()
+        done, total = leaver.transfer.transfer_progress()
         assert total == len(LOST)
         assert done <= len(dropped)
         peer = random.choice(A[1:])
@@ -124,7 +124,7 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
         ledger.finish_attempt(comparison, ended)
         compared |= {(one, peer) for one in ended}
     assert leaver.transfer.is_done()
-    assert leaver.transfer.moved_and_total_partition_counts() == (len(LOST), len(LOST))
+    assert leaver.transfer.transfer_progress() == (len(LOST), len(LOST))
     assert leaver.transfer.peers_to_repair_with == [A3, A2, A4]
     assert leaver.left([one for some in ids.values() for one in some]) == kept
     assert leaver.removed == Counter(dict.fromkeys([*LOST, fenced[1]], 5))
@@ -225,7 +225,7 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
         leaver.replica.set_fenced(one, True)
     leaver.transfer.layout_changed()
     for number, one in enumerate(gained):
-        assert (leaver.transfer.moved_and_total_partition_counts(), leaver.transfer.is_done()) == (
+        assert (leaver.transfer.transfer_progress(), leaver.transfer.is_done()) == (
             (number, 4),
             False,
         )
@@ -233,7 +233,7 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
     assert leaver.transfer.is_done()
     leaver.rings.install_layout(msgspec.structs.replace(layout, phase=RebalancePhase.LEVEL))
     leaver.transfer.layout_changed()
-    assert leaver.transfer.moved_and_total_partition_counts() == (0, 4)
+    assert leaver.transfer.transfer_progress() == (0, 4)
     early = [leaver.ledger.start_attempt(peer) for peer in A]
     leaver.settled = True
     await leaver.transfer.run_once()
@@ -242,7 +242,7 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
         leaver.ledger.finish_attempt(comparison, gained)
     await leaver.transfer.run_once()
     for number, one in enumerate(gained):
-        assert (leaver.transfer.moved_and_total_partition_counts(), leaver.transfer.is_done()) == (
+        assert (leaver.transfer.transfer_progress(), leaver.transfer.is_done()) == (
             (number, 4),
             False,
         )
@@ -280,4 +280,4 @@ async def test_handover_progress_does_not_carry_over_to_the_next_phase():
 
     leaver.replica.wait_until_durable = overtaken
     await leaver.transfer.run_once()
-    assert leaver.transfer.moved_and_total_partition_counts() == (0, len(LOST))
+    assert leaver.transfer.transfer_progress() == (0, len(LOST))

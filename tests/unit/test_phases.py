@@ -126,7 +126,7 @@ class Node:
         for one in map(self.net.nodes.__getitem__, own.ids):
             assert one.layouts.own_region_layout == own
             assert now_s - one.adopted_s > SETTLE_S + 1 - 1e-6
-        assert self.layouts.all_finished_prior_phase_requests()
+        assert self.layouts.is_previous_phase_drained()
         if self.can_do:
             self.did.add(own.epoch)
         return self.can_do

@@ -10,7 +10,7 @@ from kvnode.coordinator.placement import (
     HEDGE_DELAY_MIN_S,
     HEDGE_QUANTILE,
     INITIAL_LATENCY_ESTIMATE_S,
-    Latencies,
+    PeerLatencyEstimator,
     Placement,
     WritePlan,
 )
@@ -229,7 +229,7 @@ SHAPES = {
 def test_latency_estimate_converges_to_the_95th_percentile(shape, scale_s):
     """This holds across orders of magnitude, so that one read in twenty is hedged."""
     rng = Random(f"{shape}/{scale_s}")
-    latencies = Latencies()
+    latencies = PeerLatencyEstimator()
     below = 0
     for number in range(SETTLING + MEASURED):
         sample_s = scale_s * SHAPES[shape](rng)
@@ -242,7 +242,7 @@ def test_latency_estimate_converges_to_the_95th_percentile(shape, scale_s):
 @given(st.lists(st.floats(0, 1e6), max_size=200))
 def test_latency_estimate_stays_positive_and_finite(samples_s):
     """The estimate must be able to rise again after a thousand samples of zero."""
-    latencies = Latencies()
+    latencies = PeerLatencyEstimator()
     for sample_s in samples_s:
         latencies.add(PEER, sample_s)
         assert (
@@ -254,7 +254,7 @@ def test_latency_estimate_stays_positive_and_finite(samples_s):
 
 def test_latency_estimate_adapts_quickly_when_a_peer_slows_down():
     """It must rise a hundredfold within a hundred responses. Until then every read is hedged."""
-    latencies = Latencies()
+    latencies = PeerLatencyEstimator()
     for _ in range(1000):
         latencies.add(PEER, 0.001)
     for _ in range(100):
@@ -265,7 +265,7 @@ def test_latency_estimate_adapts_quickly_when_a_peer_slows_down():
 
 def test_hedge_delay_has_a_lower_limit():
     """Below a few milliseconds, a delay is more likely to be local than the peer's."""
-    latencies = Latencies()
+    latencies = PeerLatencyEstimator()
     for _ in range(10_000):
         latencies.add(PEER, 0.0)
     assert latencies.hedge_delay_s(PEER) == HEDGE_DELAY_MIN_S

@@ -6,13 +6,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvnode.replica.presence import Presence, _StoredIdFilter
-from kvnode.topology.ids import uuid7, uuid8_of_key
+from kvnode.topology.ids import id_from_idempotency_key, uuid7
 
 _times_ms = st.integers(0, 40)
 _minted = st.builds(
     lambda wall_ms, salt: uuid7(wall_ms, bytes([salt]) * 10), _times_ms, st.integers(0, 3)
 )
-_keyed = st.integers(0, 40).map(lambda number: uuid8_of_key(bytes(16), "", str(number)))
+_keyed = st.integers(0, 40).map(lambda number: id_from_idempotency_key(bytes(16), "", str(number)))
 
 
 #: The Python class, and that of the native core if it is built.
@@ -131,8 +131,8 @@ def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
     presence = make(0, filter_ids=64)
     presence.complete = True
     for number in numbers:
-        presence.add(uuid8_of_key(bytes(16), "", str(number)))
-    others = [uuid8_of_key(bytes(16), "other", str(number)) for number in range(500)]
+        presence.add(id_from_idempotency_key(bytes(16), "", str(number)))
+    others = [id_from_idempotency_key(bytes(16), "other", str(number)) for number in range(500)]
     assert sum(not presence.surely_absent(one) for one in others) <= 20
     assert make is not _StoredIdFilter or len(presence._bloom_filters) <= 3, (
         "each is twice as large"
@@ -143,9 +143,9 @@ def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
 def test_ids_derived_from_keys_need_a_disk_lookup_until_the_presence_filter_is_filled(make):
     """An id that was stored before the start may not have been scanned yet."""
     presence = make(0)
-    assert not presence.surely_absent(uuid8_of_key(bytes(16), "", "key"))
+    assert not presence.surely_absent(id_from_idempotency_key(bytes(16), "", "key"))
     presence.complete = True
-    assert presence.surely_absent(uuid8_of_key(bytes(16), "", "key"))
+    assert presence.surely_absent(id_from_idempotency_key(bytes(16), "", "key"))
 
 
 @both

@@ -16,7 +16,7 @@ from kvnode import __main__ as node_main
 from kvnode.errors import CannotStart
 from kvnode.log import LogFile, create_process_logger
 from kvnode.process import Signals, run_program
-from kvnode.system import node_signals_blocked
+from kvnode.system import block_signals_during_startup
 
 LONG_S = 60.0
 SIGNALS = ["INT", "QUIT", "TERM", "HUP", "USR1", "USR2"]
@@ -40,7 +40,9 @@ class Process:
         file = file or LogFile()
         log = create_process_logger(lambda _: self.told.set(), file)
         self.signals = Signals(log, file, self.ended.append)
-        self.signals.begin_serving(drain_s, drain=self.draining.set, stop=self.stopped.set)
+        self.signals.install_event_loop_handlers(
+            drain_s, drain=self.draining.set, stop=self.stopped.set
+        )
 
     async def receives(self, number, then):
         os.kill(os.getpid(), number)
@@ -134,7 +136,7 @@ print("ready")
 def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
     """Logs may be rotated at any time, and Python takes almost a second to start."""
     log = tmp_path / "a1.log"
-    with node_signals_blocked():
+    with block_signals_during_startup():
         child = processes.spawn([sys.executable, "-c", STARTS], log)
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         os.kill(child.pid, number)
@@ -144,10 +146,10 @@ def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
 
 SIGNALS_ITSELF_AFTER_EXEC = f"""
 import os, sys
-from kvnode.system import node_signals_blocked
+from kvnode.system import block_signals_during_startup
 
 assert os.getpid() == 1
-with node_signals_blocked():
+with block_signals_during_startup():
     starts = "import os, signal; os.kill(1, signal.SIGTERM)" + {STARTS!r}
     os.execv(sys.executable, [sys.executable, "-c", starts])
 """

@@ -27,7 +27,7 @@ from kvnode.security.tokens import (
     TokenRejected,
     TokenRejectionReason,
     TokenUnverifiable,
-    Verifier,
+    TokenVerifier,
 )
 from kvnode.topology.settings import AuthSettings
 from tests.support.names import NAMES
@@ -63,7 +63,7 @@ def published(**keys):
 def verifier(keys):
     provider = IdentityProvider(SETTINGS)
     provider.load_key_set(keys)
-    return Verifier(SECRET, CLUSTER_ID, provider), provider
+    return TokenVerifier(SECRET, CLUSTER_ID, provider), provider
 
 
 VERIFIER, PROVIDER = verifier(published(**KEYS))
@@ -162,7 +162,7 @@ def test_key_rotation_accepts_the_new_key_and_rejects_the_old_one():
 def test_scopes_are_read_from_several_configured_claims():
     provider = IdentityProvider(replace(SETTINGS, scope_claim=("scp", "roles", "none")))
     provider.load_key_set(published(**KEYS))
-    checked = Verifier(SECRET, CLUSTER_ID, provider)
+    checked = TokenVerifier(SECRET, CLUSTER_ID, provider)
     person, service = token(scp="read create"), token(scp=None, roles=["stele:delete"])
     assert checked.verify(person, NOW_S).scopes == {Scope.READ, Scope.CREATE}
     assert checked.verify(service, NOW_S).scopes == {Scope.DELETE}
@@ -177,7 +177,7 @@ def test_token_with_an_unknown_key_gets_a_retryable_error_while_the_provider_is_
     assert "using the cached keys" in provider.key_fetch_warning
     new = IdentityProvider(SETTINGS)
     assert "its tokens cannot be verified" in new.key_fetch_warning
-    for one, text in ((checked, token("RS256")), (Verifier(SECRET, CLUSTER_ID, new), token())):
+    for one, text in ((checked, token("RS256")), (TokenVerifier(SECRET, CLUSTER_ID, new), token())):
         with pytest.raises(TokenUnverifiable, match="keys are unavailable"):
             one.verify(text, NOW_S)
     provider.load_key_set(keys)

@@ -7,7 +7,7 @@ import msgpack
 import msgspec
 import pytest
 
-from kvnode.codec import Family, encode
+from kvnode.codec import LifetimeFamily, encode
 from kvnode.record import Record, Tombstone
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.replica.lifecycle import PurgeState
@@ -15,7 +15,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.services.removal import purge
-from kvnode.services.removal.purge import Purge, PurgeVoter
+from kvnode.services.removal.purge import PurgeVoter, TombstonePurger
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId, NodeId
@@ -58,7 +58,7 @@ class Node:
             regions=["b" if region == "a" else "a"],
         )
         self.absent = []
-        purge = Purge(
+        purge = TombstonePurger(
             context_of(name, replica=self.replica, rings=self.rings),
             knows_region_states=lambda _: True,
         )
@@ -91,7 +91,7 @@ class Net:
         self.meanwhile = lambda: None
         self.asked = []
         self.events = []
-        self.purge = Purge(
+        self.purge = TombstonePurger(
             context_of(
                 A1,
                 replica=self.first.replica,
@@ -369,7 +369,9 @@ async def test_purge_is_proposed_only_after_tombstone_retention_plus_the_allowed
     node = net.first
     await node.delete(0, 1, 1_005_500)
     await node.delete(0, 2, 1_006_500)
-    digest = node.replica.records.forest.digest_of_bucket(TimeBucket(Family.DELETED, 0, 1005))
+    digest = node.replica.records.forest.digest_of_bucket(
+        TimeBucket(LifetimeFamily.DELETED, 0, 1005)
+    )
     voter = PurgeVoter(node.replica, node.rings)
     for now_ms, bucket in ((1_006_099, None), (1_007_099, 1006), (1_006_100, 1006)):
         node.clock.wall_ms = lambda now_ms=now_ms: now_ms

@@ -65,7 +65,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
         assert states == {one: held[one].state.label if one in held else None for one in IDS}
         engine = memory_engine(loop, disk)
         again = Quarantine(engine, residue_of(engine), loop)
-        again.restore()
+        again.load_from_disk()
         counts = {state: sum(one.state is state for one in in_order) for state in QuarantineState}
         assert quarantine.counts == again.counts == counts
 
@@ -77,7 +77,7 @@ def test_unknown_quarantine_state_is_reported_as_corruption():
     quarantine = Quarantine(engine, residue_of(engine), loop)
     disk.apply({quarantine_key(IDS[0]): bytes(8) + b"\2"})
     with pytest.raises(CorruptBlock, match="state code 2"):
-        quarantine.restore()
+        quarantine.load_from_disk()
 
 
 ROWS_MAX = 3
@@ -104,7 +104,7 @@ def test_conflict_log_keeps_the_newest_conflicts_without_duplicates(taken):
         loop = HandCrankedLoop()
         engine = memory_engine(loop, disk)
         conflicts = IdempotencyConflictLog(engine, residue_of(engine), wall, ROWS_MAX)
-        conflicts.restore()
+        conflicts.load_from_disk()
         return loop, engine, conflicts
 
     loop, engine, conflicts = start()

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from kvnode.codec import Family, encode, lifetime_of
+from kvnode.codec import LifetimeFamily, encode, lifetime_of
 from kvnode.errors import CorruptRecord
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
@@ -52,7 +52,7 @@ class Store:
         self.loop = HandCrankedLoop()
         self.engine = memory_engine(self.loop, self.disk)
         self.records = RecordStore(self.engine, residue_of(self.engine), PARTITIONS, BUCKET_MS)
-        assert self.records.restore(), "the hash trees belong to the records"
+        assert self.records.load_from_disk(), "the hash trees belong to the records"
 
     def drawn(self, document_id):
         """Return a random record of any family. Few end times are used, so some coincide."""
@@ -113,7 +113,7 @@ class Store:
         """Correct the digests of all leaves and of all known buckets."""
         self.put()
         assert not self.records.correct_leaf_digest(0, 1), "a write is under way"
-        assert not self.records.correct_bucket_digest(TimeBucket(Family.DELETED, 0, 9), 1)
+        assert not self.records.correct_bucket_digest(TimeBucket(LifetimeFamily.DELETED, 0, 9), 1)
         self.loop.run_all()
         leaves, buckets = self.digests()
         for tail in TAILS:
@@ -150,7 +150,9 @@ class Store:
 
     def check(self):
         records, forest = self.records, self.records.forest
-        deleted = [one for one in self.held.values() if lifetime_of(one).family is Family.DELETED]
+        deleted = [
+            one for one in self.held.values() if lifetime_of(one).family is LifetimeFamily.DELETED
+        ]
         assert (records.count, records.deleted_count) == (len(self.held), len(deleted))
         leaves, buckets = self.digests()
         assert {one: forest.digest_of_bucket(one) for one in forest.all_buckets()} == buckets
@@ -210,7 +212,7 @@ class Store:
 def bucket_of(document_id, encoded):
     """Return a record's bucket, or None if it is neither expiring nor deleted."""
     lifetime = lifetime_of(encoded)
-    if lifetime.family is Family.LASTING:
+    if lifetime.family is LifetimeFamily.LASTING:
         return None
     partition = partition_of(document_id, PARTITIONS)
     return TimeBucket(lifetime.family, partition, lifetime.expires_or_purge_at_ms // BUCKET_MS)
@@ -236,7 +238,7 @@ def test_counts_indexes_and_digests_match_the_reference_model(seed):
         store.check()
         store.start()
         store.check()
-    for _ in store.records.rebuild():
+    for _ in store.records.rebuild_indexes():
         pass
     store.check()
     store.restart()
@@ -280,12 +282,12 @@ def test_tree_rebuild_skips_corrupt_records():
         damaged = store.held.pop(document_id)[:-1] + b"?"
         store.disk.apply({record_key(document_id): damaged})
     store.disk.apply({merkle_leaf_change_key(0): b"\xff" * 18})
-    assert not store.records.restore(), "no batch has such a number"
-    for _ in store.records.rebuild():
+    assert not store.records.load_from_disk(), "no batch has such a number"
+    for _ in store.records.rebuild_indexes():
         assert len(store.engine._pending) <= 1, "it waits in time if the disk is slow"
         store.loop.run_all()
         interrupted = RecordStore(store.engine, residue_of(store.engine), PARTITIONS, BUCKET_MS)
-        assert not interrupted.restore(), "the next start begins again"
+        assert not interrupted.load_from_disk(), "the next start begins again"
         store.engine.set_before_commit_hook(store.records._write_batch_metadata)
     assert store.records.count == len(store.ids)
     leaves, buckets = store.digests()
@@ -309,5 +311,5 @@ def test_tombstone_restored_after_corruption_is_indexed_again():
     store.records.replace_corrupt(document_id, live)
     store.records.put(document_id, deleted, lifetime_of(deleted), live)
     assert store.records.find_bucket_in_expiry_index(document_id) == TimeBucket(
-        Family.DELETED, 0, 2
+        LifetimeFamily.DELETED, 0, 2
     )

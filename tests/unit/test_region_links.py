@@ -8,7 +8,7 @@ import pytest
 from kvnode.errors import AdminRequestRefused
 from kvnode.replica.cluster_state import REGION_STATE_COUNTER_MAX, RegionStates
 from kvnode.rpc.operations import Op
-from kvnode.services.regions.links import RegionStateSync
+from kvnode.services.regions.links import GoneRegionTracker
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -34,7 +34,7 @@ class Links:
             broadcast=lambda op, fields, _, only: self.done.append((op, fields, only)),
             idle_peers=SimpleNamespace(reconnect_all=lambda: self.done.append(("link all",))),
         )
-        self.links = RegionStateSync(
+        self.links = GoneRegionTracker(
             context_of(
                 A1,
                 replica=SimpleNamespace(region_states=self.states, outbox=outbox),
@@ -92,9 +92,9 @@ def test_region_states_determine_which_peers_may_communicate(seed):
             region, gone = random.choice("bc"), random.random() < 0.5
             if gone and words.get("a", 0) % 2:
                 with pytest.raises(AdminRequestRefused, match="gone, because its own region"):
-                    at.links.declare_region_gone_or_active(region, gone=gone)
+                    at.links.declare_region_state(region, gone=gone)
                 continue
-            at.links.declare_region_gone_or_active(region, gone=gone)
+            at.links.declare_region_state(region, gone=gone)
             changes = gone != bool(words.get(region, 0) % 2)
             expected = _expected(words, {region: words.get(region, 0) + 1}) if changes else []
             assert at.what_was_done() == expected + [("review",)] * changes
@@ -120,10 +120,10 @@ def test_region_states_determine_which_peers_may_communicate(seed):
 def test_only_other_known_regions_can_be_declared_gone():
     at = Links()
     with pytest.raises(AdminRequestRefused, match="there is no region x; the regions are a, b, c"):
-        at.links.declare_region_gone_or_active("x", gone=True)
+        at.links.declare_region_state("x", gone=True)
     with pytest.raises(AdminRequestRefused, match=r"a1 can't declare its own region \(a\) gone"):
-        at.links.declare_region_gone_or_active("a", gone=True)
-    at.links.declare_region_gone_or_active("a", gone=False)
+        at.links.declare_region_state("a", gone=True)
+    at.links.declare_region_state("a", gone=False)
     assert at.what_was_done() == []
 
 

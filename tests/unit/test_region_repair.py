@@ -43,7 +43,7 @@ class Regions:
         self.disk = MemoryDisk()
         self.replica = self._replica(self.disk, outbox_bytes_max)
         self.outbox = self.replica.outbox
-        self.outbox.restore(is_new=True)
+        self.outbox.load_from_disk(is_new=True)
         self.down = set()
         self.incarnations = {node: bytes([number]) for number, node in enumerate(A)}
         self.ledgers = {node: self._ledger(node) for node in A}

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import Family
+from kvnode.codec import LifetimeFamily
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import RpcFailure
@@ -211,7 +211,9 @@ async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
     two = Two({ID: (ending, None), bytes(15) + b"\x01": (deleted, deleted)})
     over = LATER_MS // two.here.replica.lifecycle.bucket_ms + 1
     # An index row may be all that is left of a record.
-    two.here.disk.apply({expiry_index_key(TimeBucket(Family.EXPIRING, 0, over - 1), ID): bytes(8)})
+    two.here.disk.apply(
+        {expiry_index_key(TimeBucket(LifetimeFamily.EXPIRING, 0, over - 1), ID): bytes(8)}
+    )
     assert (await two.compare(first_expiring=over)).repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
     found = await two.compare(first_expiring=over - 1)

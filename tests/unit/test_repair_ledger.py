@@ -66,26 +66,26 @@ def test_pending_repair_is_cleared_only_by_a_repair_that_started_after_it(replic
     assert (
         ledger.partitions_awaiting_repair(A2),
         ledger.partitions_awaiting_repair(B1),
-        ledger.has_priority_work,
+        ledger.has_urgent_repairs,
     ) == ([P], [], True)
     ledger.finish_attempt(early, [P])
     ledger.finish_attempt(ledger.start_attempt(B1), [P])
     assert ledger.partitions_awaiting_repair(A2) == [P]
     ledger.finish_attempt(ledger.start_attempt(A2), [P])
     assert ledger.partitions_awaiting_repair(A2) == []
-    assert not ledger.has_priority_work
+    assert not ledger.has_urgent_repairs
 
 
 def test_dropping_hints_for_a_node_that_is_no_longer_a_replica_triggers_no_repair(replica):
     """The former replica would reject the missing records on every attempt."""
     ledger, former = RepairLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
     replica.hints.store_hint(former, DocumentId(bytes(16)), b"too large", lambda _: None)
-    assert [debt.target for debt in replica.hints.pending_repairs()] == [former]
+    assert [debt.target_node for debt in replica.hints.pending_repairs()] == [former]
     assert ledger.partitions_awaiting_repair(former) == []
     replica.hints.store_hint(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
     assert ledger.partitions_awaiting_repair(A2) == [P]
     ledger.layout_changed()
-    assert [debt.target for debt in replica.hints.pending_repairs()] == [A2], (
+    assert [debt.target_node for debt in replica.hints.pending_repairs()] == [A2], (
         "it would be owed for ever"
     )
     replica._owns_partition = lambda _: False
@@ -93,7 +93,7 @@ def test_dropping_hints_for_a_node_that_is_no_longer_a_replica_triggers_no_repai
         "nor if it is this node that has nothing to do with it now"
     )
     ledger.layout_changed()
-    assert not ledger.has_priority_work
+    assert not ledger.has_urgent_repairs
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_fenced_partition_is_served_again_once_it_is_repaired_against_enough_rep
                 if asked[one]:
                     conclude(one)
             limit = random.choice([1, 2, 9])
-            unit[peer] = ledger.next_priority_batch(peer, shared, limit, now_s / 4)
+            unit[peer] = ledger.next_urgent_partitions(peer, shared, limit, now_s / 4)
             missing = [one for one in sorted(fenced) if peer in owners[one]]
             missing = [one for one in missing if not asked[one].get(peer)]
             ready = [one for one in missing if tried[peer].get(one, -9) + 1.0 <= now_s / 4]

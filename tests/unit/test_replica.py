@@ -9,14 +9,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from kvnode.codec import Family, decode, encode, header_of, lifetime_of
-from kvnode.coordinator.context import RequestContext
+from kvnode.codec import LifetimeFamily, decode, encode, header_of, lifetime_of
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
 from kvnode.errors import (
     CannotStart,
     CorruptRecord,
-    NotOwner,
+    NotPartitionOwner,
     Overloaded,
     ReplicaFenced,
     StoreError,
@@ -27,7 +27,7 @@ from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineTracker
-from kvnode.storage.commit import COMMIT_INTERVAL_S, DEFERRED_COMMIT_INTERVAL_S, PENDING_BYTES_MAX
+from kvnode.storage.commit import BACKGROUND_COMMIT_INTERVAL_S, COMMIT_INTERVAL_S, PENDING_BYTES_MAX
 from kvnode.storage.keys import (
     HINT_PREFIX,
     RECORD_PREFIX,
@@ -93,7 +93,7 @@ class Life:
             owned=lambda partition: partition == 0,
             partitions=PARTITIONS,
         )
-        assert self.replica.restore(), "the hash trees belong to the records"
+        assert self.replica.load_from_disk(), "the hash trees belong to the records"
 
     def put(self, key, value):
         """Write directly to the disk, bypassing the replica."""
@@ -124,7 +124,7 @@ class Life:
         return found[0] if found is not None else None
 
     def owed(self):
-        return [(debt.target, debt.partition) for debt in self.replica.hints.pending_repairs()]
+        return [(debt.target_node, debt.partition) for debt in self.replica.hints.pending_repairs()]
 
     def hint(self, target, document_id):
         """Return the hint on disk as (held_at_ms, record)."""
@@ -318,7 +318,7 @@ def test_deferrable_write_is_committed_after_a_longer_batching_delay(
         life.replica.merge_verified(*pair)
         life.replica.when_durable(lambda: called_s.append(life.loop.now_s), deferrable=deferrable)
     life.loop.run_all()
-    pause_s = DEFERRED_COMMIT_INTERVAL_S if deferrable else COMMIT_INTERVAL_S
+    pause_s = BACKGROUND_COMMIT_INTERVAL_S if deferrable else COMMIT_INTERVAL_S
     assert called_s == [pytest.approx(ended_s + pause_s)]
 
 
@@ -373,7 +373,7 @@ def test_fetch_falls_back_to_hints_before_reporting_a_document_absent(
     life = Life()
     if stored is not None:
         if document_id == FOREIGN_ID:
-            with pytest.raises(NotOwner):
+            with pytest.raises(NotPartitionOwner):
                 life.merge(document_id, stored)
             stored = None
         else:
@@ -471,14 +471,14 @@ def test_replica_neither_serves_reads_nor_votes_while_it_is_fenced_or_has_no_lea
             life.replica.merge_verified(ID, encoded)
         life.replica.merge_verified(ID, encoded, vouched=True)
     elif doubt == "no owner":
-        with pytest.raises(NotOwner):
+        with pytest.raises(NotPartitionOwner):
             life.replica.merge_verified(ID, encoded, vouched=True)
     else:
         life.replica.merge_verified(ID, encoded)
     if sure:
         life.vote(ID, BODIES[0])
     else:
-        with pytest.raises(NotOwner if doubt == "no owner" else ReplicaFenced):
+        with pytest.raises(NotPartitionOwner if doubt == "no owner" else ReplicaFenced):
             life.vote(ID, BODIES[0])
 
 
@@ -486,7 +486,7 @@ def test_replica_neither_serves_reads_nor_votes_while_it_is_fenced_or_has_no_lea
     st.lists(records, max_size=2),
     st.integers(0, 3),
     st.integers(0, 3),
-    st.sampled_from([*Family][1:]),
+    st.sampled_from([*LifetimeFamily][1:]),
 )
 @settings(deadline=None)
 def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
@@ -507,9 +507,15 @@ def test_record_in_the_expiry_index_is_removed_only_if_expired_or_purged(
         stored = encoded
     over = lifetime is not None and (
         lifetime.expires_or_purge_at_ms
-        < {Family.LASTING: 0, Family.EXPIRING: expiring, Family.DELETED: deleted}[lifetime.family]
+        < {
+            LifetimeFamily.LASTING: 0,
+            LifetimeFamily.EXPIRING: expiring,
+            LifetimeFamily.DELETED: deleted,
+        }[lifetime.family]
     )
-    assert replica.remove_obsolete(ID, bucket, expiring=expiring, deleted=deleted) == over
+    assert (
+        replica.remove_if_expired_or_purged(ID, bucket, expiring=expiring, deleted=deleted) == over
+    )
     loop.run_all()
     assert expiry_index_key(bucket, ID) not in disk.values
     assert (record_key(ID) in disk.values) == (lifetime is not None and not over)
@@ -543,9 +549,9 @@ def test_all_hints_are_recovered_after_a_restart():
     for number in range(2100):
         life.hold(A2 if number % 3 else A3, number.to_bytes(16, "big"), DELETED)
     life.loop.run_all()
-    before = dict(life.replica.hints.targets())
+    before = dict(life.replica.hints.target_nodes_with_stats())
     life.restart()
-    assert dict(life.replica.hints.targets()) == before
+    assert dict(life.replica.hints.target_nodes_with_stats()) == before
     found = life.engine.scan(HINT_PREFIX, prefix_end_key(HINT_PREFIX), 10_000)
     assert life.replica.hints.stored_count == len(found) == 2100
 
@@ -619,7 +625,7 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
         replica=replica,
         clock_guard=replica.clock_guard,
     )
-    context.merge_locally = partial(RequestContext.merge_locally, context)
+    context.merge_locally = partial(CoordinatorContext.merge_locally, context)
     write = Write(
         context,
         EncodedRecords.of([(ID, LIVE)]),
@@ -646,4 +652,4 @@ def test_node_refuses_to_start_if_the_purge_bucket_length_was_changed():
     changed = LifecycleSettings(purge_bucket_s=1.0)
     again = new_replica(memory_engine(loop, disk), loop, lifecycle=changed)
     with pytest.raises(CannotStart, match=r"purge_bucket_s is 1, but .* written with 3600"):
-        again.restore()
+        again.load_from_disk()

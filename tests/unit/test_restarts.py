@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from kvnode.codec import Family, encode
+from kvnode.codec import LifetimeFamily, encode
 from kvnode.errors import StoreError
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import MERKLE_LEAF_COUNT
@@ -36,8 +36,8 @@ def started(disk, clock):
     replica = new_replica(
         engine, clock, hints=CAPS, partitions=PARTITIONS, region="a", regions=REGIONS
     )
-    assert replica.restore()
-    replica.outbox.restore(is_new=is_new, gone=replica.region_states.gone_regions)
+    assert replica.load_from_disk()
+    replica.outbox.load_from_disk(is_new=is_new, gone=replica.region_states.gone_regions)
     return replica
 
 
@@ -47,7 +47,7 @@ def records_of(replica):
         "count": records.count,
         "deleted": records.deleted_count,
         "total": forest.total_digest,
-        "leaves": forest.pack_leaves(0, MERKLE_LEAF_COUNT),
+        "leaves": forest.pack_leaf_digests(0, MERKLE_LEAF_COUNT),
         "buckets": {one: forest.digest_of_bucket(one) for one in forest.all_buckets()},
     }
 
@@ -55,9 +55,11 @@ def records_of(replica):
 def known_to(replica):
     outbox, book = replica.outbox, replica.hints
     return records_of(replica) | {
-        "hints": {one: (held.count, held.size_bytes) for one, held in book.targets()},
+        "hints": {
+            one: (held.count, held.size_bytes) for one, held in book.target_nodes_with_stats()
+        },
         "hint bytes": (book.stored_count, book.held_bytes),
-        "debts": {(debt.target, debt.partition) for debt in book.pending_repairs()},
+        "debts": {(debt.target_node, debt.partition) for debt in book.pending_repairs()},
         "quarantine": replica.quarantine.counts,
         "conflicts": replica.conflicts.newest(1000),
         # Sequence numbers do not matter while the outbox has no regions.
@@ -203,16 +205,18 @@ async def test_restart_restores_the_same_in_memory_state(seed):
             ]
             assert replica.hints.has_hints_in_partition(partition) == bool(hinted)
     rebuilt = started(deepcopy(disk), clock)
-    await rebuilt.rebuild_trees()
+    await rebuilt.rebuild_merkle_trees()
     assert (records_of(rebuilt), rebuilt._engine.is_all_durable()) == (records_of(replica), True)
 
 
-@pytest.mark.parametrize("family", Family)
+@pytest.mark.parametrize("family", LifetimeFamily)
 async def test_corrupt_records_can_be_removed_like_intact_ones(family):
     disk = MemoryDisk()
     replica = started(disk, LoopClock())
-    create = Create(b"x", 1, LATER_MS if family is Family.EXPIRING else 0, b"c" * 32, b"f" * 16)
-    deleted = Tombstone(2, LATER_MS) if family is Family.DELETED else None
+    create = Create(
+        b"x", 1, LATER_MS if family is LifetimeFamily.EXPIRING else 0, b"c" * 32, b"f" * 16
+    )
+    deleted = Tombstone(2, LATER_MS) if family is LifetimeFamily.DELETED else None
     ids = [DocumentId(bytes([number]) * 16) for number in range(6)]
     for one in ids:
         replica.merge_verified(one, encode(one, Record(create, deleted)))
@@ -224,8 +228,8 @@ async def test_corrupt_records_can_be_removed_like_intact_ones(family):
     left = [one for one in ids if record_key(one) in disk.values]
     assert left == ids[5:]
     assert replica.records.count == 1
-    assert replica.records.deleted_count == (family is Family.DELETED)
-    if family is not Family.LASTING:
+    assert replica.records.deleted_count == (family is LifetimeFamily.DELETED)
+    if family is not LifetimeFamily.LASTING:
         assert replica.records.find_bucket_in_expiry_index(ids[5]) is not None
         assert all(replica.records.find_bucket_in_expiry_index(one) is None for one in ids[:5])
 

@@ -119,7 +119,7 @@ async def test_restore_needs_a_majority_in_each_region(down, region):
         assert found == RestoreResult(failed=2, reason=why)
     else:
         assert found == RestoreResult(restored=1, deletions=1)
-    assert {one.target for one in cluster.replica.hints.pending_repairs()} == {*down}
+    assert {one.target_node for one in cluster.replica.hints.pending_repairs()} == {*down}
     assert [cluster.wire.sent.count((node, Op.MERGE)) for node in down] == [1] * len(down)
 
 

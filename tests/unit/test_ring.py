@@ -18,7 +18,7 @@ from kvnode.topology.ring import (
     Ring,
     fallback_nodes,
     preference_list,
-    read_order,
+    sort_targets_fastest_first,
     stable_hash,
 )
 from kvnode.topology.rings import build_initial_rings
@@ -94,7 +94,7 @@ def agrees_with_its_layouts(rings):
         assert rings.owners(partition) == [*near, *far]
         readers = rings.by_region["a"].replicas_serving_reads(partition)
         others = [node for node in rings.nodes_of("a") if node not in readers]
-        assert rings.nodes_with_read_replicas_first("a", partition) == [*readers, *others]
+        assert rings.nodes_in_read_order("a", partition) == [*readers, *others]
 
 
 def test_ring_lookups_follow_each_phase_of_a_layout_change():
@@ -189,7 +189,7 @@ def test_a_read_asks_nearer_replicas_first_and_fallback_nodes_last(situation, re
     """
     targets = preference_list(*situation)
     latency_s = data.draw(st.dictionaries(st.sampled_from(NODES), st.sampled_from([0.001, 0.002])))
-    ordered = read_order(targets, reader, ZONES, latency_s)
+    ordered = sort_targets_fastest_first(targets, reader, ZONES, latency_s)
     assert sorted(ordered, key=repr) == sorted(targets, key=repr)
     keys = [
         (

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import Family
+from kvnode.codec import LifetimeFamily
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.repair.scrub import Scrub
@@ -43,7 +43,7 @@ class Disks:
                 log=log,
             )
         )
-        self.ids = {family: [] for family in Family}
+        self.ids = {family: [] for family in LifetimeFamily}
         for tail, count in zip(TAILS, COUNTS, strict=True):
             for number in range(count):
                 self._fill(number.to_bytes(13, "big"), tail)
@@ -52,10 +52,10 @@ class Disks:
         for family, ids in self.ids.items():
             document_id = DocumentId(name + bytes([family]) + tail)
             ids.append(document_id)
-            ends_ms = LATER_MS if family is Family.EXPIRING else 0
+            ends_ms = LATER_MS if family is LifetimeFamily.EXPIRING else 0
             record = Record(
                 Create(name, 1, ends_ms, b"c" * 32, b"f" * 16),
-                Tombstone(2, LATER_MS) if family is Family.DELETED else None,
+                Tombstone(2, LATER_MS) if family is LifetimeFamily.DELETED else None,
             )
             for owner in (self.here, self.there):
                 owner.join(document_id, record)
@@ -74,7 +74,7 @@ class Disks:
 
     def roots(self, owner):
         forest = owner.replica.records.forest
-        return [forest.total_digest, *(forest.root(one, 0, 0) for one in range(PARTITIONS))]
+        return [forest.total_digest, *(forest.root_digest(one, 0, 0) for one in range(PARTITIONS))]
 
 
 @pytest.fixture
@@ -88,8 +88,14 @@ async def disks():
 async def test_stale_index_entry_does_not_affect_merkle_digests(disks):
     """Such a row remains after a corrupt record is replaced by one in a different bucket."""
     buckets = disks.here.replica.records.forest.all_buckets()
-    deleted = next(one for one in buckets if one.family is Family.DELETED and one.partition == 0)
-    for one in (disks.ids[Family.LASTING][0], disks.ids[Family.EXPIRING][0], DocumentId(bytes(16))):
+    deleted = next(
+        one for one in buckets if one.family is LifetimeFamily.DELETED and one.partition == 0
+    )
+    for one in (
+        disks.ids[LifetimeFamily.LASTING][0],
+        disks.ids[LifetimeFamily.EXPIRING][0],
+        DocumentId(bytes(16)),
+    ):
         disks.here.disk.apply({expiry_index_key(deleted, one): bytes(8)})
     await disks.one_pass()
     assert disks.logged == []
@@ -106,7 +112,7 @@ async def test_scrub_leaves_an_intact_disk_unchanged(disks):
     assert (disks.logged, disks.wire.sent) == ([], [])
 
 
-@pytest.mark.parametrize("family", Family)
+@pytest.mark.parametrize("family", LifetimeFamily)
 async def test_each_corrupt_record_is_replaced(disks, family):
     ids = disks.ids[family]
     damaged = [ids[number] for number in (0, 127, 128, 299, 300, 301, 429)]
@@ -135,7 +141,7 @@ async def test_scrub_repairs_the_record_with_the_lowest_id_each_time_it_is_corru
         assert disks.scrub.healed_count == healed
 
 
-@pytest.mark.parametrize("family", Family)
+@pytest.mark.parametrize("family", LifetimeFamily)
 async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, family):
     """It may still be repaired by hand, or by a replica that comes back."""
     lone = disks.ids[family][5]
@@ -155,10 +161,10 @@ async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, 
 async def test_scrub_corrects_wrong_merkle_digests(disks):
     forest = disks.here.replica.records.forest
     for tail in (7, 9, 65535):
-        forest.restore_leaf(tail, 12345)
+        forest.set_leaf_digest(tail, 12345)
     buckets = [*forest.all_buckets()]
     for wrong, bucket in enumerate(buckets, 1):
-        forest.restore_bucket(bucket, wrong)
+        forest.load_bucket_digest(bucket, wrong)
     for _ in range(3 + len(buckets)):
         assert disks.roots(disks.here) != disks.roots(disks.there)
         await disks.one_pass()
@@ -217,7 +223,7 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
 
 async def test_scrub_discards_a_peers_copy_if_a_region_is_declared_gone_during_the_fetch(disks):
     """The copy may come from the region that is now gone."""
-    lone = disks.ids[Family.LASTING][5]
+    lone = disks.ids[LifetimeFamily.LASTING][5]
     disks.damage(lone)
     states, serve = disks.here.replica.region_states, disks.there.serve
 
@@ -257,9 +263,11 @@ async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypa
         family: sum(len(disks.here.disk.values[record_key(one)]) for one in ids)
         for family, ids in disks.ids.items()
     }
-    assert sum(spent) == MERKLE_LEAF_COUNT + 2 * sum(sizes.values()) - sizes[Family.LASTING]
+    assert sum(spent) == MERKLE_LEAF_COUNT + 2 * sum(sizes.values()) - sizes[LifetimeFamily.LASTING]
     # Reading an empty bucket has a cost too.
     monkeypatch.setattr("kvnode.services.repair.scrub._RECORDS_PER_RUN", 5)
-    disks.scrub._buckets_to_check = [TimeBucket(Family.DELETED, 0, number) for number in range(20)]
+    disks.scrub._buckets_to_check = [
+        TimeBucket(LifetimeFamily.DELETED, 0, number) for number in range(20)
+    ]
     assert await disks.scrub.run_once() is RunOutcome.BUSY
     assert len(disks.scrub._buckets_to_check) == 15

@@ -13,7 +13,7 @@ from kvnode.rpc.timers import TimerCoalescer
 from kvnode.services import background
 from kvnode.services.background import BackgroundServices, create_background_rate_limiter
 from kvnode.services.budget import (
-    _RUN_TIME_COUNTED_FOR_PAUSE_MAX_S,
+    _COUNTED_RUN_TIME_MAX_S,
     BACKGROUND_SPEED_FRACTION_MIN,
     BURST_DURATION_S,
     EVENT_LOOP_LAG_TARGET_S,
@@ -150,7 +150,7 @@ def run_busily(budget, held_s, until_s):
     return used
 
 
-units_s = st.floats(0.001, _RUN_TIME_COUNTED_FOR_PAUSE_MAX_S)
+units_s = st.floats(0.001, _COUNTED_RUN_TIME_MAX_S)
 services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 
 
@@ -196,7 +196,7 @@ def test_idle_service_leaves_its_time_share_to_the_others():
 def test_process_suspension_does_not_cause_a_long_backoff(held_s):
     """After a suspension a step may seem to have taken an hour, which must not count as work."""
     budget = BackgroundThrottle({})
-    longest_s = budget.required_pause_s("a", _RUN_TIME_COUNTED_FOR_PAUSE_MAX_S, more=True)
+    longest_s = budget.required_pause_s("a", _COUNTED_RUN_TIME_MAX_S, more=True)
     assert budget.required_pause_s("a", held_s, more=True) <= longest_s
 
 
@@ -290,7 +290,7 @@ def test_idle_services_wake_up_together_on_shared_timer_ticks():
     began_s = [at_s for service in running for at_s in service.began_s]
     assert len(began_s) > 40
     assert began_s == pytest.approx(
-        [coalescing.round_down_to_tick(at_s + 1e-6) for at_s in began_s]
+        [coalescing.round_down_to_interval(at_s + 1e-6) for at_s in began_s]
     )
 
 
@@ -501,7 +501,7 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
     monkeypatch.setattr(background, "Handoff", lambda _: handing("a client"))
     node = SimpleNamespace(
         handoff=handing("itself"),
-        _replica=SimpleNamespace(hints=SimpleNamespace(targets=lambda: hints)),
+        _replica=SimpleNamespace(hints=SimpleNamespace(target_nodes_with_stats=lambda: hints)),
         _transport=SimpleNamespace(new_document_service_transport=new_client_transport),
         _context=context_of(),
     )

@@ -20,8 +20,8 @@ from docservice.session import (
     Session,
     SessionEntry,
     SessionTokenCodec,
-    deleted_entry,
-    live_entry,
+    entry_for_deleted_document,
+    entry_for_live_document,
     merge_entries,
 )
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, merge, region_name_hash
@@ -77,9 +77,13 @@ def session_of(notes):
 
 #: The session entry of a client that has seen a document, or its deletion.
 shown = partial(
-    live_entry, region=REGION, now_ms=90, retention_ms=RETENTION_MS, clock_skew_ms=SKEW_MS
+    entry_for_live_document,
+    region=REGION,
+    now_ms=90,
+    retention_ms=RETENTION_MS,
+    clock_skew_ms=SKEW_MS,
 )
-gone = partial(deleted_entry, region=REGION, now_ms=90, clock_skew_ms=SKEW_MS)
+gone = partial(entry_for_deleted_document, region=REGION, now_ms=90, clock_skew_ms=SKEW_MS)
 
 
 def knowledge(record, now_ms=90):
@@ -111,7 +115,7 @@ def test_record_is_stale_exactly_if_the_session_has_seen_a_newer_version(seen, h
     """A read must continue only in that case. An equal or newer version ends it."""
     known = knowledge(seen)
     if known.deleted:
-        assert held.create is None or known.shows_document_was_deleted(held.create)
+        assert held.create is None or known.saw_deletion_of(held.create)
         return
     assert known.is_newer_than(None)
     before = (seen.create.created_at_ms, seen.create.checksum)
@@ -139,8 +143,8 @@ def test_merged_session_entry_hides_a_deleted_document_if_either_entry_did(delet
         for at_ms, seen_s in deleted
     ]
     create = created(b"one", created_ms)
-    assert merge_entries(*known).shows_document_was_deleted(create) == any(
-        each.shows_document_was_deleted(create) for each in known
+    assert merge_entries(*known).saw_deletion_of(create) == any(
+        each.saw_deletion_of(create) for each in known
     )
 
 
@@ -160,7 +164,7 @@ def test_session_and_replicas_pick_the_same_winner_of_two_simultaneous_creates(c
         client = Session()
         for record, now_ms in zip(shown_in_turn, seen_ms, strict=True):
             client.add_entry(bytes(16), knowledge(record, now_ms))
-        known = client.entry_for(bytes(16))
+        known = client.get_document_entry(bytes(16))
         assert [known.is_newer_than(each) for each in (one, other)] == [one != kept, other != kept]
 
 
@@ -170,7 +174,7 @@ def test_key_reused_after_a_purge_counts_as_a_new_document(created_ms, is_old):
     deletion = gone(Record(created(b"old", 10), Tombstone(20, 120)), now_ms=20)
     other = created(b"new", created_ms)
     seen = shown(other, now_ms=500)
-    assert deletion.shows_document_was_deleted(other) == is_old
+    assert deletion.saw_deletion_of(other) == is_old
     assert (
         merge_entries(deletion, seen)
         == merge_entries(seen, deletion)
@@ -188,7 +192,7 @@ def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms
     now_ms = create.created_at_ms + ahead_ms
     record = None if told else Record(tombstone=Tombstone(now_ms, now_ms + retention_ms))
     deletion = gone(record, now_ms=now_ms)
-    assert deletion.shows_document_was_deleted(create)
+    assert deletion.saw_deletion_of(create)
     lives = [
         shown(one, now_ms=0, retention_ms=retention_ms)
         for one in (create, created(b"other", now_ms))
@@ -200,7 +204,10 @@ def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms
 @given(creates, st.integers(-1, 2**43), st.integers(0, 10))
 def test_session_entry_round_trips_through_its_encoding(create, now_ms, retention_ms):
     known = shown(create, now_ms=now_ms, retention_ms=retention_ms)
-    assert Session(session_of([(bytes(16), known)]).packed_entries).entry_for(bytes(16)) == known
+    assert (
+        Session(session_of([(bytes(16), known)]).encoded_entries).get_document_entry(bytes(16))
+        == known
+    )
 
 
 @given(creates)
@@ -218,7 +225,7 @@ def test_session_merges_all_observations_of_a_document(notes):
         before = expected.get(document_id)
         expected[document_id] = known if before is None else merge_entries(before, known)
     for document_id in (bytes(16), bytes([1] * 16), bytes([0] * 15 + [1]), bytes([2] * 16)):
-        assert session.entry_for(document_id) == expected.get(document_id)
+        assert session.get_document_entry(document_id) == expected.get(document_id)
 
 
 @given(st.lists(st.integers(0, 60), max_size=100))
@@ -226,8 +233,8 @@ def test_session_keeps_the_most_recent_entries(numbers):
     session = session_of([(bytes([number] * 16), KNOWN) for number in numbers])
     latest = list(dict.fromkeys(reversed(numbers)))[:ENTRIES_MAX]
     for number in range(61):
-        assert (session.entry_for(bytes([number] * 16)) is not None) == (number in latest)
-    assert len(session.packed_entries) == len(latest) * _ENTRY_STRUCT.size, "each of them once"
+        assert (session.get_document_entry(bytes([number] * 16)) is not None) == (number in latest)
+    assert len(session.encoded_entries) == len(latest) * _ENTRY_STRUCT.size, "each of them once"
     assert len(TOKENS.write(session)) <= 1816
 
 
@@ -237,20 +244,22 @@ def test_reading_two_tokens_merges_their_sessions(one, other):
     both = TOKENS.read(f"{TOKENS.write(session_of(one))}, {TOKENS.write(session_of(other))}")
     apart = session_of(one), session_of(other)
     for document_id, _ in one + other:
-        known = [session.entry_for(document_id) for session in apart]
+        known = [session.get_document_entry(document_id) for session in apart]
         there = [each for each in known if each is not None]
         joined = there[0] if len(there) == 1 else merge_entries(there[0], there[1])
-        assert both.entry_for(document_id) == joined
+        assert both.get_document_entry(document_id) == joined
 
 
 def test_merging_sessions_keeps_the_newest_entries():
     old = session_of([(bytes([n] * 16), at(1)) for n in range(ENTRIES_MAX)])
     new = session_of([(bytes([n + 100] * 16), at(2)) for n in range(5)])
     both = TOKENS.read(f"{TOKENS.write(old)},{TOKENS.write(new)}")
-    assert all(both.entry_for(bytes([n] * 16)) for n in range(ENTRIES_MAX)), "while it is served"
+    assert all(both.get_document_entry(bytes([n] * 16)) for n in range(ENTRIES_MAX)), (
+        "while it is served"
+    )
     after = TOKENS.read(TOKENS.write(both))
-    assert len(after.packed_entries) == len(old.packed_entries)
-    assert all(after.entry_for(bytes([n + 100] * 16)) for n in range(5))
+    assert len(after.encoded_entries) == len(old.encoded_entries)
+    assert all(after.get_document_entry(bytes([n + 100] * 16)) for n in range(5))
 
 
 def test_entries_from_the_request_token_are_not_evicted_during_the_request():
@@ -258,8 +267,8 @@ def test_entries_from_the_request_token_are_not_evicted_during_the_request():
     brought = TOKENS.read(TOKENS.write(session_of([(bytes(16), KNOWN)])))
     for number in range(1, 100):
         brought.add_entry(bytes([number] * 16), KNOWN)
-    assert brought.entry_for(bytes(16)) == KNOWN
-    assert TOKENS.read(TOKENS.write(brought)).entry_for(bytes(16)) is None
+    assert brought.get_document_entry(bytes(16)) == KNOWN
+    assert TOKENS.read(TOKENS.write(brought)).get_document_entry(bytes(16)) is None
 
 
 @given(sessions)
@@ -267,7 +276,7 @@ def test_session_round_trips_through_its_token(notes):
     """The token is base64 without padding, so it fits into a header without quotes."""
     session = session_of(notes)
     token = TOKENS.write(session)
-    assert TOKENS.read(token).packed_entries == session.packed_entries
+    assert TOKENS.read(token).encoded_entries == session.encoded_entries
     assert "=" not in token
     assert "," not in token
 

@@ -103,7 +103,7 @@ class Regions:
             engine, self.clock, partitions=PARTITIONS, region="a", regions=("b",)
         )
         self.outbox = self.replica.outbox
-        self.outbox.restore(is_new=True)
+        self.outbox.load_from_disk(is_new=True)
         self.up = {B1, B2}
         self.rings = rings_with({"a": [(A1,)] * PARTITIONS, "b": [(B1, B2)] * PARTITIONS})
         #: The number of upcoming batches to lose.

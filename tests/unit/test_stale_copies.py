@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import Family, Lifetime, decode, encode
+from kvnode.codec import LifetimeFamily, RecordLifetime, decode, encode
 from kvnode.errors import CorruptRecord, ReplicaFenced, StaleCopy
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
@@ -222,9 +222,9 @@ def test_new_create_is_not_mistaken_for_a_purged_copy_despite_clock_skew(
     # The earliest time at which any clock sees the bucket as over, and another clock's time then.
     purged_ms = bucket * _BUCKET_MS + skew_ms
     created_ms = purged_ms + later_ms - int(behind * skew_ms)
-    new = Lifetime(Family.LASTING, 0, created_ms, 0)
+    new = RecordLifetime(LifetimeFamily.LASTING, 0, created_ms, 0)
     assert lifecycle.classify_incoming_record(0, new, vouched=False) is IncomingRecordDecision.STORE
-    old = Lifetime(Family.LASTING, 0, _DELETED_MS, 0)
+    old = RecordLifetime(LifetimeFamily.LASTING, 0, _DELETED_MS, 0)
     assert (
         lifecycle.classify_incoming_record(0, old, vouched=False)
         is IncomingRecordDecision.MAYBE_PURGED

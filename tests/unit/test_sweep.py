@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import Family, encode
+from kvnode.codec import LifetimeFamily, encode
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult
@@ -48,22 +48,31 @@ class Disk:
         )
         self.sweep = Sweep(self.context)
         #: The expired and purged records by family, and all other records.
-        self.over = {Family.EXPIRING: [], Family.DELETED: []}
+        self.over = {LifetimeFamily.EXPIRING: [], LifetimeFamily.DELETED: []}
         self.kept = []
         for _ in range(count):
             document_id = DocumentId(random.randbytes(16))
-            family, bucket = random.choice([*Family]), random.choice([0, 49, 50, 51, 99, 101, 200])
+            family, bucket = (
+                random.choice([*LifetimeFamily]),
+                random.choice([0, 49, 50, 51, 99, 101, 200]),
+            )
             ends_ms = bucket * BUCKET_MS + random.choice([0, BUCKET_MS - 1]) or 1
             record = Record(
-                Create(b"x", 1, ends_ms if family is Family.EXPIRING else 0, b"c" * 32, b"f" * 16),
-                Tombstone(2, ends_ms) if family is Family.DELETED else None,
+                Create(
+                    b"x",
+                    1,
+                    ends_ms if family is LifetimeFamily.EXPIRING else 0,
+                    b"c" * 32,
+                    b"f" * 16,
+                ),
+                Tombstone(2, ends_ms) if family is LifetimeFamily.DELETED else None,
             )
             # An expired record would be rejected, so set the clock back to store it.
             self.clock.began_ms = 0
             self.owner.join(document_id, record)
             self.clock.began_ms = NOW_MS
             # Another node's clock may not have reached the end of the last bucket.
-            first = {Family.EXPIRING: 99, Family.DELETED: PURGED}.get(family, 0)
+            first = {LifetimeFamily.EXPIRING: 99, LifetimeFamily.DELETED: PURGED}.get(family, 0)
             (self.over[family] if bucket < first else self.kept).append(document_id)
 
     def _note(self, event, **fields):
@@ -91,7 +100,7 @@ class Disk:
 async def test_sweep_removes_exactly_the_expired_and_purged_records(seed):
     disk = Disk(seed)
     await disk.purge()
-    expired, purged = disk.over[Family.EXPIRING], disk.over[Family.DELETED]
+    expired, purged = disk.over[LifetimeFamily.EXPIRING], disk.over[LifetimeFamily.DELETED]
     assert await disk.all_units() > len(expired + purged) // 200
     assert (disk.held(expired), disk.held(purged)) == (0, 0)
     assert disk.held(disk.kept) == len(disk.kept) == disk.replica.records.count
@@ -122,9 +131,12 @@ async def test_record_that_expires_before_its_commit_is_still_removed():
     assert disk.held([one]) == 0
     assert (disk.replica.records.count, disk.replica.records.forest.total_digest) == (0, 0)
     # Its replicas are later queried to verify that it is gone everywhere.
-    assert disk.sweep.sampled_removed_ids.keys() == {Family.DELETED, Family.EXPIRING}
-    assert not disk.sweep.sampled_removed_ids[Family.DELETED]
-    ((sampled, past_ms),) = disk.sweep.sampled_removed_ids[Family.EXPIRING].items()
+    assert disk.sweep.sampled_removed_ids.keys() == {
+        LifetimeFamily.DELETED,
+        LifetimeFamily.EXPIRING,
+    }
+    assert not disk.sweep.sampled_removed_ids[LifetimeFamily.DELETED]
+    ((sampled, past_ms),) = disk.sweep.sampled_removed_ids[LifetimeFamily.EXPIRING].items()
     skew_ms = 1000 * LifecycleSettings().clock_skew_max_s
     assert sampled == one
     assert NOW_MS <= past_ms + skew_ms <= disk.clock.wall_ms()
@@ -135,15 +147,15 @@ async def test_fenced_replica_keeps_its_tombstones():
     disk = Disk(0)
     await disk.purge(fenced=True)
     await disk.all_units()
-    assert disk.held(disk.over[Family.DELETED]) == len(disk.over[Family.DELETED])
-    assert disk.held(disk.over[Family.EXPIRING]) == 0
+    assert disk.held(disk.over[LifetimeFamily.DELETED]) == len(disk.over[LifetimeFamily.DELETED])
+    assert disk.held(disk.over[LifetimeFamily.EXPIRING]) == 0
 
 
 async def test_corrupt_record_is_removed_when_its_expiry_bucket_is_swept():
     """The leftover digest is corrected too, or the bucket would stay due forever."""
     disk = Disk(0)
     await disk.purge()
-    damaged = disk.over[Family.DELETED][3]
+    damaged = disk.over[LifetimeFamily.DELETED][3]
     disk.owner.disk.values[record_key(damaged)] = b"damaged"
     forest = disk.replica.records.forest
     empty = next(one for one in forest.all_buckets() if one.number == 0)
@@ -251,7 +263,7 @@ async def test_each_sweep_step_removes_a_limited_number_of_records(monkeypatch):
         return in_bucket(bucket, after, limit)
 
     monkeypatch.setattr(records, "expiry_entries_in_bucket", noted)
-    over = [*disk.over[Family.EXPIRING], *disk.over[Family.DELETED]]
+    over = [*disk.over[LifetimeFamily.EXPIRING], *disk.over[LifetimeFamily.DELETED]]
     left, work = disk.held(over), RunOutcome.BUSY
     while left:
         work = await disk.sweep.run_once()
@@ -299,7 +311,7 @@ class Removed:
         if self.is_busy:
             # Meanwhile the sweep removes a thousand others.
             later = [DocumentId(b"later" + n.to_bytes(11, "big")) for n in range(1000)]
-            self.remove(Family.DELETED, later)
+            self.remove(LifetimeFamily.DELETED, later)
         return {NodeId("a2"): outcome}
 
     def counts(self):
@@ -312,19 +324,19 @@ IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]
 @pytest.mark.parametrize(
     ("family", "answer", "contradicts"),
     [
-        (Family.DELETED, held(CREATED_MS), True),
-        (Family.DELETED, held(CREATED_MS, NOW_MS + 99), True),
-        (Family.EXPIRING, held(CREATED_MS), True),
-        (Family.EXPIRING, held(CREATED_MS, NOW_MS + 99), True),
-        (Family.EXPIRING, held(BEFORE_MS), True),
+        (LifetimeFamily.DELETED, held(CREATED_MS), True),
+        (LifetimeFamily.DELETED, held(CREATED_MS, NOW_MS + 99), True),
+        (LifetimeFamily.EXPIRING, held(CREATED_MS), True),
+        (LifetimeFamily.EXPIRING, held(CREATED_MS, NOW_MS + 99), True),
+        (LifetimeFamily.EXPIRING, held(BEFORE_MS), True),
         # Records that the replica has yet to remove, and new documents under the same key.
-        (Family.DELETED, held(CREATED_MS, deleted=True), False),
-        (Family.EXPIRING, held(CREATED_MS, BEFORE_MS), False),
-        (Family.DELETED, held(BEFORE_MS + 1), False),
-        (Family.EXPIRING, held(BEFORE_MS + 1, NOW_MS + 99), False),
+        (LifetimeFamily.DELETED, held(CREATED_MS, deleted=True), False),
+        (LifetimeFamily.EXPIRING, held(CREATED_MS, BEFORE_MS), False),
+        (LifetimeFamily.DELETED, held(BEFORE_MS + 1), False),
+        (LifetimeFamily.EXPIRING, held(BEFORE_MS + 1, NOW_MS + 99), False),
         # A replica that is not sure is queried again.
-        (Family.DELETED, lambda _: [FetchResult.UNKNOWN, None], False),
-        (Family.DELETED, lambda _: [FetchResult.FOUND, b"damaged"], False),
+        (LifetimeFamily.DELETED, lambda _: [FetchResult.UNKNOWN, None], False),
+        (LifetimeFamily.DELETED, lambda _: [FetchResult.FOUND, b"damaged"], False),
     ],
 )
 @virtually
@@ -338,7 +350,7 @@ async def test_verification_reports_a_removed_document_that_a_replica_still_serv
     verified, contradicted = node.counts()
     assert (verified, contradicted > 1) == (0, contradicts)
     assert (IDS[0] in node.sweep.sampled_removed_ids[family]) is not contradicts
-    assert len(node.sweep.sampled_removed_ids[Family.DELETED]) == 256
+    assert len(node.sweep.sampled_removed_ids[LifetimeFamily.DELETED]) == 256
 
 
 async def test_each_sampled_removal_is_verified_once_against_peers_and_the_local_replica():
@@ -346,8 +358,8 @@ async def test_each_sampled_removal_is_verified_once_against_peers_and_the_local
     node, ids = Removed(), IDS[:40]
     record = Record(Create(b"x", CREATED_MS, NEVER_EXPIRES_MS, bytes(32)))
     node.replica.merge_verified(ids[7], encode(ids[7], record))
-    node.remove(Family.DELETED, ids[1::2])
-    node.remove(Family.EXPIRING, ids[::2])
+    node.remove(LifetimeFamily.DELETED, ids[1::2])
+    node.remove(LifetimeFamily.EXPIRING, ids[::2])
     await node.replica.wait_until_durable()
     counts = []
     for _ in range(3):
@@ -360,7 +372,7 @@ async def test_each_sampled_removal_is_verified_once_against_peers_and_the_local
 async def test_removal_check_completes_even_if_newer_removals_evict_its_ids_from_the_sample():
     """The check had already picked them, and must cope with their absence from the sample."""
     node = Removed(busy=True)
-    node.remove(Family.DELETED, IDS)
+    node.remove(LifetimeFamily.DELETED, IDS)
     await node.verify.run_once()
     verified, contradicted = node.counts()
     assert (verified > 1, contradicted) == (True, 0)
@@ -369,7 +381,7 @@ async def test_removal_check_completes_even_if_newer_removals_evict_its_ids_from
 async def test_node_that_no_longer_owns_a_partition_verifies_removals_on_its_current_replicas():
     """It cannot confirm the removal itself, and would otherwise query them forever."""
     node = Removed()
-    node.remove(Family.DELETED, IDS[:9])
+    node.remove(LifetimeFamily.DELETED, IDS[:9])
     node.replica._owns_partition = lambda _: False
     await node.verify.run_once()
     assert node.counts() == (9, 0)

@@ -15,7 +15,7 @@ from cluster.admin.api import NoResponse
 from cluster.admin.fanout import Responses
 from cluster.commands import status, top
 from cluster.commands.options import Invocation
-from cluster.commands.tables import AutoFitTable, print_findings, show
+from cluster.commands.tables import AutoFitTable, print_findings, print_renderables
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local import survey
@@ -28,7 +28,7 @@ from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, node_vie
 from kvnode.views.findings import describe_finding, make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.layout import LayoutView, to_region_layout
-from kvnode.views.nodes import HintsView, PendingHints, RegionLinkView, RingSummary
+from kvnode.views.nodes import HintedHandoffView, PendingHints, RegionLinkView, RingSummary
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from tests.support.statuses import status_of
@@ -42,7 +42,7 @@ SMALL = plan_cluster(cluster_id="ab" * 16, nodes=40, regions=1, port_base=8000, 
 
 def printed(*parts, width=80, encoding="utf-8"):
     screen = io.TextIOWrapper(io.BytesIO(), encoding=encoding)
-    show(Console(file=screen, width=width, color_system=None), *parts)
+    print_renderables(Console(file=screen, width=width, color_system=None), *parts)
     screen.seek(0)
     return screen.read()
 
@@ -184,7 +184,9 @@ def test_hints_table_keeps_the_largest_backlogs(capsys):
     def ask(node, _):
         if node.region == "h":
             raise NoResponse("nothing listens there")
-        return HintsView({f"h{n}": PendingHints(n, 100, 3.0) for n in range(1, 126)}, {"h1": 2})
+        return HintedHandoffView(
+            {f"h{n}": PendingHints(n, 100, 3.0) for n in range(1, 126)}, {"h1": 2}
+        )
 
     kept = tables.hints_table(Responses(LARGE.node, ask).received)
     assert kept.rows[0] == ("a1", "h125", "125", "100 B", "3 s", "now")
@@ -192,7 +194,7 @@ def test_hints_table_keeps_the_largest_backlogs(capsys):
         tables.ROWS_MAX,
         875 * 125 - tables.ROWS_MAX,
     )
-    show(create_console(), kept)
+    print_renderables(create_console(), kept)
     assert "and 109,355 more" in capsys.readouterr().out
 
 

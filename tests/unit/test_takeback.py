@@ -12,12 +12,12 @@ from kvnode.codec import decode, encode, lifetime_of
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import Incarnation
-from kvnode.replica.hashtree import HashForest
+from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.replica.takeback import merge_databases
-from kvnode.storage.identity import Identity, decode_identity
+from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import (
     IDENTITY_KEY,
     REPLACED_DATABASE_MARKER_KEY,
@@ -54,9 +54,9 @@ async def taken_back(before, since, check):
     databases = [Owner(clock, 1, regions=["b"]) for _ in range(2)]
     for number, (one, change) in enumerate(zip(databases, (before, since), strict=True)):
         engine = one.replica._engine
-        engine.put(IDENTITY_KEY, Identity("0" * 32, "a1", 1, 9 - number).encode())
+        engine.put(IDENTITY_KEY, DatabaseIdentity("0" * 32, "a1", 1, 9 - number).encode())
         one.replica.incarnations.record_own_incarnation(Incarnation(9 - number, bytes(8)))
-        one.replica.outbox.restore(is_new=True)
+        one.replica.outbox.load_from_disk(is_new=True)
         engine.put(merkle_leaf_change_key(0), b"damaged")  # so the hash trees must be rebuilt
         if not number:
             engine.put(record_key(b"\xff" * 16), b"damaged")  # which must be ignored
@@ -67,13 +67,13 @@ async def taken_back(before, since, check):
     for _ in range(2):
         await merge_databases(old, new, CLUSTER, A1, clock)
     replica = Replica(new, clock, CLUSTER, lambda _: True, region="a", regions=["b"])
-    assert replica.restore()
+    assert replica.load_from_disk()
     assert new.get(layout_key("a")) == layout
     assert new.get(layout_key("b")) is None, "it follows from the cluster file"
     assert new.get(REPLACED_DATABASE_MARKER_KEY) is None
     assert decode_identity(new.get(IDENTITY_KEY)).incarnation == 9
     assert replica.incarnations.has_own_incarnation(Incarnation(9, bytes(8)))
-    replica.outbox.restore(is_new=False)
+    replica.outbox.load_from_disk(is_new=False)
     assert [debt.partition for debt in replica.outbox.pending_repairs("b")] == [0]
     check(replica)
 
@@ -95,7 +95,7 @@ def test_recovery_merges_the_records_of_the_old_and_the_replacement_database(bef
     since |= {document_id: pair[1] for document_id, pair in shared.items()}
 
     def check(replica):
-        trees = HashForest(1, replica.lifecycle.bucket_ms)
+        trees = MerkleForest(1, replica.lifecycle.bucket_ms)
         for document_id in before | since:
             known = [one[document_id] for one in (before, since) if document_id in one]
             stored = replica.records.get_durable(document_id)
@@ -213,7 +213,7 @@ def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_d
     def check(replica):
         engine, book = replica._engine, AccessRegistry(replica._engine)
         assert engine.get(idempotency_vote_key(DOCUMENT)) == b"old"
-        book.restore(0)
+        book.load_from_disk(0)
         assert book.revocation_cutoffs_s == {"before": 5, "since": 5, "both": 7}
         hints = [engine.get(hint_key(TARGET, one)) for one in (b"old".ljust(16), DOCUMENT)]
         assert [decode_hint(hint or b"")[0] for hint in hints] == [1, 1]

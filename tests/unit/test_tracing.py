@@ -27,9 +27,9 @@ from kvnode.tracing import (
     Span,
     Tracer,
     TraceStore,
+    decode_spans,
+    encode_spans,
     find_requested_spans,
-    spans_from_wire,
-    spans_to_wire,
 )
 from kvnode.views.traces import SpanView, TracesView, merge_traces, walk_spans
 
@@ -107,9 +107,9 @@ def test_trace_rate_and_number_of_incoming_trace_contexts_are_limited():
     never, _, draws = new_tracer(sample_ratio=0)
     assert (any(never.should_sample() for _ in range(3000)), draws.count) == (False, 0)
     tracer, clocks, _ = new_tracer(per_s_max=3)
-    assert [tracer.allows_new_trace() for _ in range(5)] == [True, True, True, False, False]
+    assert [tracer.may_start_trace() for _ in range(5)] == [True, True, True, False, False]
     clocks.advance(1.0)
-    assert tracer.allows_new_trace()
+    assert tracer.may_start_trace()
     assert (
         len(
             tracer.begin_spans_from_contexts(
@@ -155,7 +155,7 @@ _spans = st.lists(st.tuples(st.integers(1, 12), st.booleans()), max_size=120)
 @given(_spans)
 def test_trace_store_is_bounded_and_evicts_the_oldest_first(added):
     """Both tiers of the store and each trace are bounded, and no span is stored twice."""
-    with patch.multiple(tracing, SPANS_PER_BUFFER_MAX=7, TRACE_SPANS_MAX=3):
+    with patch.multiple(tracing, SPANS_PER_BUFFER_MAX=7, SPANS_PER_TRACE_MAX=3):
         store = TraceStore()
         for number, (trace, keep) in enumerate(added):
             store.add(span(trace, number), keep=keep)
@@ -201,7 +201,7 @@ class OtherNodes:
         tracer = self.tracers[node]
         if tracer is None:
             return RpcFailure("timeout", "", may_have_executed=True)
-        return spans_to_wire(find_requested_spans(tracer, fields))
+        return encode_spans(find_requested_spans(tracer, fields))
 
 
 def views(own, **others):
@@ -248,7 +248,7 @@ def test_trace_list_is_ordered_by_start_time_or_by_duration_as_requested():
 @given(st.recursive(st.none() | st.binary() | st.integers() | st.text(), st.lists))
 def test_malformed_spans_from_another_node_are_skipped(answer):
     """A view must not fail because one node runs another release."""
-    assert spans_from_wire([answer]) == [] or isinstance(answer, list)
+    assert decode_spans([answer]) == [] or isinstance(answer, list)
     with pytest.raises((TypeError, ValueError)):
         find_requested_spans(new_tracer()[0], [answer, None])
 

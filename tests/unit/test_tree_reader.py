@@ -6,13 +6,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import Family, encode
+from kvnode.codec import LifetimeFamily, encode
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import LeafRange, digests_from_bytes, leaf_number_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import tree_reader
-from kvnode.services.repair.tree_reader import TreeReader, leaf_range_from_wire, segment_to_wire
+from kvnode.services.repair.tree_reader import (
+    MerkleTreeReader,
+    decode_leaf_range,
+    encode_tree_segment,
+)
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, record_key
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner
@@ -30,10 +34,12 @@ async def _filled(seed):
     for number in range(60):
         document_id = DocumentId(random.randbytes(14) + random.choice(TAILS))
         ends_ms = random.choice([5, 6]) * HOUR_MS
-        family = random.choice([*Family])
+        family = random.choice([*LifetimeFamily])
         record = Record(
-            Create(b"%d" % number, 1, ends_ms if family is Family.EXPIRING else 0, b"c" * 32),
-            Tombstone(2, ends_ms) if family is Family.DELETED else None,
+            Create(
+                b"%d" % number, 1, ends_ms if family is LifetimeFamily.EXPIRING else 0, b"c" * 32
+            ),
+            Tombstone(2, ends_ms) if family is LifetimeFamily.DELETED else None,
         )
         owner.join(document_id, record)
         sound[document_id] = encode(document_id, record)
@@ -51,7 +57,7 @@ async def test_paginated_listing_for_anti_entropy_returns_intact_records_in_key_
 ):
     monkeypatch.setattr(tree_reader, "PAGE_ENTRIES", page)
     owner, sound = await _filled(seed)
-    reader, random = TreeReader(owner.replica), Random(seed)
+    reader, random = MerkleTreeReader(owner.replica), Random(seed)
     forest = owner.replica.records.forest
     found = {}
     for place in [
@@ -99,7 +105,7 @@ async def _ask(owner, op, *fields):
 
 async def test_merkle_root_comparison_reports_the_partitions_that_differ_or_are_fenced():
     owner, _ = await _filled(1)
-    replica, reader = owner.replica, TreeReader(owner.replica)
+    replica, reader = owner.replica, MerkleTreeReader(owner.replica)
     replica.set_purge_state(2, PurgeState(5, 5, 99))
 
     def rows(first=0):
@@ -155,8 +161,10 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
         owner.replica.set_purge_state(partition, PurgeState(partition + 4, 9, 1))
         for first in (5, 6, 7):
             (rows,) = await _ask(owner, Op.BUCKETS, partition, first)
-            firsts = {Family.EXPIRING: first, Family.DELETED: partition + 4}
-            assert {TimeBucket(Family(row[0]), partition, row[1]): row[2] for row in rows} == {
+            firsts = {LifetimeFamily.EXPIRING: first, LifetimeFamily.DELETED: partition + 4}
+            assert {
+                TimeBucket(LifetimeFamily(row[0]), partition, row[1]): row[2] for row in rows
+            } == {
                 one: forest.digest_of_bucket(one)
                 for one in forest.all_buckets()
                 if one.partition == partition and one.number >= firsts[one.family]
@@ -169,17 +177,17 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
         (Op.COMPARE, [0, [[PARTITIONS, 0, 0, 0]]]),
         (Op.COMPARE, [-1, []]),
         (Op.BUCKETS, [PARTITIONS, 0]),
-        (Op.PAGE, [[Family.DELETED, PARTITIONS, 0], b""]),
-        (Op.PAGE, [[Family.DELETED, 0, 1 << 48], b""]),
-        (Op.PAGE, [[Family.DELETED, 0, -1], b""]),
-        (Op.PAGE, [[Family.DELETED, 0], b""]),
+        (Op.PAGE, [[LifetimeFamily.DELETED, PARTITIONS, 0], b""]),
+        (Op.PAGE, [[LifetimeFamily.DELETED, 0, 1 << 48], b""]),
+        (Op.PAGE, [[LifetimeFamily.DELETED, 0, -1], b""]),
+        (Op.PAGE, [[LifetimeFamily.DELETED, 0], b""]),
         (Op.PAGE, [[7, 0, 0], b""]),
         (Op.PAGE, [[0, 0, 1], b"no id"]),
         (Op.PAGE, ["abc", b""]),
     ],
 )
 async def test_replica_rejects_malformed_repair_requests(op, fields):
-    handlers = TreeReader(Owner(LoopClock(), PARTITIONS).replica).handlers()
+    handlers = MerkleTreeReader(Owner(LoopClock(), PARTITIONS).replica).handlers()
     with pytest.raises((TypeError, ValueError), match=r"."):
         handlers[op](SimpleNamespace(), 1, 1.0, fields)
 
@@ -191,11 +199,11 @@ async def test_rejects_a_leaf_range_that_is_not_a_merkle_subtree():
     for raw in [*map(list, product(parts, repeat=2)), [], [1], [0, 1, 1], "12"]:
         is_one = isinstance(raw, list) and len(raw) == 2 and all(type(part) is int for part in raw)
         if is_one and raw[1] in widths and raw[0] in range(0, MERKLE_LEAF_COUNT, raw[1]):
-            assert segment_to_wire(leaf_range_from_wire(raw)) == [0, *raw]
+            assert encode_tree_segment(decode_leaf_range(raw)) == [0, *raw]
         else:
             with pytest.raises(ValueError, match=r"."):
-                leaf_range_from_wire(raw)
-    reader = TreeReader(Owner(LoopClock(), PARTITIONS).replica)
-    last = TimeBucket(Family.DELETED, PARTITIONS - 1, (1 << 48) - 1)
-    for bucket in (last, TimeBucket(Family.EXPIRING, 0, 0)):
-        assert reader.segment_from_wire(segment_to_wire(bucket)) == bucket
+                decode_leaf_range(raw)
+    reader = MerkleTreeReader(Owner(LoopClock(), PARTITIONS).replica)
+    last = TimeBucket(LifetimeFamily.DELETED, PARTITIONS - 1, (1 << 48) - 1)
+    for bucket in (last, TimeBucket(LifetimeFamily.EXPIRING, 0, 0)):
+        assert reader.decode_tree_segment(encode_tree_segment(bucket)) == bucket

@@ -3,7 +3,7 @@
 import crc32c
 import pytest
 
-from kvnode.codec import NEWEST_RECORD_VERSION, Family, encode
+from kvnode.codec import NEWEST_RECORD_VERSION, LifetimeFamily, encode
 from kvnode.errors import UnsupportedFormat
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
@@ -46,13 +46,13 @@ async def test_replica_does_not_merge_serve_or_remove_an_unsupported_record():
         replica.merge_verified(ID, encode(ID, LIVE), vouched=True)
     assert replica.fetch(ID, None) == (FetchResult.UNKNOWN, None)
     (bucket,) = replica.records.forest.all_buckets()
-    assert not replica.remove_obsolete(ID, bucket, expiring=1 << 40, deleted=1 << 40)
+    assert not replica.remove_if_expired_or_purged(ID, bucket, expiring=1 << 40, deleted=1 << 40)
     replica.records.remove_transferred_records([ID])
     await replica.wait_until_durable()
     assert replica.records.expiry_entries_in_bucket(bucket, b"", 9) == [], (
         "or the sweep would never get past it"
     )
-    await replica.rebuild_trees()
+    await replica.rebuild_merkle_trees()
     assert is_kept()
 
 
@@ -60,10 +60,10 @@ async def test_replica_does_not_merge_serve_or_remove_an_unsupported_record():
 async def test_scrub_reports_an_unsupported_record_and_leaves_it_unchanged(monkeypatch):
     monkeypatch.setattr(test_scrub, "COUNTS", [1] * len(test_scrub.TAILS))
     disks = test_scrub.Disks()
-    are_kept = [await plant(disks.here, disks.ids[family][0]) for family in Family]
+    are_kept = [await plant(disks.here, disks.ids[family][0]) for family in LifetimeFamily]
     await disks.one_pass()
     assert all(is_kept() for is_kept in are_kept)
-    assert disks.logged == ["record.unsupported"] * len(Family)
+    assert disks.logged == ["record.unsupported"] * len(LifetimeFamily)
 
 
 @pytest.mark.parametrize("side", ["here", "there"])

@@ -13,12 +13,12 @@ from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.regions.reachability import Reachability
+from kvnode.services.regions.reachability import ReachabilityTracker
 from kvnode.services.regions.watermark_tree import (
     TREE_CHILDREN_MAX,
     SlowestNodeWatermark,
+    WatermarkAggregator,
     WatermarkReport,
-    WatermarkTree,
     parent_in_watermark_tree,
 )
 from kvnode.topology.ids import NodeId
@@ -86,7 +86,9 @@ class Cluster:
         async def durable():
             self.undurable.discard(node)
 
-        outbox = SimpleNamespace(regions=tuple(rings.other_regions(node)), publish_watermark=tell)
+        outbox = SimpleNamespace(
+            regions=tuple(rings.other_regions(node)), advance_sent_watermark=tell
+        )
         clock = SimpleNamespace(
             monotonic_s=lambda: self.now_s,
             wall_ms=lambda: int(1000 * self.now_s) + 50 * (node[0] == "b"),
@@ -120,7 +122,7 @@ class Cluster:
             ]
             return [one for one in firsts if one is not None]
 
-        return WatermarkTree(
+        return WatermarkAggregator(
             context_of(
                 node,
                 replica=SimpleNamespace(outbox=outbox, wait_until_durable=durable),
@@ -368,7 +370,7 @@ STRANGERS = [NodeId("a1")]
 
 @given(st.lists(st.tuples(st.sampled_from([*B, *STRANGERS]), st.booleans()), max_size=30))
 def test_region_is_unreachable_from_the_time_its_last_connection_closed(changes):
-    reachability = Reachability(RINGS, NodeId("a1"), 0)
+    reachability = ReachabilityTracker(RINGS, NodeId("a1"), 0)
     connected = set()
     since_ms = 0
     for now_ms, (peer, is_connected) in enumerate(changes, 1):

@@ -4,7 +4,7 @@ from contextvars import Context, copy_context
 from typing import Final
 
 from docservice.http.server.flow import FlowControl
-from docservice.http.server.messages import OnBody, RequestRefused
+from docservice.http.server.messages import BodyCallback, RequestRefused
 
 #: Reading from the socket pauses when this many bytes are buffered before ``read`` is called.
 _UNREAD_BYTES_MAX: Final = 128 * 1024
@@ -34,9 +34,9 @@ class Body:
         self._buffer = bytearray()
         self._bytes_max = _UNREAD_BYTES_MAX
         self._failure: Exception | None = None
-        self._waiting_reader: tuple[OnBody, Context] | None = None
+        self._waiting_reader: tuple[BodyCallback, Context] | None = None
 
-    def read(self, bytes_max: int, done: OnBody) -> None:
+    def read(self, bytes_max: int, done: BodyCallback) -> None:
         """Call ``done`` with the complete body, or with a RequestRefused or ClientGone error.
 
         A body is rejected as soon as it exceeds ``bytes_max``, without waiting for the rest.
@@ -86,7 +86,7 @@ class Body:
             # Deferred, because the connection is in the middle of a state change.
             self._flow_control.loop.call_soon(self._deliver_body_or_error, done, context=context)
 
-    def _deliver_body_or_error(self, done: OnBody) -> None:
+    def _deliver_body_or_error(self, done: BodyCallback) -> None:
         if self._failure is not None:
             done(self._failure)
         elif len(self._buffer) > self._bytes_max:

@@ -38,14 +38,14 @@ from docservice.http.server.body import Body
 from docservice.http.server.flow import FlowControl
 from docservice.http.server.listener import IDLE_EVICTION_MESSAGE, Listener
 from docservice.http.server.messages import (
+    BodyCallback,
     ClientGone,
     HandlerResult,
-    OnBody,
     Request,
     RequestRefused,
     Response,
 )
-from docservice.http.server.parser import HEADER_BYTES_MAX, ParsedHead, Parser
+from docservice.http.server.parser import HEADER_BYTES_MAX, NativeParseResult, Parser
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, ConnectionAdmission
 from kvnode.work import SuspendedCoroutine, start
@@ -56,7 +56,7 @@ LINGERING_CLOSE_S: Final = 1.0
 #: The memory that is reserved for each queued request.
 _BYTES_PER_QUEUED_REQUEST: Final = 16 * 1024
 #: The most memory that input can use while reading is paused: one socket read and one body.
-_INPUT_BYTES_WHILE_PAUSED_MAX: Final = 384 * 1024
+_BUFFERED_INPUT_BYTES_MAX: Final = 384 * 1024
 _CONTINUE_RESPONSE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
@@ -165,7 +165,7 @@ class Connection(FlowControl):
             return
         self._parse_and_enqueue(data, parsed)
 
-    def _parse_and_enqueue(self, data: bytes, first: ParsedHead | None) -> None:
+    def _parse_and_enqueue(self, data: bytes, first: NativeParseResult | None) -> None:
         parser, queue = self._parser, self._request_queue
         waiting, arriving, rejection = len(queue), self._arriving_body, None
         try:
@@ -259,7 +259,7 @@ class Connection(FlowControl):
         return str(peer[0]) if peer else ""
 
     def read_body(
-        self, bytes_max: int, done: OnBody, cost: Callable[[int], int] | None = None
+        self, bytes_max: int, done: BodyCallback, cost: Callable[[int], int] | None = None
     ) -> None:
         body = self.request.body
         length = len(body) if isinstance(body, bytes) else body.length
@@ -453,9 +453,7 @@ class Connection(FlowControl):
         if waiting >= PIPELINED_REQUESTS_MAX and not self._queue_is_full:
             self.pause_for_full_request_queue()
         is_paused = self._queue_is_full or self._body_buffer_is_full
-        size = waiting * _BYTES_PER_QUEUED_REQUEST + (
-            _INPUT_BYTES_WHILE_PAUSED_MAX if is_paused else 0
-        )
+        size = waiting * _BYTES_PER_QUEUED_REQUEST + (_BUFFERED_INPUT_BYTES_MAX if is_paused else 0)
         if size > self._input_memory.size and not self._input_memory.resize(size):
             self._reject(RequestRefused("short-of-memory"))
 

@@ -30,7 +30,7 @@ class ClientGone(Exception):
 
 
 #: A callback that receives the complete body, or the exception that prevented it.
-OnBody = Callable[[bytes | Exception], None]
+BodyCallback = Callable[[bytes | Exception], None]
 
 
 class StreamingRequestBody(Protocol):
@@ -42,7 +42,7 @@ class StreamingRequestBody(Protocol):
     expects_100_continue: bool
     is_complete: bool
 
-    def read(self, bytes_max: int, done: OnBody) -> None:
+    def read(self, bytes_max: int, done: BodyCallback) -> None:
         """Pass the complete body to ``done``, or an exception if it is too long or cut short."""
 
 
@@ -80,7 +80,7 @@ class HttpExchange(Protocol):
         """Return the peer's IP address, or an empty string if it has disconnected."""
 
     def read_body(
-        self, bytes_max: int, done: OnBody, cost: Callable[[int], int] | None = None
+        self, bytes_max: int, done: BodyCallback, cost: Callable[[int], int] | None = None
     ) -> None:
         """Read the complete request body, and pass it to the callback ``done``.
 
@@ -122,7 +122,7 @@ class Application(Protocol[R]):
                 must append to the response headers. If it is empty, the fast path is not allowed.
         """
 
-    def tick(self) -> None:
+    def run_periodic_tasks(self) -> None:
         """Do periodic work. This is called a few times a second."""
 
     def reject(self, error: RequestRefused, headers: Headers, target: str) -> R:

@@ -77,7 +77,7 @@ _HTTP_METHOD_PATTERN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})
 
 #: A request that the native core has parsed, the number of input bytes after it, and the number of
 #: body bytes that have not arrived yet.
-ParsedHead = tuple[Request, int, int]
+NativeParseResult = tuple[Request, int, int]
 
 
 class ParserConfig:
@@ -91,7 +91,7 @@ class ParserConfig:
         self.header_names = frozenset(header_names)
         #: The native parser of a request line and headers. It takes the input and an offset, and
         #: returns None if httptools must parse the request instead.
-        self.parse_head: Callable[[bytes, int], ParsedHead | None] = lambda _data, _at: None
+        self.parse_head: Callable[[bytes, int], NativeParseResult | None] = lambda _data, _at: None
         if native.core is not None:
             limits = REQUEST_TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
             parser = native.core.HeadParser(Request, header_names, _NON_REPEATABLE_HEADERS, *limits)
@@ -137,7 +137,7 @@ class Parser:
     def close(self) -> None:
         self._llhttp = None
 
-    def feed(self, data: bytes, first: ParsedHead | None = None) -> None:
+    def feed(self, data: bytes, first: NativeParseResult | None = None) -> None:
         """Parse received bytes, and queue the requests in them.
 
         Raises RequestRefused for an invalid request. The requests before it are still queued.
@@ -277,7 +277,7 @@ class Parser:
         chunked = bool(coding) and coding.rpartition(",")[2].strip().lower() == "chunked"
         if (
             ("host" not in fields and version == "1.1")
-            or not _is_valid_target(method, target)
+            or not _is_valid_request_uri(method, target)
             or (coding and not chunked)
         ):
             self._reject("malformed-request")
@@ -370,7 +370,7 @@ def _rejection_for_error(error: HttpParserError, received: bytes) -> RequestRefu
     return RequestRefused("malformed-request")
 
 
-def _is_valid_target(method: str, target: str) -> bool:
+def _is_valid_request_uri(method: str, target: str) -> bool:
     """Whether a request target is valid for the method: a path, a URL, or ``*`` for OPTIONS."""
     if target[0] == "/" or method == "CONNECT":
         return True

@@ -21,11 +21,11 @@ from typing import Final, NamedTuple
 
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
-from kvnode.views.nodes import TrafficHistoryStep
+from kvnode.views.nodes import TrafficSample
 from kvnode.views.rates import Rates, Traffic, sum_traffic
 
 HISTORY_INTERVAL_S: Final = 10
-HISTORY_INTERVALS_KEPT: Final = 360
+HISTORY_SAMPLES_KEPT: Final = 360
 
 
 class PlotPoint(NamedTuple):
@@ -57,10 +57,10 @@ class NodeTrafficHistory:
     """One node's traffic and replication lag over the last hour."""
 
     def __init__(self) -> None:
-        self._steps: deque[TrafficHistoryStep] = deque(maxlen=HISTORY_INTERVALS_KEPT)
+        self._steps: deque[TrafficSample] = deque(maxlen=HISTORY_SAMPLES_KEPT)
         self._previous_time_and_traffic: tuple[float, Traffic] | None = None
 
-    def record_interval(
+    def record_sample(
         self, wall_ms: int, now_s: float, traffic: Traffic, lag_s: Mapping[str, float]
     ) -> None:
         """Record the traffic and replication lag of the history interval that ends now.
@@ -71,12 +71,12 @@ class NodeTrafficHistory:
             previous_s, previous_traffic = self._previous_time_and_traffic
             number, in_step = (
                 round(wall_ms / 1000 / HISTORY_INTERVAL_S),
-                traffic.minus_earlier_counts(previous_traffic),
+                traffic.delta_since(previous_traffic),
             )
-            self._steps.append(TrafficHistoryStep(number, now_s - previous_s, in_step, dict(lag_s)))
+            self._steps.append(TrafficSample(number, now_s - previous_s, in_step, dict(lag_s)))
         self._previous_time_and_traffic = now_s, traffic
 
-    def intervals_after(self, number: int) -> list[TrafficHistoryStep]:
+    def samples_after(self, number: int) -> list[TrafficSample]:
         """Return the recorded intervals that follow interval ``number``, oldest first."""
         return [step for step in self._steps if step.interval_number > number]
 
@@ -86,7 +86,7 @@ class ClusterTrafficHistory:
 
     def __init__(self) -> None:
         #: Maps a history interval's number and a node id to the node's region and its report.
-        self._node_reports_by_step: dict[int, dict[str, tuple[str, TrafficHistoryStep]]] = {}
+        self._node_reports_by_step: dict[int, dict[str, tuple[str, TrafficSample]]] = {}
         self._point_by_step: dict[int, PlotPoint] = {}
         #: One point per round of polling, to cover the time since the last complete step.
         self._points_from_recent_polls: deque[PlotPoint] = deque(maxlen=2 * HISTORY_INTERVAL_S)
@@ -104,7 +104,7 @@ class ClusterTrafficHistory:
         )
         return [*self._point_by_step.values(), *later]
 
-    def add_node_intervals(self, node: NodeSettings, steps: Iterable[TrafficHistoryStep]) -> None:
+    def add_node_samples(self, node: NodeSettings, steps: Iterable[TrafficSample]) -> None:
         """Store the traffic and lag that a node reported for some time intervals.
 
         The next call of ``update_plot_points`` converts them into plot points.
@@ -129,7 +129,7 @@ class ClusterTrafficHistory:
         Points expire after an hour. The first call has a whole hour of history to convert, so this
         method yields to the event loop between points.
         """
-        oldest = round(wall_s / HISTORY_INTERVAL_S) - HISTORY_INTERVALS_KEPT
+        oldest = round(wall_s / HISTORY_INTERVAL_S) - HISTORY_SAMPLES_KEPT
         self._node_reports_by_step = {
             number: by_node
             for number, by_node in sorted(self._node_reports_by_step.items())

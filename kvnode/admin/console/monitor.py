@@ -101,7 +101,7 @@ class ClusterMonitor:
         sampled = (
             polled.node
             for polled in self._poller.nodes.values()
-            if polled.is_sampled_for_traffic_history
+            if polled.should_fetch_traffic_history
         )
         tls = self._tls_contexts is not None
         return [console_base_url(node, tls=tls) for node in sampled if ":" not in node.host]
@@ -210,7 +210,7 @@ class ClusterMonitor:
         """
         self._events += [_parse_event(line, polled.node.id) for line in snapshot.events]
         polled.record_snapshot(snapshot, self._clock.monotonic_s())
-        self.history.add_node_intervals(polled.node, snapshot.steps)
+        self.history.add_node_samples(polled.node, snapshot.steps)
 
     def _update_overview(self) -> None:
         """Rebuild the overview after a round of polling, and add a point to the plots."""

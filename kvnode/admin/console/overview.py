@@ -23,19 +23,19 @@ from kvnode.views.rates import Rates
 class NodeSummary(msgspec.Struct, frozen=True):
     """Everything that the console shows about one node."""
 
-    state_and_status: NodeView
+    node_view: NodeView
     status_snapshot: NodeStatusSnapshot | None
     traffic_rates: Rates | None
     #: The URL of the node's console, without a path.
     console_url: str
     #: Whether a page may fail over to this node.
-    is_console_failover_target: bool
+    can_serve_console: bool
 
     @property
     def problem(self) -> str:
         """The reason why the node is not ready, or else its warnings. Empty if it is healthy."""
-        if self.state_and_status.problem:
-            return describe_finding(self.state_and_status.problem).symptom
+        if self.node_view.problem:
+            return describe_finding(self.node_view.problem).symptom
         return ", ".join(self.status_snapshot.status.warnings) if self.status_snapshot else ""
 
 
@@ -64,7 +64,7 @@ class Overview(msgspec.Struct, frozen=True):
         """The snapshot of each responding node, by node id."""
         summaries = (summary for region in self.nodes_by_region.values() for summary in region)
         return {
-            summary.state_and_status.node.id: summary.status_snapshot
+            summary.node_view.node.id: summary.status_snapshot
             for summary in summaries
             if summary.status_snapshot
         }
@@ -89,7 +89,7 @@ def build_overview(
             polled.snapshot,
             polled.rates,
             console_base_url(view.node, tls=tls),
-            polled.is_sampled_for_traffic_history,
+            polled.should_fetch_traffic_history,
         )
         for view, polled in zip(views, poller.nodes.values(), strict=True)
     }

@@ -30,7 +30,7 @@ from kvnode.admin.console.history import HISTORY_INTERVAL_S, NodeTrafficHistory
 from kvnode.admin.console.monitor import ClusterMonitor
 from kvnode.admin.console.overview import Overview
 from kvnode.admin.console.sections import render_document_details, render_sections
-from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRing, SseEndpoint
+from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRingBuffer, SseEndpoint
 from kvnode.admin.listener import AUTHENTICATED_OPERATOR_KEY
 from kvnode.admin.operators import (
     SESSION_COOKIE_NAME,
@@ -77,7 +77,7 @@ _RESPONSE_HEADERS: Final = {
 _CSP_ALLOWING_FORMS: Final = _CONTENT_SECURITY_POLICY.replace(
     "form-action 'none'", "form-action 'self'"
 )
-_CSP_HEADERS_FOR_FORM_PAGES: Final = {
+_FORM_PAGE_HEADERS: Final = {
     **_RESPONSE_HEADERS,
     "Content-Security-Policy": _CSP_ALLOWING_FORMS,
 }
@@ -99,7 +99,7 @@ _CONTENT_TYPE_BY_STATIC_FILE: Final = {
     "icon.svg": "image/svg+xml",
 }
 #: A snapshot has this many of the newest traces, and as many of the slowest.
-_NEWEST_OR_SLOWEST_TRACES_MAX: Final = 8
+_TRACES_PER_CATEGORY_MAX: Final = 8
 
 
 class SignInPage:
@@ -118,7 +118,7 @@ class SignInPage:
     async def _show_form(self, _: web.Request, error: str = "", status: int = 200) -> web.Response:
         text = self._page_template.replace("<!-- refusal -->", escape(error))
         return web.Response(
-            text=text, status=status, content_type="text/html", headers=_CSP_HEADERS_FOR_FORM_PAGES
+            text=text, status=status, content_type="text/html", headers=_FORM_PAGE_HEADERS
         )
 
     async def _sign_in(self, request: web.Request) -> web.Response:
@@ -156,7 +156,7 @@ class Console:
         self,
         node: Node,
         traffic: Callable[[], Traffic],
-        events: EventRing,
+        events: EventRingBuffer,
         traces: TraceEndpoints,
         style: CommandRewriter | None = None,
         operators: OperatorAuthenticator | None = None,
@@ -213,7 +213,7 @@ class Console:
             wall_ms, now_s = self._node.clock.wall_ms(), self._node.clock.monotonic_s()
             regions = reports.report_regions(self._node).regions
             lags = {name: view.lag_s for name, view in regions.items() if view.lag_s is not None}
-            self._history.record_interval(wall_ms, now_s, self._get_traffic_totals(), lags)
+            self._history.record_sample(wall_ms, now_s, self._get_traffic_totals(), lags)
             left_s = HISTORY_INTERVAL_S - wall_ms / 1000 % HISTORY_INTERVAL_S
             # The timer's clock may be faster than the wall clock. If it fired a little early, the
             # step counts as over, and the next sleep covers the rest of it too.
@@ -266,7 +266,7 @@ class Console:
             self._node, self._get_traffic_totals(), self._events, after, brief=brief
         )
         if match := _HISTORY_INTERVAL_NUMBER_PATTERN.fullmatch(request.query.get("step", "")):
-            fields["steps"] = self._history.intervals_after(int(match[0]))
+            fields["steps"] = self._history.samples_after(int(match[0]))
         body = msgspec.json.encode(fields)
         return web.Response(body=body, content_type="application/json", headers=_RESPONSE_HEADERS)
 
@@ -352,7 +352,7 @@ class Console:
 
 
 def build_status_snapshot(
-    node: Node, traffic: Traffic, events: EventRing, after: str | None, *, brief: bool = False
+    node: Node, traffic: Traffic, events: EventRingBuffer, after: str | None, *, brief: bool = False
 ) -> dict[str, Any]:
     """Build this node's status snapshot, which consoles poll at ``/ui/glance``.
 
@@ -364,10 +364,8 @@ def build_status_snapshot(
     """
     # Traces are ranked by the span that ended last, which usually covers the whole request.
     stored, (position, _) = node.tracer.store.traces(), events.resume_position(after)
-    chosen = nlargest(_NEWEST_OR_SLOWEST_TRACES_MAX, stored, key=lambda spans: spans[-1].started_us)
-    chosen += nlargest(
-        _NEWEST_OR_SLOWEST_TRACES_MAX, stored, key=lambda spans: spans[-1].duration_us
-    )
+    chosen = nlargest(_TRACES_PER_CATEGORY_MAX, stored, key=lambda spans: spans[-1].started_us)
+    chosen += nlargest(_TRACES_PER_CATEGORY_MAX, stored, key=lambda spans: spans[-1].duration_us)
     return {
         "status": reports.report_status(node, brief=brief),
         "hints": reports.report_hints(node),

@@ -15,7 +15,7 @@ from kvnode.views.rates import Rates
 MISSING_VALUE_TEXT: Final = "—"
 _SVG_HEIGHT: Final = 100
 #: If two consecutive points are further apart than this, the plot leaves a gap between them.
-_CONNECTED_POINTS_GAP_MAX_S: Final = 2.5 * HISTORY_INTERVAL_S
+_LINE_GAP_THRESHOLD_S: Final = 2.5 * HISTORY_INTERVAL_S
 #: The time ranges that a plot can cover. The shortest one that shows all values is used, so that
 #: the few values of a new cluster fill the plot.
 _TIME_RANGES_S: Final = (180, 600, 1800, 3600)
@@ -91,9 +91,7 @@ def render_svg(curves: Mapping[str, Curve], *, now_s: float, span_s: float, top:
             x = span_s - (now_s - at_s)
             if value is not None and x >= 0:
                 # The first point after a gap is drawn as a dot, because a line needs two points.
-                pen, dot = (
-                    ("L", "") if at_s - previous_s <= _CONNECTED_POINTS_GAP_MAX_S else ("M", "h.1")
-                )
+                pen, dot = ("L", "") if at_s - previous_s <= _LINE_GAP_THRESHOLD_S else ("M", "h.1")
                 path += f"{pen}{x:.1f} {_SVG_HEIGHT * (1 - min(value / top, 1)):.1f}{dot}"
                 previous_s = at_s
         paths.append(f'<path class="line {name}" d="{path}"/>')

@@ -34,7 +34,7 @@ _EMPTY_CELL_CLASS: Final = ' class="none"'
 EVENTS_SHOWN: Final = 25
 TRACES_SHOWN: Final = 6
 #: These events are not listed, because they would crowd out all others.
-_HIDDEN_DOCUMENT_EVENT_NAMES: Final = (
+_HIDDEN_EVENT_NAMES: Final = (
     "document.created",
     "document.deleted",
     "document.replicated",
@@ -131,23 +131,21 @@ def render_nodes(overview: Overview) -> str:
     """
     is_large, html = sum(map(len, overview.nodes_by_region.values())) > LARGE_CLUSTER_THRESHOLD, ""
     for region, nodes in overview.nodes_by_region.items():
-        ready = sum(node.state_and_status.state is NodeState.READY for node in nodes)
+        ready = sum(node.node_view.state is NodeState.READY for node in nodes)
         tally = f'<span class="aside">{ready} of {len(nodes)} ready</span>'
         html += f'<section class="region"><h3>Region {escape(region)} {tally}</h3>'
         unhealthy = [
-            node
-            for node in nodes
-            if node.problem or node.state_and_status.state is not NodeState.READY
+            node for node in nodes if node.problem or node.node_view.state is not NodeState.READY
         ]
         if tiled := unhealthy[:ROWS_MAX] if is_large else nodes:
             html += f'<ul class="tiles">{"".join(map(_render_node_tile, tiled))}</ul>'
         if is_large:
             html += '<ul class="crowd">'
-            for zone in dict.fromkeys(node.state_and_status.node.zone for node in nodes):
+            for zone in dict.fromkeys(node.node_view.node.zone for node in nodes):
                 items = [
                     _render_compact_node_item(node)
                     for node in nodes
-                    if node.state_and_status.node.zone == zone
+                    if node.node_view.node.zone == zone
                 ]
                 html += f'<li class="zone">{escape(zone)}</li>{"".join(items)}'
             html += "</ul>"
@@ -157,30 +155,26 @@ def render_nodes(overview: Overview) -> str:
 
 def _render_compact_node_item(summary: NodeSummary) -> str:
     state = (
-        ""
-        if summary.state_and_status.state is NodeState.READY
-        else f" {summary.state_and_status.state.value}"
+        "" if summary.node_view.state is NodeState.READY else f" {summary.node_view.state.value}"
     )
     return f'<li class="node {_state_css_classes(summary)}">{_console_link(summary)}{state}</li>'
 
 
 def _state_css_classes(summary: NodeSummary) -> str:
     """Return the CSS classes for a node's state."""
-    warned = (
-        " warned" if summary.state_and_status.state is NodeState.READY and summary.problem else ""
-    )
-    return summary.state_and_status.state.value.replace(" ", "-") + warned
+    warned = " warned" if summary.node_view.state is NodeState.READY and summary.problem else ""
+    return summary.node_view.state.value.replace(" ", "-") + warned
 
 
 def _console_link(summary: NodeSummary) -> str:
-    failover = " data-failover" if summary.is_console_failover_target else ""
-    node_id = summary.state_and_status.node.id
+    failover = " data-failover" if summary.can_serve_console else ""
+    node_id = summary.node_view.node.id
     return f'<a href="{escape(summary.console_url)}/ui"{failover}>{escape(node_id)}</a>'
 
 
 def _render_node_tile(summary: NodeSummary) -> str:
     node, snapshot, rates = (
-        summary.state_and_status.node,
+        summary.node_view.node,
         summary.status_snapshot,
         summary.traffic_rates,
     )
@@ -204,7 +198,7 @@ def _render_node_tile(summary: NodeSummary) -> str:
     return (
         f'<li class="node {_state_css_classes(summary)}" data-node="{escape(node.id)}">'
         f'<h4>{_console_link(summary)}<span class="state"><span class="dot"></span>'
-        f"{summary.state_and_status.state.value}</span></h4>{problem}{_render_definition_list(facts)}</li>"
+        f"{summary.node_view.state.value}</span></h4>{problem}{_render_definition_list(facts)}</li>"
     )
 
 
@@ -271,7 +265,7 @@ def render_tombstones_and_expiry(overview: Overview) -> str:
         "expired": sum(view.expired for view in views),
         "purges verified": sum(view.removals_verified_on_replicas for view in views),
         "quarantined": sum(
-            snapshot.quarantine.orphan_count
+            snapshot.quarantine.orphaned_copy_count
             for snapshot in overview.status_snapshots_by_node.values()
         ),
     }
@@ -325,9 +319,7 @@ def render_traces(overview: Overview) -> str:
 
 def render_events(events: Iterable[ParsedLogEvent]) -> str:
     """Render the latest events, newest first, without the events about single documents."""
-    shown = [event for event in events if event.name not in _HIDDEN_DOCUMENT_EVENT_NAMES][
-        -EVENTS_SHOWN:
-    ]
+    shown = [event for event in events if event.name not in _HIDDEN_EVENT_NAMES][-EVENTS_SHOWN:]
     return _render_event_list(shown[::-1]) or _render_placeholder("No events yet.")
 
 

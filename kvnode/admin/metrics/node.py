@@ -1,7 +1,7 @@
 """The metrics that only nodes have: records, repair, regions, membership and layout changes.
 
 Prometheus stores one series for each label value, so per-peer labels must be limited. With up to
-PEER_SERIES_MAX peers, each peer has its own series.
+PEERS_PER_METRIC_MAX peers, each peer has its own series.
 
 In a larger cluster, a gauge keeps separate series for the peers with the worst values, and combines
 the others under the label OTHER_PEERS_LABEL. A counter combines all peers under the label
@@ -24,7 +24,7 @@ from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
 from kvnode.topology.ids import NodeId
 
-PEER_SERIES_MAX: Final = 30
+PEERS_PER_METRIC_MAX: Final = 30
 #: These label values cannot collide with a node id, which has no parentheses.
 OTHER_PEERS_LABEL: Final = "(others)"
 ALL_PEERS_LABEL: Final = "(all)"
@@ -131,16 +131,19 @@ def _hint_metrics(node: Node) -> Iterator[Metric]:
         dict.fromkeys(node.peers_in_region, 0),
         dict.fromkeys(node.peers_in_region, 0),
     )
-    for peer, held in hints.targets():
+    for peer, held in hints.target_nodes_with_stats():
         if peer in counts:
             counts[peer], sizes_bytes[peer] = held.count, held.size_bytes
     yield gauge(
-        "stele_hints_pending", "Hints held for a peer.", limit_peer_series(counts, sum), by="peer"
+        "stele_hints_pending",
+        "Hints held for a peer.",
+        limit_peer_label_cardinality(counts, sum),
+        by="peer",
     )
     yield gauge(
         "stele_hints_pending_bytes",
         "Size of the hints held for a peer.",
-        limit_peer_series(sizes_bytes, sum),
+        limit_peer_label_cardinality(sizes_bytes, sum),
         by="peer",
     )
     yield counter(
@@ -187,7 +190,7 @@ def _antientropy_metrics(node: Node) -> Iterator[Metric]:
         "stele_antientropy_last_complete_timestamp_seconds",
         "Start time of the last anti-entropy round that brought a peer in sync (0 = none yet).",
         # The peers with the oldest rounds matter most.
-        limit_peer_series(complete_s, min, lambda at_s: 1 / at_s if at_s else 0),
+        limit_peer_label_cardinality(complete_s, min, lambda at_s: 1 / at_s if at_s else 0),
         by="peer",
     )
 
@@ -332,7 +335,7 @@ def _layout_metrics(node: Node) -> Iterator[Metric]:
         {region: layout.phase for region, layout in layouts},
         by="region",
     )
-    done, total = node.background.transfer.moved_and_total_partition_counts()
+    done, total = node.background.transfer.transfer_progress()
     yield gauge(
         "stele_layout_partitions_left",
         "Partitions that this node has yet to finish in the current phase of a layout change.",
@@ -377,7 +380,7 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_clock_skew_seconds",
         "How far a peer's clock is ahead of this node's clock (negative = behind).",
-        limit_peer_series(ahead_s, lambda skews_s: max(skews_s, key=abs)),
+        limit_peer_label_cardinality(ahead_s, lambda skews_s: max(skews_s, key=abs)),
         by="peer",
     )
     budget = node.background.budget
@@ -389,24 +392,24 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
     )
 
 
-def limit_peer_series(
+def limit_peer_label_cardinality(
     values: Mapping[NodeId, float],
     aggregate: Callable[[Iterable[float]], float],
     weight: Callable[[float], float] = abs,
 ) -> dict[str, float]:
     """Limit the number of Prometheus series in a metric that has one value per peer.
 
-    With more than PEER_SERIES_MAX peers, only the peers with the highest weights keep their own
-    series. The remaining peers share one series with the label OTHER_PEERS_LABEL.
+    With more than PEERS_PER_METRIC_MAX peers, only the peers with the highest weights keep their
+    own series. The remaining peers share one series with the label OTHER_PEERS_LABEL.
 
     Args:
         aggregate: Combines the values of the remaining peers into one value.
         weight: Computes a peer's weight from its value. A peer with weight 0 is always among the
             remaining peers.
     """
-    if len(values) <= PEER_SERIES_MAX:
+    if len(values) <= PEERS_PER_METRIC_MAX:
         return {str(peer): value for peer, value in values.items()}
-    heaviest = nlargest(PEER_SERIES_MAX, values, key=lambda peer: weight(values[peer]))
+    heaviest = nlargest(PEERS_PER_METRIC_MAX, values, key=lambda peer: weight(values[peer]))
     shown = {str(peer): values[peer] for peer in heaviest if weight(values[peer])}
     rest = (value for peer, value in values.items() if peer not in shown)
     return {**shown, OTHER_PEERS_LABEL: aggregate(rest)}
@@ -417,11 +420,12 @@ def rpc_durations(
 ) -> dict[tuple[str, str], tuple[int, float]]:
     """Return the number and total duration of completed RPCs, by operation and peer.
 
-    With more than PEER_SERIES_MAX peers, all peers are combined under the label ALL_PEERS_LABEL.
+    With more than PEERS_PER_METRIC_MAX peers, all peers are combined under the label
+    ALL_PEERS_LABEL.
     """
     totals: dict[tuple[str, str], tuple[int, float]] = {}
     for peer, operations in by_peer.items():
-        peer_label = peer if len(by_peer) <= PEER_SERIES_MAX else ALL_PEERS_LABEL
+        peer_label = peer if len(by_peer) <= PEERS_PER_METRIC_MAX else ALL_PEERS_LABEL
         for op, responses in operations.items():
             labels = op.name.lower(), peer_label
             count, total_s = totals.get(labels, (0, 0.0))

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from prometheus_client.core import Metric
 
-from kvnode.admin.events import EventRing
+from kvnode.admin.events import EventRingBuffer
 from kvnode.admin.metrics.families import counter, gauge
 from kvnode.admin.otlp import OtlpExporter
 from kvnode.capacity.capacity import Capacity
@@ -13,7 +13,7 @@ from kvnode.tracing import Tracer
 
 
 def process_metrics(
-    events: EventRing,
+    events: EventRingBuffer,
     capacity: Capacity,
     tracer: Tracer,
     exporter: OtlpExporter | None,

@@ -32,7 +32,7 @@ BUCKET_BOUNDS_S: Final = (
 )
 REQUEST_BUCKET_BOUNDS_S: Final = (*BUCKET_BOUNDS_S, 10.0)
 _HTTP_DURATION_METRIC: Final = "http_server_request_duration_seconds"
-_UNBUCKETED_DURATIONS_MAX: Final = 256
+_BUFFERED_DURATIONS_MAX: Final = 256
 #: The consistency label of calls that need a quorum in every region.
 _EACH_QUORUM_LABEL: Final = "each_quorum"
 _DOCUMENT_ROUTE_PREFIXES: Final = ("/documents", "/objects")
@@ -62,13 +62,13 @@ class DurationHistogram:
     def add(self, duration_s: float) -> None:
         """Record the duration of a completed request."""
         self._unbucketed_durations_s.append(duration_s)
-        if len(self._unbucketed_durations_s) > _UNBUCKETED_DURATIONS_MAX:
+        if len(self._unbucketed_durations_s) > _BUFFERED_DURATIONS_MAX:
             self._move_durations_into_buckets()
 
     def add_all(self, durations_s: Sequence[float]) -> None:
         """Record the durations of several completed requests."""
         self._unbucketed_durations_s += durations_s
-        if len(self._unbucketed_durations_s) > _UNBUCKETED_DURATIONS_MAX:
+        if len(self._unbucketed_durations_s) > _BUFFERED_DURATIONS_MAX:
             self._move_durations_into_buckets()
 
     def add_failure(self, duration_s: float, code: str) -> None:
@@ -136,7 +136,7 @@ class HttpMetrics(Collector):
         (self._series.get(labels) or self._new_series(labels))[0].add(seconds)
         self._native_request_count += native
 
-    def observe_native(
+    def observe_native_core_requests(
         self, method: str, route: str, status: int, durations_s: Sequence[float]
     ) -> None:
         """Count several requests that the native core has served."""

@@ -12,7 +12,7 @@ from kvnode.record import (
     Record,
     Tombstone,
 )
-from kvnode.rpc.batches import check_time
+from kvnode.rpc.batches import check_timestamp_ms
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
 from kvnode.views.backup import BackupLine
 
@@ -57,7 +57,7 @@ def line_to_record(line: BackupLine) -> tuple[DocumentId, bytes]:
     if document_id is None:
         raise ValueError(f"invalid document id {line.id!r}")
     for unix_ms in (line.created_at_ms, line.expires_at_ms, line.delete_at_ms):
-        check_time(unix_ms)
+        check_timestamp_ms(unix_ms)
     create = tombstone = None
     if line.content is not None:
         content = _validated_content(line)
@@ -70,7 +70,7 @@ def line_to_record(line: BackupLine) -> tuple[DocumentId, bytes]:
             line.attributes,
         )
     if line.deleted_at_ms is not None:
-        check_time(line.deleted_at_ms)
+        check_timestamp_ms(line.deleted_at_ms)
         tombstone = Tombstone(line.deleted_at_ms, line.delete_at_ms, line.erased)
     if line.purged or (create is None and tombstone is None):
         raise ValueError(f"the line for {line.id} has no content or tombstone to restore")

@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.codec import NEWEST_RECORD_VERSION, Family, decode, encode, lifetime_of
+from kvnode.codec import NEWEST_RECORD_VERSION, LifetimeFamily, decode, encode, lifetime_of
 from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest
 from kvnode.record import merge
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
@@ -28,7 +28,7 @@ from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
-from kvnode.services.repair.tree_reader import TreeReader
+from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.views.backup import (
@@ -60,7 +60,7 @@ class BackupReader(ServiceBase):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self._tree_reader = TreeReader(context.replica)
+        self._tree_reader = MerkleTreeReader(context.replica)
         #: Only one page is read at a time, however many backups are running.
         self._page_lock = asyncio.Lock()
 
@@ -126,7 +126,10 @@ class BackupReader(ServiceBase):
         if not replica.serves_reads_for(partition):
             fenced = not is_readable and (hinted or replica.owns(partition))
             return MerkleTreeDigests(
-                partition, is_serving=False, is_fenced=fenced, has_hints=is_readable and hinted
+                partition,
+                is_serving=False,
+                is_fenced=fenced,
+                has_hinted_writes=is_readable and hinted,
             )
         first_unexpired_bucket = replica.lifecycle.first_unexpired_ttl_bucket()
         span = forest.leaf_range_of_partition(partition)
@@ -135,8 +138,10 @@ class BackupReader(ServiceBase):
             partition,
             is_serving=True,
             is_fenced=False,
-            has_hints=hinted,
-            leaf_digests=forest.pack_leaves(span.first_leaf, span.leaf_count) if leaves else b"",
+            has_hinted_writes=hinted,
+            leaf_digests=forest.pack_leaf_digests(span.first_leaf, span.leaf_count)
+            if leaves
+            else b"",
             time_bucket_digests=[
                 (bucket.family, bucket.number, digest) for bucket, digest in buckets.items()
             ],
@@ -177,7 +182,9 @@ class BackupReader(ServiceBase):
             raise ValueError(f"this node does not serve partition {partition}")
         if tree_range.family != LASTING:
             check_time_bucket_number(tree_range.first_leaf_or_bucket)
-            return TimeBucket(Family(tree_range.family), partition, tree_range.first_leaf_or_bucket)
+            return TimeBucket(
+                LifetimeFamily(tree_range.family), partition, tree_range.first_leaf_or_bucket
+            )
         span = self._replica.records.forest.leaf_range_of_partition(partition)
         if (
             tree_range.first_leaf_or_bucket < span.first_leaf
@@ -199,7 +206,9 @@ class BackupReader(ServiceBase):
             check_id(after)
         rows: list[BackupRow] = []
         store = self._replica.hints
-        for target in sorted(node for node, _ in store.targets() if node >= request.target):
+        for target in sorted(
+            node for node, _ in store.target_nodes_with_stats() if node >= request.target
+        ):
             # The previous page's target may have received all its hints since then.
             start_after = after if target == request.target else b""
             ids = store.ids_in_partition(target, partition, start_after, left)
@@ -299,7 +308,7 @@ class BackupReader(ServiceBase):
         have been in flight at ``existed_at_ms``.
         """
         alive_since_ms = existed_at_ms - self._settings.http.request_timeout_ms
-        return existed_at_ms > 0 and self._replica.lifecycle.cannot_have_been_purged(
+        return existed_at_ms > 0 and self._replica.lifecycle.has_all_tombstones_since(
             partition, alive_since_ms
         )
 
@@ -330,7 +339,7 @@ class BackupReader(ServiceBase):
     ) -> BackupRow:
         """Return a record's id and digest. With ``lines``, also include its JSON backup line."""
         lifetime = lifetime_of(encoded)
-        if lifetime.family is Family.LASTING:
+        if lifetime.family is LifetimeFamily.LASTING:
             number = leaf_number_of(document_id)
         else:
             number = lifetime.expires_or_purge_at_ms // self._replica.lifecycle.bucket_ms

@@ -62,7 +62,7 @@ class _RestoredRecord(msgspec.Struct):
     partition: int
     encoded: bytes
     #: The time bucket up to which this node had purged tombstones when it stored the record.
-    tombstones_purged_up_to_bucket: int
+    purged_up_to_time_bucket: int
     #: The name of the counter in ``RestoreResult`` that this record increments.
     outcome_name: str
     #: The replicas that did not store the record, with the error from each.
@@ -165,7 +165,7 @@ class Restorer(ServiceBase):
                 verify(document_id, stored)
             before = stored
         lifetime = lifetime_of(encoded)
-        if before is None and not lifecycle.cannot_have_been_purged(partition, existed_at_ms):
+        if before is None and not lifecycle.has_all_tombstones_since(partition, existed_at_ms):
             admission = lifecycle.classify_incoming_record(partition, lifetime, vouched=False)
             if admission is IncomingRecordDecision.MAYBE_PURGED:
                 return "skipped_as_possibly_deleted"
@@ -192,7 +192,7 @@ class Restorer(ServiceBase):
         """
         by_purge: dict[int, list[tuple[NodeId, _RestoredRecord]]] = {}
         for record in records:
-            rows = by_purge.setdefault(record.tombstones_purged_up_to_bucket, [])
+            rows = by_purge.setdefault(record.purged_up_to_time_bucket, [])
             rows += [(owner, record) for owner in self._other_replicas(record.document_id)]
         await asyncio.gather(
             *(

@@ -247,7 +247,7 @@ class LayoutChanges(ServiceBase):
         self._change_job = self._jobs.begin(
             "layout", self.moves_total, _CANNOT_CANCEL_CHANGE_MESSAGE
         )
-        self._update_change_job(self._change_job)
+        self._update_job_progress(self._change_job)
         return self._change_job
 
     async def run_once(self) -> RunOutcome:
@@ -258,7 +258,7 @@ class LayoutChanges(ServiceBase):
             self.moves_total = max(self.moves_total, own.replica_moves_left())
             progress = (
                 own.epoch,
-                self._transfer.moved_and_total_partition_counts(),
+                self._transfer.transfer_progress(),
                 self._transfer.describe_pending_handover(),
             )
             if progress != self._last_progress_snapshot:
@@ -267,7 +267,7 @@ class LayoutChanges(ServiceBase):
                     self._clock.monotonic_s(),
                 )
         if self._change_job is not None and self._change_job.state is JobState.RUNNING:
-            self._update_change_job(self._change_job)
+            self._update_job_progress(self._change_job)
         if self._rebuild_job is not None and self._rebuild_job.state is JobState.RUNNING:
             self._rebuild_job.items_done = self._rebuild_job.items_total - len(
                 self._ledger.fenced_partitions()
@@ -276,7 +276,7 @@ class LayoutChanges(ServiceBase):
                 self._jobs.end(self._rebuild_job)
         return RunOutcome.IDLE
 
-    def _update_change_job(self, job: Job) -> None:
+    def _update_job_progress(self, job: Job) -> None:
         own = self._layout_protocol.own_region_layout
         job.items_done = (
             job.items_total if own.is_stable else job.items_total - own.replica_moves_left()

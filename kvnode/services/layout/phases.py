@@ -48,7 +48,7 @@ from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, RebalancePhase, next_phase_layout
 from kvnode.topology.rings import LayoutVersion
-from kvnode.topology.watching import cluster_closes_idle_links
+from kvnode.topology.watching import is_too_large_for_full_mesh
 
 #: How often the progress of a change is checked and announced.
 PROGRESS_CHECK_INTERVAL_S: Final = 0.25
@@ -161,7 +161,7 @@ class LayoutProtocol(ServiceBase):
     def phase_age_s(self) -> float:
         return self._clock.monotonic_s() - self._phase_started_s
 
-    def all_finished_prior_phase_requests(self) -> bool:
+    def is_previous_phase_drained(self) -> bool:
         """Return whether all nodes have finished the requests from before this layout phase."""
         return all(node in self._member_progress for node in self.own_region_layout.ids)
 
@@ -170,7 +170,7 @@ class LayoutProtocol(ServiceBase):
         layout = self.own_region_layout
         if layout.is_stable:
             return {}
-        requests_finished = self.all_finished_prior_phase_requests()
+        requests_finished = self.is_previous_phase_drained()
         return {
             node: "to finish what it is working on" if requests_finished else "to settle"
             for node in layout.ids
@@ -256,7 +256,7 @@ class LayoutProtocol(ServiceBase):
         first = self._announcement_round_robin_index % max(1, len(candidates))
         # In a large cluster, one announcement per node is enough for each node to receive them
         # often.
-        one_is_enough = not outdated and cluster_closes_idle_links(len(self._rings.region_of))
+        one_is_enough = not outdated and is_too_large_for_full_mesh(len(self._rings.region_of))
         recipients = (candidates[first:] + candidates[:first])[
             : 1 if one_is_enough else _ANNOUNCEMENT_FANOUT
         ]
@@ -276,7 +276,7 @@ class LayoutProtocol(ServiceBase):
             self._member_progress[self._node] = PhaseProgress.EARLIER_REQUESTS_FINISHED
         elif (
             before is PhaseProgress.EARLIER_REQUESTS_FINISHED
-            and self.all_finished_prior_phase_requests()
+            and self.is_previous_phase_drained()
             and self._is_phase_work_done()
             and (
                 self.own_region_layout.phase is not RebalancePhase.RETIRE
@@ -296,7 +296,7 @@ class LayoutProtocol(ServiceBase):
     ) -> None:
         """Record a peer's layout versions from its handshake, and schedule a fetch if newer."""
         self._peer_epochs_at_handshake[peer] = {region: epoch for region, epoch, _ in versions}
-        self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs_at_handshake[peer])
+        self._schedule_fetch_if_outdated(peer, self._peer_epochs_at_handshake[peer])
 
     def is_layout_recent_enough_for(self, peer: NodeId) -> bool:
         """Return whether this node's layout is recent enough to send requests to a peer.
@@ -327,9 +327,7 @@ class LayoutProtocol(ServiceBase):
             peer, self._layouts_peer_lacks(self._peer_epochs.get(peer, {})) if is_neighbour else []
         )
 
-    def _schedule_fetch_if_peer_layout_is_newer(
-        self, peer: NodeId, epochs: Mapping[str, int]
-    ) -> None:
+    def _schedule_fetch_if_outdated(self, peer: NodeId, epochs: Mapping[str, int]) -> None:
         layouts = self._rings.layouts
         if any(region in layouts and layouts[region].epoch < epochs[region] for region in epochs):
             self._peer_with_newer_layout = peer
@@ -354,7 +352,7 @@ class LayoutProtocol(ServiceBase):
         )
         # The response announces this node's versions, so they must be durable first.
         reply = partial(connection.reply, request_id, *self._encode_message(now))
-        self._replica.require_space()
+        self._replica.require_disk_space()
         self._replica.when_durable(reply, deferrable=False)
 
     def _send_layout_message(self, peer: NodeId, layouts: Sequence[Layout]) -> None:
@@ -391,7 +389,7 @@ class LayoutProtocol(ServiceBase):
             self._peer_epochs[peer] = {
                 region: epoch for region, epoch, _ in message.sender_layout_versions
             }
-            self._schedule_fetch_if_peer_layout_is_newer(peer, self._peer_epochs[peer])
+            self._schedule_fetch_if_outdated(peer, self._peer_epochs[peer])
         own = self.own_region_layout
         if (message.region, message.epoch) == (self._region, own.epoch):
             for node, stage in message.member_progress:

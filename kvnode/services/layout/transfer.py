@@ -129,7 +129,7 @@ class PartitionTransfer(ServiceBase):
             {},
         )
 
-    def moved_and_total_partition_counts(self) -> tuple[int, int]:
+    def transfer_progress(self) -> tuple[int, int]:
         """Return how many partitions this node has moved in this layout phase, and the total."""
         layout, fenced = self._layout, self._replica.fenced
         gained = layout.partitions_gained_by(self._node)
@@ -146,7 +146,7 @@ class PartitionTransfer(ServiceBase):
 
     def is_done(self) -> bool:
         """Return whether this node has moved all its data for the current layout phase."""
-        done, total = self.moved_and_total_partition_counts()
+        done, total = self.transfer_progress()
         is_last = self._layout.phase is RebalancePhase.RETIRE
         return done == total and not (is_last and self.describe_pending_handover())
 
@@ -157,7 +157,7 @@ class PartitionTransfer(ServiceBase):
         list is empty (rule 4).
         """
         outbox = self._replica.outbox
-        waiting = {"stale copies": len(self._stale_copies_of_unowned_partitions())}
+        waiting = {"stale copies": len(self._quarantined_copies_to_hand_over())}
         if self._node in self._layout.leaving:
             waiting |= {
                 "hints": self._replica.hints.stored_count,
@@ -168,7 +168,7 @@ class PartitionTransfer(ServiceBase):
             }
         return [f"{count} {label}" for label, count in waiting.items() if count]
 
-    def _stale_copies_of_unowned_partitions(self) -> list[QuarantinedCopy]:
+    def _quarantined_copies_to_hand_over(self) -> list[QuarantinedCopy]:
         """Return a batch of quarantined records from partitions that this node no longer owns.
 
         Records that are already waiting for an operator's decision are excluded.
@@ -225,7 +225,7 @@ class PartitionTransfer(ServiceBase):
                 self._unowned_partitions_with_records.pop()
             return RunOutcome.BUSY
         if self._may_have_stale_copies:
-            copies = self._stale_copies_of_unowned_partitions()
+            copies = self._quarantined_copies_to_hand_over()
             self._may_have_stale_copies = bool(copies)
             for copy in copies:
                 if self._store_as_hint(copy.document_id, copy.encoded_record):

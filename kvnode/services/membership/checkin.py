@@ -1,4 +1,4 @@
-"""``DiskFreshnessCheckIn`` keeps a node from serving reads from an outdated disk.
+"""``StaleDiskDetector`` keeps a node from serving reads from an outdated disk.
 
 An outdated disk, such as a restored snapshot, may hold documents that have since been deleted. So a
 node serves a partition only after the other replicas have confirmed that its disk is current.
@@ -73,17 +73,17 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from kvnode.replica.cluster_state import Incarnation, incarnation_from_wire
+from kvnode.replica.cluster_state import Incarnation, parse_incarnation_field
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.watching import cluster_closes_idle_links
+from kvnode.topology.watching import is_too_large_for_full_mesh
 
 #: The length of a lease, as a fraction of the tombstone retention. The remaining margin is far
 #: larger than any difference in clock rates.
-LEASE_TO_TOMBSTONE_RETENTION_RATIO: Final = 0.99
+LEASE_FRACTION_OF_RETENTION: Final = 0.99
 REQUEST_TIMEOUT_S: Final = 2.0
 #: Leases are renewed after this fraction of their length, and at least every
 #: ``LEASE_RENEWAL_INTERVAL_MAX_S``.
@@ -91,7 +91,7 @@ RENEW_AFTER_LEASE_FRACTION: Final = 0.1
 LEASE_RENEWAL_INTERVAL_MAX_S: Final = 60.0
 
 
-class DiskFreshnessCheckIn(ServiceBase):
+class StaleDiskDetector(ServiceBase):
     """Asks other replicas to confirm that this node's disk is not an old copy.
 
     Such a request is a *check-in*. This class also responds to the check-ins of peers.
@@ -188,8 +188,8 @@ class DiskFreshnessCheckIn(ServiceBase):
         peer, incarnation, known = fields
         peer_incarnations = self._replica.incarnations.record_peer_start_unless_stale(
             NodeId(peer),
-            incarnation_from_wire(incarnation),
-            list(map(incarnation_from_wire, known)),
+            parse_incarnation_field(incarnation),
+            list(map(parse_incarnation_field, known)),
         )
         purges, incarnations = (
             self._replica.purge_progress(),
@@ -209,7 +209,7 @@ class DiskFreshnessCheckIn(ServiceBase):
         """
         incarnations, rings = self._replica.incarnations, self._rings
         if (
-            not cluster_closes_idle_links(len(rings.region_of))
+            not is_too_large_for_full_mesh(len(rings.region_of))
             or peer in self._lease_granting_peers
         ):
             return incarnations.newest_peer_incarnations(peer)
@@ -277,19 +277,19 @@ class DiskFreshnessCheckIn(ServiceBase):
             return
         try:
             raw_incarnations, purges, other_incarnations = outcome
-            peer_incarnations = list(map(incarnation_from_wire, raw_incarnations))
+            peer_incarnations = list(map(parse_incarnation_field, raw_incarnations))
             self._record_peer_purges(peer, purges)
             for node, incarnation in other_incarnations:
                 if node != self._node:
                     self._replica.incarnations.store_gossiped_incarnation(
-                        NodeId(node), incarnation_from_wire(incarnation)
+                        NodeId(node), parse_incarnation_field(incarnation)
                     )
         except (TypeError, ValueError, IndexError) as error:
             self._log.warning("checkin.refused", peer=peer, reason=f"malformed response: {error}")
             return
         if peer_incarnations:
             if any(node == self._node for node, _ in other_incarnations):
-                self._replica.incarnations.verify_own_disk_from_peer_report(peer_incarnations)
+                self._replica.incarnations.verify_disk_against_peer(peer_incarnations)
             unknown = [
                 incarnation
                 for incarnation in peer_incarnations

@@ -1,4 +1,4 @@
-"""``ClockWatch`` detects a wrong wall clock by comparing it with the clocks of peers.
+"""``ClockSkewMonitor`` detects a wrong wall clock by comparing it with the clocks of peers.
 
 It passes the peers' readings to ``ClockGuard`` (``kvnode.clocks.guard``), which decides whether the
 local clock is reliable. After a sudden jump, the new time is *unconfirmed* until enough time has
@@ -40,11 +40,11 @@ from kvnode.views.nodes import ClockView
 
 #: The most peers that are probed in one interval, except when the clock has just become wrong.
 _PROBES_PER_RUN_MAX: Final = 16
-_TIME_SAVE_INTERVAL_MIN_S: Final = 5.0
-_TIME_SAVE_INTERVAL_MAX_S: Final = 60.0
+_CHECKPOINT_INTERVAL_MIN_S: Final = 5.0
+_CHECKPOINT_INTERVAL_MAX_S: Final = 60.0
 
 
-class ClockWatch(ServiceBase):
+class ClockSkewMonitor(ServiceBase):
     """Compares this node's clock with its peers' clocks, and logs skew and sudden jumps.
 
     It also lets an operator confirm that the time is correct after a jump.
@@ -60,7 +60,7 @@ class ClockWatch(ServiceBase):
         self._watermarks = watermarks
         sweep_s = self._settings.lifecycle.sweep_interval_s
         self._checkpoint_interval_s = min(
-            max(sweep_s, _TIME_SAVE_INTERVAL_MIN_S), _TIME_SAVE_INTERVAL_MAX_S
+            max(sweep_s, _CHECKPOINT_INTERVAL_MIN_S), _CHECKPOINT_INTERVAL_MAX_S
         )
         self._checkpoint_stored_at_s = -inf
         #: The peers whose clock skew has been logged, so that the warning is not repeated.
@@ -81,9 +81,9 @@ class ClockWatch(ServiceBase):
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.peers_by_measurement_age()), 1)
             )
-        self._log_jump()
+        self._log_clock_jump()
         if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:
-            self._store_last_accepted_time()
+            self._store_clock_checkpoint()
         if guard.is_reliable:
             self._rewind_future_timestamps()
         return RunOutcome.IDLE
@@ -166,7 +166,7 @@ class ClockWatch(ServiceBase):
                 )
             self._peers_with_clock_skew[peer] = None
 
-    def _log_jump(self) -> None:
+    def _log_clock_jump(self) -> None:
         guard = self._clock_guard
         if guard.has_jumped_while_running and not self._has_logged_jump:
             self._log.warning("clock.jumped", jump_s=guard.jump_ms / 1000)
@@ -174,7 +174,7 @@ class ClockWatch(ServiceBase):
             self._log.info("clock.settled")
         self._has_logged_jump = guard.has_jumped_while_running
 
-    def _store_last_accepted_time(self) -> None:
+    def _store_clock_checkpoint(self) -> None:
         if self._replica.store_clock_checkpoint():
             self._checkpoint_stored_at_s = self._clock.monotonic_s()
 

@@ -25,7 +25,7 @@ from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
-from kvnode.services.membership.neighbours import Neighbours, ignore_response
+from kvnode.services.membership.neighbours import NeighbourMonitor, ignore_response
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
@@ -73,13 +73,13 @@ class Gossip(ServiceBase):
             interval_s=self.interval_s,
             now_s=self._clock.monotonic_s(),
         )
-        self.neighbours = Neighbours(context)
+        self.neighbours = NeighbourMonitor(context)
         self._on_member_status_change = on_change
         self._observe_clock = observe_clock
 
     async def run_once(self) -> RunOutcome:
         membership, now_s = self.membership, self._clock.monotonic_s()
-        self.neighbours.reselect_if_needed()
+        self.neighbours.refresh_monitored_peers()
         epoch = self._rings.by_region[self._region].epoch
         if membership.own_state().ring_epoch != epoch:
             membership.increment_heartbeat(epoch)
@@ -167,7 +167,7 @@ class Gossip(ServiceBase):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (digest,) = fields
-        updates = self.membership.updates_for_digest(msgspec.convert(digest, GossipDigest))
+        updates = self.membership.updates_newer_than_digest(msgspec.convert(digest, GossipDigest))
         own = self.membership.digest()
         response = [encode_gossip_rows(updates), encode_gossip_rows(own), self._clock.wall_ms()]
         connection.reply(request_id, response, 64 * (len(updates) + len(own)))
@@ -208,7 +208,7 @@ class Gossip(ServiceBase):
             raise TypeError(f"the membership hash must be bytes, not {type(summary).__name__}")
         response: Fields = [self.membership.state_hash(), self._clock.wall_ms()]
         if summary == CLOCK_PROBE_PAYLOAD:
-            response.append(self._replica.clock_guard.jump_size_for_peers_ms())
+            response.append(self._replica.clock_guard.jump_size_to_report_ms())
         connection.reply(request_id, response, 16)
 
     def _request(
@@ -248,7 +248,7 @@ class Gossip(ServiceBase):
         self.receive_updates(updates)
         theirs = msgspec.convert(digest, GossipDigest)
         self._observe_clock(node, sent_ms, wall_ms)
-        if missing := self.membership.updates_for_digest(theirs):
+        if missing := self.membership.updates_newer_than_digest(theirs):
             self._send_updates(node, missing)
 
     def _log_changes(self, changes: Sequence[MemberChanged]) -> None:

@@ -1,4 +1,4 @@
-"""``Neighbours`` selects the few peers that a node monitors for failure: its *neighbours*.
+"""``NeighbourMonitor`` selects the few peers that a node monitors for failure: its *neighbours*.
 
 The node also forwards urgent membership updates to them. ``kvnode.topology.watching`` defines the
 selection, which changes only when connections or layouts change.
@@ -40,9 +40,9 @@ from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import LayoutVersion, Rings
 from kvnode.topology.watching import (
-    cluster_closes_idle_links,
+    is_too_large_for_full_mesh,
     neighbours_to_monitor,
-    remote_monitoring_order,
+    rank_remote_nodes_to_monitor,
     remote_region_monitors,
 )
 
@@ -66,7 +66,7 @@ class StartupDialDelayPolicy:
     def __call__(self, peer: NodeId) -> bool:
         rings, node = self._rings, self._node
         if (
-            not cluster_closes_idle_links(len(rings.region_of))
+            not is_too_large_for_full_mesh(len(rings.region_of))
             or rings.region_of[peer] == rings.region_of[node]
         ):
             return False
@@ -76,14 +76,14 @@ class StartupDialDelayPolicy:
             owners = (owner for partition in owned for owner in rings.owners(partition))
             kept = (
                 remote
-                for nodes in _liveness_reporter_candidates(rings, node)
+                for nodes in _peers_to_ask_for_live_nodes(rings, node)
                 for remote in nodes[:_CONNECTIONS_PER_REGION]
             )
             self._peers_needed_at_start = frozenset((*owners, *kept))
         return peer not in self._peers_needed_at_start
 
 
-class Neighbours(ServiceBase):
+class NeighbourMonitor(ServiceBase):
     """Selects the peers that this node monitors, and tracks other regions' live nodes."""
 
     def __init__(self, context: ServiceContext) -> None:
@@ -111,9 +111,9 @@ class Neighbours(ServiceBase):
 
     @property
     def _cluster_closes_idle_connections(self) -> bool:
-        return cluster_closes_idle_links(len(self._rings.region_of))
+        return is_too_large_for_full_mesh(len(self._rings.region_of))
 
-    def reselect_if_needed(self) -> None:
+    def refresh_monitored_peers(self) -> None:
         """Select the neighbours again if connections or layouts have changed."""
         if not self.needs_refresh:
             return
@@ -124,7 +124,7 @@ class Neighbours(ServiceBase):
         local_peers = [
             peer for peer in region_of if region_of[peer] == self._region and peer in linked
         ]
-        candidates = _liveness_reporter_candidates(self._rings, self._node)
+        candidates = _peers_to_ask_for_live_nodes(self._rings, self._node)
         self.local = neighbours_to_monitor(self._node, local_peers)
         found = (next(filter(linked.__contains__, nodes), None) for nodes in candidates)
         self.remote = tuple(peer for peer in found if peer is not None)
@@ -293,7 +293,7 @@ class Neighbours(ServiceBase):
                 self._report_live_nodes_to_transport()
 
 
-def _liveness_reporter_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
+def _peers_to_ask_for_live_nodes(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
     """Return the nodes that ``node`` could ask which nodes of a remote region are up.
 
     There is one list for each other region, in order of preference. ``node`` subscribes to the
@@ -303,7 +303,7 @@ def _liveness_reporter_candidates(rings: Rings, node: NodeId) -> list[Sequence[N
     for peer, region in rings.region_of.items():
         nodes.setdefault(region, []).append(peer)
     own = nodes.pop(rings.region_of[node])
-    return [remote_monitoring_order(node, own, other) for other in nodes.values()]
+    return [rank_remote_nodes_to_monitor(node, own, other) for other in nodes.values()]
 
 
 def ignore_response(_: ResponseOrFailure) -> None:

@@ -1,4 +1,4 @@
-"""``Upgrade`` finalizes a rolling upgrade, which enables the new release's data format.
+"""``RollingUpgrade`` finalizes a rolling upgrade, which enables the new release's data format.
 
 The cluster's *format number* determines which record versions nodes may write
 (``kvnode.topology.formats``). Finalizing raises that number on all nodes.
@@ -32,13 +32,13 @@ RECONNECT_TIMEOUT_S: Final = 15.0
 _RECONNECT_POLL_INTERVAL_S: Final = 0.1
 
 
-class Upgrade(ServiceBase):
+class RollingUpgrade(ServiceBase):
     """Tracks a rolling upgrade, and enables the new data format once all nodes support it."""
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._cluster_format = context.replica.format
-        self._transport.reject_peers_below_format(self._cluster_format.number)
+        self._transport.require_cluster_format(self._cluster_format.number)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.FORMAT: self._handle_data_format_announcement}
@@ -60,13 +60,13 @@ class Upgrade(ServiceBase):
                 f"unsupported data format {number!r:.20}: this release supports formats "
                 f"{OLDEST_FORMAT} to {NEWEST_FORMAT} only"
             )
-        self._enable_format(number, source=peer)
+        self._upgrade_cluster_format(number, source=peer)
         connection.reply(request_id, [self._cluster_format.number], 0)
 
-    def _enable_format(self, number: int, *, source: str) -> None:
+    def _upgrade_cluster_format(self, number: int, *, source: str) -> None:
         if self._cluster_format.upgrade_to(number):
             self._log.info("upgrade.finalized", format=number, source=source)
-            self._transport.reject_peers_below_format(number)
+            self._transport.require_cluster_format(number)
             self._transport.broadcast(Op.FORMAT, [number], self._request_deadline_s())
 
     async def finalize(self) -> UpgradeView:
@@ -79,7 +79,7 @@ class Upgrade(ServiceBase):
             return before
         if self._replica.out_of_space:
             raise AdminRequestRefused(f"the disk of {self._node} is full: free space on it first")
-        self._enable_format(NEWEST_FORMAT, source="an operator")
+        self._upgrade_cluster_format(NEWEST_FORMAT, source="an operator")
         await self._replica.wait_until_durable()
         return await self.collect_upgrade_status()
 

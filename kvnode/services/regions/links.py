@@ -1,4 +1,4 @@
-"""``RegionStateSync`` applies an operator's declaration that a region is lost or has returned.
+"""``GoneRegionTracker`` applies an operator's declaration that a region is lost or has returned.
 
 Each region has a *declared state*, which is *active* or *gone* (permanently lost). The state is
 stored as a counter, which is odd while the region is gone (``kvnode.replica.cluster_state``). Each
@@ -45,7 +45,7 @@ from kvnode.topology.ids import NodeId
 _REGION_NAME_LENGTH_MAX: Final = 32
 
 
-class RegionStateSync(ServiceBase):
+class GoneRegionTracker(ServiceBase):
     """Propagates which regions are declared gone, and blocks communication with them."""
 
     def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
@@ -130,7 +130,7 @@ class RegionStateSync(ServiceBase):
             if peer != self._node and not self.peer_agrees_on_region_states(peer)
         ]
 
-    def declare_region_gone_or_active(self, region: str, *, gone: bool) -> None:
+    def declare_region_state(self, region: str, *, gone: bool) -> None:
         """Declare a region gone (permanently lost) or active again, at an operator's request.
 
         Raises Refused if the region is unknown, or if this node may not declare it gone.

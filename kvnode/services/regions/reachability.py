@@ -4,7 +4,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
 
-class Reachability:
+class ReachabilityTracker:
     """Records the time at which each peer, and each entire region, became unreachable.
 
     A region is *cut off* while this node has no connection to any of its nodes. An unresponsive

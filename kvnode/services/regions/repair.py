@@ -88,7 +88,7 @@ class RegionRepair(OutboxReader):
         only_copies = []
         for entry in entries:
             if entry.record is not None and is_from_newer_release(entry.document_id, entry.record):
-                self._preserve_newer_release_record(entry.document_id, entry.record)
+                self._save_unsupported_record(entry.document_id, entry.record)
             elif entry.record is not None:
                 only_copies.append((entry, entry.record))
         rows = [

@@ -65,7 +65,7 @@ class _Batch(msgspec.Struct):
 class OutboxReader(ServiceBase):
     """Base class of the services that remove entries from the outbox."""
 
-    def _preserve_newer_release_record(self, document_id: DocumentId, record: bytes) -> None:
+    def _save_unsupported_record(self, document_id: DocumentId, record: bytes) -> None:
         """Save a record written by a newer release before its outbox entry is removed.
 
         The outbox may have the only copy, so the record is stored as a hint or in quarantine.
@@ -187,7 +187,7 @@ class CrossRegionShipper(OutboxReader):
         except UnsupportedFormat:
             has_expired = False
             if entry.record is not None:
-                self._preserve_newer_release_record(entry.document_id, entry.record)
+                self._save_unsupported_record(entry.document_id, entry.record)
         if not has_expired:
             self._outbox.schedule_repair(self._target_region, partition, entry.appended_at_ms)
         return None

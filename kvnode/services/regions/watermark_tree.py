@@ -1,4 +1,4 @@
-"""``WatermarkTree`` tells other regions up to what time they have all of this region's writes.
+"""``WatermarkAggregator`` tells other regions up to when they have all of this region's writes.
 
 That time is the *watermark*: all writes coordinated before it have arrived in the other region
 (``kvnode.replica.outbox``, rule 6). In a small cluster, each node sends its own watermark directly.
@@ -49,7 +49,7 @@ _REPORT_PERIOD_IN_SHIP_INTERVALS: Final = 10
 #: The most children of one node in the tree.
 TREE_CHILDREN_MAX: Final = 8
 #: A report expires after this many intervals, because its sender may have a new parent.
-_CHILD_REPORT_TTL_IN_REPORT_PERIODS: Final = 3.0
+_MISSED_REPORTS_BEFORE_EXPIRY: Final = 3.0
 #: The approximate size of a report and of its response.
 _ESTIMATED_REPORT_BYTES: Final = 512
 
@@ -57,7 +57,7 @@ _ESTIMATED_REPORT_BYTES: Final = 512
 class SlowestNodeWatermark(
     msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True
 ):
-    """The replication progress of the slowest node in a subtree of ``WatermarkTree``.
+    """The replication progress of the slowest node in a subtree of ``WatermarkAggregator``.
 
     The remote ``region`` has all writes that ``node`` coordinated before ``until_ms``.
     """
@@ -68,7 +68,7 @@ class SlowestNodeWatermark(
 
 
 class WatermarkReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The replication progress of a subtree of ``WatermarkTree``, sent to the parent node."""
+    """The replication progress of a subtree of ``WatermarkAggregator``, sent to the parent node."""
 
     #: The epoch of the layout that defines the order of the members.
     layout_epoch: int
@@ -94,7 +94,7 @@ _ReportRequest = tuple[WatermarkReport | None, tuple[RegionWatermark, ...]]
 _ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
 
-class WatermarkTree(ServiceBase):
+class WatermarkAggregator(ServiceBase):
     """Tells other regions up to what time they have received all of this region's writes.
 
     That time is the *watermark*. In a small cluster, each node sends its own. In a large cluster,
@@ -147,7 +147,7 @@ class WatermarkTree(ServiceBase):
         if 0 < len(neighbours) == len(self._filter_checked_in_peers(neighbours)):
             regions, node = self._outbox.regions, self._node
             own = tuple(
-                SlowestNodeWatermark(region, self._outbox.publish_watermark(region), node)
+                SlowestNodeWatermark(region, self._outbox.advance_sent_watermark(region), node)
                 for region in regions
             )
             await self._replica.wait_until_durable()
@@ -177,7 +177,7 @@ class WatermarkTree(ServiceBase):
         (rule 1).
         """
         watermarks = {
-            peer: self._outbox.publish_watermark(region)
+            peer: self._outbox.advance_sent_watermark(region)
             for region in self._outbox.regions
             for peer in self._filter_checked_in_peers(self._rings.nodes_of(region))
         }
@@ -204,7 +204,7 @@ class WatermarkTree(ServiceBase):
         are ignored.
         """
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
-        oldest_s = now_s - _CHILD_REPORT_TTL_IN_REPORT_PERIODS * self.interval_s
+        oldest_s = now_s - _MISSED_REPORTS_BEFORE_EXPIRY * self.interval_s
         self._child_reports = {
             node: received
             for node, received in self._child_reports.items()

@@ -24,7 +24,7 @@ from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import RunOutcome
 
 #: Partitions are compacted when at most this many records remain for each removed record.
-_REMAINING_TO_REMOVED_RATIO_MAX: Final = 3
+_LIVE_TO_DEAD_RECORD_RATIO_MAX: Final = 3
 #: The target number of records in a group of partitions, which is a few LevelDB tables.
 _RECORDS_PER_COMPACTION_GROUP: Final = 32_000
 
@@ -69,7 +69,7 @@ class Compaction(ServiceBase):
             removed_count = sum(removed.get(partition, 0) for partition in group)
             is_enough = (
                 removed_count
-                and removed_count * _REMAINING_TO_REMOVED_RATIO_MAX
+                and removed_count * _LIVE_TO_DEAD_RECORD_RATIO_MAX
                 >= records_per_partition * len(group)
             )
             if is_enough and not any(map(self._sweep.has_removable_records, group)):

@@ -1,4 +1,4 @@
-"""``Erasure`` physically removes deleted content from the database files, within a deadline.
+"""``DiskErasureService`` removes deleted content from the database files, within a deadline.
 
 LevelDB keeps the bytes of a removed value until it rewrites the file. The keys are divided into
 ranges called *slots*. When the replica removes content, it *marks* the slot with the time of the
@@ -87,7 +87,7 @@ def count_ranges_to_rewrite_together(
     return length
 
 
-class Erasure(ServiceBase):
+class DiskErasureService(ServiceBase):
     """Schedules and throttles the rewriting of database files that still hold deleted content."""
 
     name = "erasure"

@@ -58,7 +58,7 @@ import msgspec
 
 from kvnode.codec import DELETED
 from kvnode.replica.replica import Replica
-from kvnode.rpc.batches import check_partition, check_time, check_time_bucket_number
+from kvnode.rpc.batches import check_partition, check_time_bucket_number, check_timestamp_ms
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -71,7 +71,7 @@ from kvnode.topology.rings import Rings
 _TOMBSTONES_PER_PAGE = 1000
 
 
-class Proposal(msgspec.Struct, frozen=True):
+class PurgeProposal(msgspec.Struct, frozen=True):
     """A proposed purge of one partition, with a digest of the records that it would remove."""
 
     partition: int
@@ -107,14 +107,14 @@ class PurgeVoter:
             for version in layouts
         )
 
-    def propose(self, partition: int) -> Proposal | None:
+    def propose(self, partition: int) -> PurgeProposal | None:
         """Return a proposal for a partition, or None if no purge is due."""
         due = self._lifecycle.first_retained_ttl_bucket()
         oldest = self._replica.records.forest.oldest_bucket_number(DELETED, partition)
         state = self._lifecycle.purge_state(partition)
         if oldest is None or not state.purged_up_to_bucket <= oldest < due:
             return None
-        return Proposal(
+        return PurgeProposal(
             partition,
             state.purged_up_to_bucket,
             due,
@@ -122,7 +122,7 @@ class PurgeVoter:
             self._latest_delete_time_ms(partition, due),
         )
 
-    def replica_veto_reason(self, proposal: Proposal) -> str | None:
+    def replica_veto_reason(self, proposal: PurgeProposal) -> str | None:
         """Return why this replica can't agree to a purge, or None if it can.
 
         The replica's state can change at the next ``await``, so the caller must store its vote
@@ -140,7 +140,7 @@ class PurgeVoter:
             return "differs"
         return self.pending_writes_veto_reason(proposal)
 
-    def pending_writes_veto_reason(self, proposal: Proposal) -> str | None:
+    def pending_writes_veto_reason(self, proposal: PurgeProposal) -> str | None:
         """Return a veto reason if this node's undelivered writes could resurrect a document.
 
         The reason is "hints" if the node has any hint for the partition. It is "outbox" if a write
@@ -153,7 +153,7 @@ class PurgeVoter:
         shipped = all(outbox.watermark_ms(region) > newest_ms for region in outbox.regions)
         return None if shipped else "outbox"
 
-    def vote_on_proposal(self, proposal: Proposal) -> str | None:
+    def vote_on_proposal(self, proposal: PurgeProposal) -> str | None:
         """Vote on a proposed purge. Return the reason for a veto, or None if this node agrees.
 
         A vote in favour is stored. The caller must wait until it is durable before responding to
@@ -170,7 +170,7 @@ class PurgeVoter:
             )
         return veto
 
-    def commit(self, proposal: Proposal) -> None:
+    def commit(self, proposal: PurgeProposal) -> None:
         """Record that all nodes have agreed to a purge."""
         state = self._lifecycle.purge_state(proposal.partition)
         self._replica.set_purge_state(
@@ -193,7 +193,7 @@ class PurgeVoter:
         return newest_ms
 
 
-class Veto(msgspec.Struct):
+class PurgeVeto(msgspec.Struct):
     """A blocked purge of a partition: which node blocks it, why, and since when."""
 
     node: NodeId
@@ -201,7 +201,7 @@ class Veto(msgspec.Struct):
     since_ms: int
 
 
-class Purge(ServiceBase):
+class TombstonePurger(ServiceBase):
     """Proposes tombstone purges for this node's partitions, and votes on other nodes' proposals."""
 
     name = "purge"
@@ -219,7 +219,7 @@ class Purge(ServiceBase):
         self._next_partition_index = 0
         self._purged_partition_count = 0
         #: The latest veto for each partition whose purge is due but blocked.
-        self.vetoes: dict[int, Veto] = {}
+        self.vetoes: dict[int, PurgeVeto] = {}
 
     async def run_once(self) -> RunOutcome:
         if not self._next_partition_index:
@@ -244,7 +244,7 @@ class Purge(ServiceBase):
             self._purged_partition_count = 0
         return RunOutcome.IDLE
 
-    async def _run_proposal(self, proposal: Proposal) -> None:
+    async def _run_proposal(self, proposal: PurgeProposal) -> None:
         """Collect all nodes' votes on a proposed purge, and then commit it or record the veto."""
         await self._replica.wait_until_durable()
         layouts = self._voter.stable_layout_versions()
@@ -342,10 +342,10 @@ class Purge(ServiceBase):
         owners = self._rings.owners_in_region(region, partition)
         return 2 * sum(owner not in missing for owner in owners) > len(owners)
 
-    def _record_veto(self, proposal: Proposal, node: NodeId, reason: str) -> None:
+    def _record_veto(self, proposal: PurgeProposal, node: NodeId, reason: str) -> None:
         before = self.vetoes.get(proposal.partition)
         since_ms = before.since_ms if before is not None else self._clock.wall_ms()
-        self.vetoes[proposal.partition] = Veto(node, reason, since_ms)
+        self.vetoes[proposal.partition] = PurgeVeto(node, reason, since_ms)
 
     # Handlers for other nodes' proposals.
 
@@ -356,10 +356,10 @@ class Purge(ServiceBase):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         *proposed, layouts = fields
-        proposal = Proposal(*proposed)
+        proposal = PurgeProposal(*proposed)
         check_partition(proposal.partition, self._rings.partitions)
         check_time_bucket_number(proposal.purge_up_to_bucket)
-        check_time(proposal.newest_tombstone_time_ms)
+        check_timestamp_ms(proposal.newest_tombstone_time_ms)
         veto: str | None
         if not self._voter.has_stable_layouts(layouts):
             veto = "layout"
@@ -368,7 +368,7 @@ class Purge(ServiceBase):
         else:
             veto = self._voter.pending_writes_veto_reason(proposal)
         promised = partial(connection.reply, request_id, [veto, self.long_absent_nodes()], 0)
-        self._replica.require_space()
+        self._replica.require_disk_space()
         self._replica.when_durable(promised, deferrable=False)
 
     def _handle_purge_commit(

@@ -28,7 +28,7 @@ from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.integrity import is_valid
-from kvnode.services.removal.erasure import Erasure
+from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.service import RunOutcome, wake
 from kvnode.storage.commit import DiskErasureFailed
 
@@ -60,7 +60,7 @@ class EraseRequests(ServiceBase):
     name = "erase"
     interval_s = 0.1
 
-    def __init__(self, context: ServiceContext, erasure: Erasure) -> None:
+    def __init__(self, context: ServiceContext, erasure: DiskErasureService) -> None:
         super().__init__(context)
         self._erasure = erasure
         self._requests: dict[_EraseRequestKey, EraseProgress] = {}
@@ -115,7 +115,7 @@ class EraseRequests(ServiceBase):
             return self._wake_on_request_future
         failure, old_directories = "", []
         try:
-            await self._erase_batch_from_rows_and_files(batch)
+            await self._erase_documents_from_disk(batch)
             old_directories = self._replica.old_database_directories()
         except (DiskErasureFailed, StoreError, OSError) as error:
             failure = str(error)
@@ -124,7 +124,7 @@ class EraseRequests(ServiceBase):
             progress.error_message, progress.old_database_directories = failure, old_directories
         return RunOutcome.BUSY
 
-    async def _erase_batch_from_rows_and_files(
+    async def _erase_documents_from_disk(
         self, batch: Mapping[_EraseRequestKey, EraseProgress]
     ) -> None:
         await self._remove_content_from_all_rows(batch)
@@ -147,7 +147,7 @@ class EraseRequests(ServiceBase):
         Returns whether any content was found.
         """
         replica = self._replica
-        replica.require_space()
+        replica.require_disk_space()
         found = [
             (document_id, place)
             for document_id, tombstone in batch

@@ -74,7 +74,7 @@ class ErasedCopyCleaner(ServiceBase):
         page = next(self._remaining_copy_pages, None)
         if page is not None:
             await self._drop_erased_or_expired_copies(page)
-        elif not self._drop_idempotency_votes_of_moved_partitions():
+        elif not self._drop_unowned_idempotency_votes():
             self._end_round()
             return RunOutcome.IDLE
         await self._replica.wait_until_durable()
@@ -104,7 +104,7 @@ class ErasedCopyCleaner(ServiceBase):
         if self._round_has_checked_all_copies:
             self.processed_until_ms = max(self.processed_until_ms, self._round_expiry_cutoff_ms)
 
-    def _drop_idempotency_votes_of_moved_partitions(self) -> bool:
+    def _drop_unowned_idempotency_votes(self) -> bool:
         # A layout change may still be reverted, and then the votes count again.
         is_stable = self._rings.layouts[self._region].is_stable
         return is_stable and self._replica.drop_votes_of_unowned_partitions()
@@ -117,7 +117,7 @@ class ErasedCopyCleaner(ServiceBase):
                 pending.append((copy, record, self._fetch_record_from_own_region(copy)))
         for copy, record, outcomes in pending:
             responses = [await outcome for outcome in outcomes]
-            self._round_has_checked_all_copies &= any(map(_tells_whether_record_exists, responses))
+            self._round_has_checked_all_copies &= any(map(_is_conclusive_response, responses))
             for encoded in filter(None, map(record_from_response, responses)):
                 tombstone = _decode_record_or_empty(copy.document_id, encoded).tombstone
                 if tombstone is not None and self._drop_if_erased(copy, record, tombstone):
@@ -184,7 +184,7 @@ class ErasedCopyCleaner(ServiceBase):
         ]
 
 
-def _tells_whether_record_exists(response: ResponseOrFailure) -> bool:
+def _is_conclusive_response(response: ResponseOrFailure) -> bool:
     """Return whether a FETCH response shows if the replica has the document or not."""
     return not isinstance(response, RpcFailure) and response[0] != FetchResult.UNKNOWN
 

@@ -55,12 +55,10 @@ class StaleCopyResolver(ServiceBase):
         unresolved = [copy for copy in copies if copy.state is QuarantineState.AWAITING_CHECK]
         pending = [self._fetch_from_replicas(copy.document_id) for copy in unresolved]
         orphans_before = self._replica.quarantine.counts[QuarantineState.ORPHAN]
-        state_versions = [
-            self._counters_to_detect_stale_response(copy.document_id) for copy in unresolved
-        ]
+        state_versions = [self._staleness_counters(copy.document_id) for copy in unresolved]
         for copy, outcomes, before in zip(unresolved, pending, state_versions, strict=True):
             responses = [await outcome for outcome in outcomes.values()]
-            if self._counters_to_detect_stale_response(copy.document_id) == before:
+            if self._staleness_counters(copy.document_id) == before:
                 self._merge_or_mark_orphan(copy, responses)
         await self._replica.wait_until_durable()
         if orphans := self._replica.quarantine.counts[QuarantineState.ORPHAN] - orphans_before:

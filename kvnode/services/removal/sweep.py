@@ -18,7 +18,7 @@ Rules
 
 from typing import Final
 
-from kvnode.codec import DELETED, EXPIRING, Family
+from kvnode.codec import DELETED, EXPIRING, LifetimeFamily
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.erasure import erasure_check_interval_s
 from kvnode.services.service import RunOutcome
@@ -49,7 +49,7 @@ class Sweep(ServiceBase):
         #: The most recently removed ids, oldest first, separately for tombstones and TTL records.
         #: Each maps to a lower bound of its removal time. A document created after that time is a
         #: new one under the same key.
-        self.sampled_removed_ids: dict[Family, dict[DocumentId, int]] = {
+        self.sampled_removed_ids: dict[LifetimeFamily, dict[DocumentId, int]] = {
             DELETED: {},
             EXPIRING: {},
         }
@@ -99,7 +99,7 @@ class Sweep(ServiceBase):
 
     def _oldest_time_buckets_to_keep(
         self, partition: int, first_retained_ttl_bucket: int
-    ) -> dict[Family, int]:
+    ) -> dict[LifetimeFamily, int]:
         """Return the oldest time bucket to keep, separately for TTL records and tombstones."""
         lifecycle = self._replica.lifecycle
         state = lifecycle.purge_state(partition)
@@ -107,7 +107,7 @@ class Sweep(ServiceBase):
         return {EXPIRING: first_retained_ttl_bucket, DELETED: 0 if state.fenced else first_deleted}
 
     def _removable_buckets(
-        self, partition: int, first_kept_buckets: dict[Family, int]
+        self, partition: int, first_kept_buckets: dict[LifetimeFamily, int]
     ) -> list[TimeBucket]:
         forest = self._replica.records.forest
         return [
@@ -117,7 +117,7 @@ class Sweep(ServiceBase):
         ]
 
     def _remove_from_bucket(
-        self, bucket: TimeBucket, first_kept_buckets: dict[Family, int], limit: int
+        self, bucket: TimeBucket, first_kept_buckets: dict[LifetimeFamily, int], limit: int
     ) -> int:
         """Remove up to ``limit`` records from a time bucket.
 
@@ -128,7 +128,7 @@ class Sweep(ServiceBase):
         found = records.expiry_entries_in_bucket(bucket, b"", limit)
         removed = 0
         for document_id, _ in found:
-            removed += self._replica.remove_obsolete(
+            removed += self._replica.remove_if_expired_or_purged(
                 document_id,
                 bucket,
                 expiring=first_kept_buckets[EXPIRING],
@@ -165,7 +165,7 @@ class Sweep(ServiceBase):
         self._last_logged_counts = (self.purged_count, self.expired_count)
 
     def sample_id_for_removal_check(
-        self, family: Family, document_id: DocumentId, removal_time_ms: int
+        self, family: LifetimeFamily, document_id: DocumentId, removal_time_ms: int
     ) -> None:
         """Add a removed document's id to the sample that ``RemovalVerifier`` checks.
 

@@ -1,4 +1,4 @@
-"""``RecoveryWindowEraser`` erases a deleted document's content once it can no longer be recovered.
+"""``DeletedContentEraser`` erases a deleted document's content once it can no longer be recovered.
 
 A deleted document keeps its content for a configured time, the *recovery window*, so that ``stele
 recover`` can restore it.
@@ -40,7 +40,7 @@ _RECORDS_PER_RUN: Final = 32
 _BUCKETS_PER_RUN: Final = 1000
 
 
-class RecoveryWindowEraser(ServiceBase):
+class DeletedContentEraser(ServiceBase):
     """Periodically scans deleted records, and erases content whose recovery window has ended."""
 
     name = "window"
@@ -143,15 +143,13 @@ class RecoveryWindowEraser(ServiceBase):
                     # The scrub replaces a corrupt record, so it is read again in the next round.
                     earliest_ms = 0
                     continue
-                earliest_ms = min(
-                    earliest_ms, self._erase_if_window_ended(after, record, cutoff_ms)
-                )
+                earliest_ms = min(earliest_ms, self._erase_content_if_due(after, record, cutoff_ms))
                 size_bytes += len(stored or b"")
                 if size_bytes >= SCAN_PAGE_BYTES:
                     break
             yield earliest_ms
 
-    def _erase_if_window_ended(self, document_id: bytes, record: Record, cutoff_ms: int) -> float:
+    def _erase_content_if_due(self, document_id: bytes, record: Record, cutoff_ms: int) -> float:
         """Erase a deleted record's content if its recovery window or TTL ended by ``cutoff_ms``.
 
         If it is too early, returns the Unix time in milliseconds at which to erase the content.

@@ -164,13 +164,13 @@ class AntiEntropy(ServiceBase):
         now_s = self._clock.monotonic_s()
         if not self._budget.allowed_bytes(self.name, now_s):
             return RunOutcome.THROTTLED
-        has_priority_work = self._ledger.has_priority_work
+        has_priority_work = self._ledger.has_urgent_repairs
         for peer, round_ in list(self.rounds.items()):
             if not (has_priority_work or round_.is_due(now_s)):
                 continue
             if not self._is_up(peer) or now_s < round_.backoff.retry_at_s:
                 continue
-            priority = self._ledger.next_priority_batch(
+            priority = self._ledger.next_urgent_partitions(
                 peer, round_.shared_partitions, _PARTITIONS_PER_RUN, now_s
             )
             if priority:

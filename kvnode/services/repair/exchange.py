@@ -36,7 +36,7 @@ from typing import Final
 import msgspec
 
 from kvnode.codec import (
-    Family,
+    LifetimeFamily,
     verify,
 )
 from kvnode.errors import StoreError, UnsupportedFormat
@@ -51,8 +51,8 @@ from kvnode.services.repair.tree_reader import (
     PAGE_ENTRIES,
     RECORD_BYTES_READ_PER_PAGE_MAX,
     LeafRangeOrBucket,
-    TreeReader,
-    segment_to_wire,
+    MerkleTreeReader,
+    encode_tree_segment,
 )
 from kvnode.storage.keys import TimeBucket, record_key
 from kvnode.topology.ids import DocumentId, NodeId
@@ -61,7 +61,7 @@ from kvnode.topology.ids import DocumentId, NodeId
 _RECORDS_PER_BATCH: Final = 128
 #: The size of the first batch of fetches when records may be large, since their size is not known
 #: in advance.
-_INITIAL_RECORDS_PER_FETCH_BATCH: Final = 8
+_FIRST_FETCH_RECORDS: Final = 8
 #: The number of pages that are prefetched.
 _PREFETCHED_PAGES: Final = 16
 #: The most Merkle tree nodes in one request.
@@ -80,13 +80,13 @@ class RecordDifferences(msgspec.Struct):
     #: Records that are missing here, or that differ while this side is fenced.
     ids_to_pull: list[DocumentId] = []
     #: Records that only this replica has while it is fenced. Their documents may have been purged.
-    to_quarantine: list[DocumentId] = []
+    ids_to_quarantine: list[DocumentId] = []
 
     def __len__(self) -> int:
-        return len(self.records_to_push) + len(self.ids_to_pull) + len(self.to_quarantine)
+        return len(self.records_to_push) + len(self.ids_to_pull) + len(self.ids_to_quarantine)
 
     @property
-    def fills_a_batch(self) -> bool:
+    def is_batch_full(self) -> bool:
         """Whether enough differences have accumulated to reconcile them as one batch."""
         return (
             len(self) >= _RECORDS_PER_BATCH
@@ -115,7 +115,7 @@ class RecordDifferences(msgspec.Struct):
             elif document_id in theirs:
                 missing.append(document_id)
             else:
-                self.to_quarantine.append(document_id)
+                self.ids_to_quarantine.append(document_id)
         if pull:
             self.ids_to_pull += missing
 
@@ -146,7 +146,7 @@ class RepairSession(ServiceBase):
 
     def __init__(self, context: ServiceContext, peer: NodeId, service_name: str) -> None:
         super().__init__(context)
-        self._tree_reader = TreeReader(context.replica)
+        self._tree_reader = MerkleTreeReader(context.replica)
         self._peer = peer
         self._service_name = service_name
         self.stats = RepairStats()
@@ -161,9 +161,7 @@ class RepairSession(ServiceBase):
         self.unfinished_partitions: list[int] = []
         #: The number of records in the next batch of fetches.
         self._fetch_batch_size = (
-            _INITIAL_RECORDS_PER_FETCH_BATCH
-            if self._replica.format.allows_v2
-            else _RECORDS_PER_BATCH
+            _FIRST_FETCH_RECORDS if self._replica.format.allows_v2 else _RECORDS_PER_BATCH
         )
 
     async def run(self, partitions: Sequence[int], first_unexpired_bucket: int) -> None:
@@ -234,7 +232,7 @@ class RepairSession(ServiceBase):
         async with aclosing(self._iter_local_and_peer_pages(segments)) as pages:
             async for ours, theirs in pages:
                 difference.add(ours, theirs, push=push, pull=pull)
-                if not difference.fills_a_batch:
+                if not difference.is_batch_full:
                     continue
                 succeeded &= await self._reconcile_differences(partition, difference, pull=pull)
                 if difference.ids_to_pull or self._is_rate_limit_reached():
@@ -257,7 +255,7 @@ class RepairSession(ServiceBase):
             while segments and len(prefetched) < _PREFETCHED_PAGES:
                 segment = segments.popleft()
                 prefetched.append(
-                    (segment, b"", self._send(Op.PAGE, [segment_to_wire(segment), b""]))
+                    (segment, b"", self._send(Op.PAGE, [encode_tree_segment(segment), b""]))
                 )
             segment, after, pending = prefetched.popleft()
             rows, *is_truncated = _require_response(await pending)
@@ -280,7 +278,7 @@ class RepairSession(ServiceBase):
                 ours, stopped_at = self._tree_reader.read_record_page(segment, stopped_at, upto)
             yield ours, theirs
             if upto is not None:
-                pending = self._send(Op.PAGE, [segment_to_wire(segment), upto])
+                pending = self._send(Op.PAGE, [encode_tree_segment(segment), upto])
                 prefetched.appendleft((segment, upto, pending))
 
     async def _differing_leaves_and_buckets(
@@ -294,7 +292,9 @@ class RepairSession(ServiceBase):
         )
         for _, number, _ in rows:
             check_time_bucket_number(number)
-        their_buckets = {TimeBucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
+        their_buckets = {
+            TimeBucket(LifetimeFamily(row[0]), partition, row[1]): row[2] for row in rows
+        }
         self._count_transferred_bytes(_TREE_DIGEST_WIRE_BYTES * len(rows))
         segments: list[LeafRangeOrBucket] = [
             bucket
@@ -334,10 +334,10 @@ class RepairSession(ServiceBase):
                     "(fenced) during the repair; it cannot send records until it has been rebuilt"
                 )
             succeeded &= await self._push_records(batch, pull=pull)
-        for document_id in difference.to_quarantine:
+        for document_id in difference.ids_to_quarantine:
             self.stats.quarantined += self._replica.quarantine_if_maybe_purged(document_id)
         # Reads see only durable state, and the partition may be unfenced right after this.
-        if difference.to_quarantine:
+        if difference.ids_to_quarantine:
             await self._replica.wait_until_durable()
         stop_bytes = self.stats.size_bytes + RECORD_BYTES_READ_PER_PAGE_MAX
         while difference.ids_to_pull:

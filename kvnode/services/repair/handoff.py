@@ -47,7 +47,7 @@ from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 HINTS_PER_BATCH: Final = 128
 
 
-class _Delivery(NamedTuple):
+class _HintDelivery(NamedTuple):
     """A hint that is being delivered.
 
     The receiver is normally the hint's target. It can be another replica if the hint has expired,
@@ -61,7 +61,7 @@ class _Delivery(NamedTuple):
     hint_removal_reason: HintRemovalReason
 
 
-class _TargetState(msgspec.Struct):
+class _TargetDeliveryState(msgspec.Struct):
     """The state of hint delivery to one target node."""
 
     #: The id after which the next batch starts. It is empty between rounds.
@@ -82,7 +82,7 @@ class Handoff(ServiceBase):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._hints = self._replica.hints
-        self._target_states: dict[NodeId, _TargetState] = {}
+        self._target_states: dict[NodeId, _TargetDeliveryState] = {}
         #: The target that was served last. The next one in order is served first.
         self._last_delivery_target: NodeId | None = None
         #: The time at which ``flush`` gives up, once this node is stopping.
@@ -140,7 +140,9 @@ class Handoff(ServiceBase):
     def _start_batches(self) -> RunOutcome:
         work = RunOutcome.IDLE
         ready = [
-            target for target in self._targets_round_robin() if self._should_process_target(target)
+            target
+            for target in self._targets_round_robin()
+            if self._should_process_hints_for(target)
         ]
         for number, target in enumerate(ready):
             left_bytes = self._budget.allowed_bytes(self.name, self._clock.monotonic_s())
@@ -160,9 +162,9 @@ class Handoff(ServiceBase):
         return work
 
     def _targets_round_robin(self) -> list[NodeId]:
-        targets = [target for target, _ in self._hints.targets()]
+        targets = [target for target, _ in self._hints.target_nodes_with_stats()]
         for target in targets:
-            self._target_states.setdefault(target, _TargetState())
+            self._target_states.setdefault(target, _TargetDeliveryState())
         start = (
             targets.index(self._last_delivery_target) + 1
             if self._last_delivery_target in targets
@@ -170,7 +172,7 @@ class Handoff(ServiceBase):
         )
         return targets[start:] + targets[:start]
 
-    def _should_process_target(self, target: NodeId) -> bool:
+    def _should_process_hints_for(self, target: NodeId) -> bool:
         """Return whether to process the hints for the node ``target`` now.
 
         Hints are sent while the target is up. While it is down, they are only scanned, to find
@@ -190,7 +192,7 @@ class Handoff(ServiceBase):
         is_member = target in self._rings.layouts[self._region].ids
         return bool(is_due) or not is_member or self._is_up(target)
 
-    def _next_hint_batch(self, target: NodeId, size_bytes: int) -> list[_Delivery]:
+    def _next_hint_batch(self, target: NodeId, size_bytes: int) -> list[_HintDelivery]:
         """Return the next hints for a target, up to about ``size_bytes`` in total.
 
         Hints that are corrupt or no longer needed are dropped along the way.
@@ -200,7 +202,7 @@ class Handoff(ServiceBase):
         if not state.resume_after_id:
             state.must_rescan_all_hints = False
             hints.start_expiry_scan(target, now_ms)
-        batch: list[_Delivery] = []
+        batch: list[_HintDelivery] = []
         dropped: Counter[HintRemovalReason] = Counter()
         kept_count = 0
         found = hints.page_for_target(target, state.resume_after_id, HINTS_PER_BATCH)
@@ -232,7 +234,7 @@ class Handoff(ServiceBase):
                 hints.update_oldest_hint_time(target, stored_at_ms)
             receiver = self._choose_receiver(None if is_expired or is_moved else target, partition)
             if receiver is not None:
-                batch.append(_Delivery(receiver, document_id, encoded_hint, removal_reason))
+                batch.append(_HintDelivery(receiver, document_id, encoded_hint, removal_reason))
                 size_bytes -= len(encoded_hint)
             elif is_expired or is_moved:
                 kept_count += 1
@@ -267,7 +269,7 @@ class Handoff(ServiceBase):
         except (CorruptRecord, UnsupportedFormat):
             return False
 
-    async def _deliver_batch(self, target: NodeId, batch: list[_Delivery]) -> None:
+    async def _deliver_batch(self, target: NodeId, batch: list[_HintDelivery]) -> None:
         deadline_s = min(self._request_deadline_s(), self._flush_deadline_s)
         records = [
             (delivery.receiver, delivery.document_id, decode_hint(delivery.encoded_hint)[1])
@@ -277,7 +279,7 @@ class Handoff(ServiceBase):
         state, arrived, lost = (
             self._target_states[target],
             Counter[HintRemovalReason](),
-            list[tuple[_Delivery, RpcFailure]](),
+            list[tuple[_HintDelivery, RpcFailure]](),
         )
         for delivery, held in zip(batch, outcomes, strict=True):
             if isinstance(held, RpcFailure):

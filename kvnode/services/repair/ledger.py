@@ -53,7 +53,7 @@ class RepairAttempt(msgspec.Struct, frozen=True):
     peer: NodeId
     sequence_number: int
     #: For each partition, the repair that was pending for the peer's lost hints at the start.
-    lost_hint_repairs: dict[int, PendingRepair]
+    repairs_for_lost_hints: dict[int, PendingRepair]
 
 
 class RepairLedger(ServiceBase):
@@ -91,12 +91,12 @@ class RepairLedger(ServiceBase):
         self._last_completed_attempt_number.clear()
         self._requested_partitions.clear()
         for repair in self._replica.hints.pending_repairs():
-            if not self._is_replicated_here_and_on_target(repair):
+            if not self._both_nodes_own_partition(repair):
                 self._replica.hints.complete_repair(repair)
 
-    def _is_replicated_here_and_on_target(self, repair: PendingRepair) -> bool:
+    def _both_nodes_own_partition(self, repair: PendingRepair) -> bool:
         owners = self._rings.owners(repair.partition)
-        return self._replica.owns(repair.partition) and repair.target in owners
+        return self._replica.owns(repair.partition) and repair.target_node in owners
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.COMPARED_SINCE: self._handle_repair_status_poll}
@@ -146,7 +146,7 @@ class RepairLedger(ServiceBase):
         return not missing
 
     @property
-    def has_priority_work(self) -> bool:
+    def has_urgent_repairs(self) -> bool:
         """Whether any partition must be rebuilt, or needs a repair ahead of schedule."""
         fenced = any(self._replica.fenced)
         return bool(
@@ -155,7 +155,7 @@ class RepairLedger(ServiceBase):
             or any(self._requested_partitions.values())
         )
 
-    def next_priority_batch(
+    def next_urgent_partitions(
         self, peer: NodeId, shared: Container[int], limit: int, now_s: float
     ) -> list[PartitionId]:
         """Return up to ``limit`` partitions to repair with a peer ahead of the schedule.
@@ -203,7 +203,7 @@ class RepairLedger(ServiceBase):
         return {
             repair.partition: repair
             for repair in self._replica.hints.pending_repairs()
-            if repair.target == peer and self._is_replicated_here_and_on_target(repair)
+            if repair.target_node == peer and self._both_nodes_own_partition(repair)
         }
 
     def start_attempt(self, peer: NodeId) -> RepairAttempt:
@@ -230,8 +230,8 @@ class RepairLedger(ServiceBase):
             elif partition in complete:
                 self._last_completed_attempt_number[partition, peer] = attempt.sequence_number
                 self._requested_partitions.get(peer, {}).pop(partition, None)
-                if partition in attempt.lost_hint_repairs:
-                    self._replica.hints.complete_repair(attempt.lost_hint_repairs[partition])
+                if partition in attempt.repairs_for_lost_hints:
+                    self._replica.hints.complete_repair(attempt.repairs_for_lost_hints[partition])
 
     def fenced_partitions(self) -> list[PartitionId]:
         """Return this node's partitions that serve no reads until they have been rebuilt."""

@@ -211,10 +211,10 @@ class Scrub(ServiceBase):
     async def _replace_corrupt_record(self, document_id: DocumentId) -> None:
         self.corrupt_count += 1
         document = format_document_id(document_id)
-        state_version = self._counters_to_detect_stale_response(document_id)
+        state_version = self._staleness_counters(document_id)
         for owner, pending in self._fetch_from_replicas(document_id).items():
             response = await pending
-            if self._counters_to_detect_stale_response(document_id) != state_version:
+            if self._staleness_counters(document_id) != state_version:
                 break
             encoded = record_from_response(response)
             if encoded is None:

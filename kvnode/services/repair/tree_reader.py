@@ -1,4 +1,4 @@
-"""``TreeReader`` reads this replica's Merkle trees and records for anti-entropy repair.
+"""``MerkleTreeReader`` reads this replica's Merkle trees and records for anti-entropy repair.
 
 Both sides of a repair use it: the initiator (``kvnode.services.repair.exchange``) and the
 responder. Backups use it too.
@@ -29,7 +29,7 @@ from kvnode.codec import (
     EXPIRING,
     LASTING,
     V1_RECORD_BYTES_MAX,
-    Family,
+    LifetimeFamily,
     lifetime_of,
 )
 from kvnode.errors import CorruptRecord
@@ -53,7 +53,7 @@ RECORD_BYTES_READ_PER_PAGE_MAX: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
 TREE_NODES_PER_REQUEST_MAX: Final = 4096
 
 
-class TreeReader:
+class MerkleTreeReader:
     """Reads this replica's Merkle tree digests and records for anti-entropy repair."""
 
     def __init__(self, replica: Replica) -> None:
@@ -64,7 +64,7 @@ class TreeReader:
     def root_digest(self, partition: int, first_unexpired_bucket: int) -> int:
         """Return a partition's Merkle tree root, excluding expired and purged records."""
         first_deleted = self._replica.lifecycle.purge_state(partition).purged_up_to_bucket
-        return self._records.forest.root(partition, first_unexpired_bucket, first_deleted)
+        return self._records.forest.root_digest(partition, first_unexpired_bucket, first_deleted)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -103,7 +103,7 @@ class TreeReader:
                 )
         # Respond only once all records that were reported as matching are durable.
         reply = partial(connection.reply, request_id, [differing], 32 * len(differing))
-        self._replica.require_space()
+        self._replica.require_disk_space()
         self._replica.when_durable(reply, deferrable=True)
 
     def _handle_child_digests_request(
@@ -115,7 +115,7 @@ class TreeReader:
                 f"the request has {len(spans)} Merkle tree ranges, but the limit is "
                 f"{TREE_NODES_PER_REQUEST_MAX}"
             )
-        packed = self.child_digests([leaf_range_from_wire(span) for span in spans])
+        packed = self.child_digests([decode_leaf_range(span) for span in spans])
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
     def _handle_bucket_digests_request(
@@ -134,7 +134,7 @@ class TreeReader:
         segment, after = fields
         if after:
             check_id(after)
-        found, stopped_at = self.read_record_page(self.segment_from_wire(segment), after, None)
+        found, stopped_at = self.read_record_page(self.decode_tree_segment(segment), after, None)
         rows = [
             [document_id, digest_of(document_id, encoded)] for document_id, encoded in found.items()
         ]
@@ -162,14 +162,14 @@ class TreeReader:
             for number, digest in forest.bucket_numbers_and_digests(family, partition, first)
         }
 
-    def segment_from_wire(self, raw: object) -> LeafRangeOrBucket:
-        """Decode the result of ``segment_to_wire``. Raises ValueError if it is malformed."""
+    def decode_tree_segment(self, raw: object) -> LeafRangeOrBucket:
+        """Decode the result of ``encode_tree_segment``. Raises ValueError if it is malformed."""
         kind, first, second = msgspec.convert(raw, tuple[int, int, int])
         if kind == 0:
-            return leaf_range_from_wire([first, second])
+            return decode_leaf_range([first, second])
         check_partition(first, self.partition_count)
         check_time_bucket_number(second)
-        return TimeBucket(Family(kind), first, second)
+        return TimeBucket(LifetimeFamily(kind), first, second)
 
     def read_record_page(
         self, segment: LeafRangeOrBucket, after: bytes, upto: bytes | None
@@ -239,14 +239,14 @@ class TreeReader:
         return self._records.forest.bucket_of(document_id, lifetime) == segment
 
 
-def segment_to_wire(segment: LeafRangeOrBucket) -> list[int]:
+def encode_tree_segment(segment: LeafRangeOrBucket) -> list[int]:
     """Encode a range of Merkle tree leaves or a time bucket for a repair request."""
     if isinstance(segment, LeafRange):
         return [0, segment.first_leaf, segment.leaf_count]
     return [segment.family, segment.partition, segment.number]
 
 
-def leaf_range_from_wire(raw: object) -> LeafRange:
+def decode_leaf_range(raw: object) -> LeafRange:
     """Decode a range of Merkle tree leaves from [first leaf, width].
 
     Raises ValueError if the range is invalid.

@@ -42,7 +42,7 @@ _OS_PAGE_BYTES: Final = 4096
 _SECTOR_BYTES: Final = 512
 #: This many zeros at the end of a page mean that the page was not fully written. Real records have
 #: no such run of zeros at exactly that position.
-_ZEROS_AT_END_OF_TORN_PAGE: Final = bytes(64)
+_TORN_PAGE_SUFFIX: Final = bytes(64)
 _RECORD_HEADER: Final = struct.Struct("<IHB")
 #: The polynomial of CRC-32C, reflected.
 _CRC32C_POLYNOMIAL: Final = 0x82F63B78
@@ -250,7 +250,7 @@ def _has_unwritten_sector(block: bytes, position: int) -> bool:
     sectors = range(position - position % _SECTOR_BYTES, end, _SECTOR_BYTES)
     pages = range(position - position % _OS_PAGE_BYTES, end, _OS_PAGE_BYTES)
     return not all(_is_sector_written(block, position, sector) for sector in sectors) or any(
-        block[: page + _OS_PAGE_BYTES].endswith(_ZEROS_AT_END_OF_TORN_PAGE) for page in pages
+        block[: page + _OS_PAGE_BYTES].endswith(_TORN_PAGE_SUFFIX) for page in pages
     )
 
 

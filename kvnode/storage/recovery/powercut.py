@@ -42,7 +42,7 @@ from kvnode.storage.recovery.logcheck import (
 )
 
 
-class Truncation(NamedTuple):
+class TornWrite(NamedTuple):
     """A torn write to remove by cutting ``file`` from ``size_bytes`` to ``new_size_bytes``."""
 
     file: Path
@@ -61,7 +61,7 @@ class FileCheckResult(NamedTuple):
     #: A description of the corruption; None if there is none.
     corruption_message: str | None
     #: The torn writes, in the order in which they must be truncated. Empty if there is corruption.
-    truncations: Sequence[Truncation] = ()
+    torn_writes: Sequence[TornWrite] = ()
 
 
 def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> FileCheckResult:
@@ -78,7 +78,7 @@ def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> 
     content = manifest.read_bytes()
     truncations = []
     if broken := find_invalid_batch(BytesIO(content)):
-        truncations.append(Truncation(manifest, broken.offset, len(content)))
+        truncations.append(TornWrite(manifest, broken.offset, len(content)))
     tables = parse_manifest(content[: broken.offset] if broken else content)
     damaged = f"{manifest.name} is damaged at byte {broken.offset if broken else 0}"
     if (
@@ -101,17 +101,17 @@ def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> 
         # Truncate the newest log first, so that the next start can finish after an interruption.
         sizes = [(later, later.stat().st_size) for later in reversed(logs[index + 1 :])]
         truncations += [
-            Truncation(later, 0, size_bytes) for later, size_bytes in sizes if size_bytes
+            TornWrite(later, 0, size_bytes) for later, size_bytes in sizes if size_bytes
         ]
         if broken:
-            truncations.append(Truncation(log, broken.offset, log.stat().st_size))
+            truncations.append(TornWrite(log, broken.offset, log.stat().st_size))
         break
     return FileCheckResult(None, truncations)
 
 
-def truncate_torn_batches(directory: Path, *, synced: bool) -> Sequence[Truncation]:
+def truncate_torn_batches(directory: Path, *, synced: bool) -> Sequence[TornWrite]:
     """Truncate a database's torn writes, and return the truncations. Raises OSError."""
-    truncations = find_corruption_and_torn_writes(directory, synced=synced).truncations
+    truncations = find_corruption_and_torn_writes(directory, synced=synced).torn_writes
     for truncation in truncations:
         with truncation.file.open("r+b") as opened:
             opened.truncate(truncation.new_size_bytes)

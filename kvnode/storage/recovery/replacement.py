@@ -24,14 +24,14 @@ from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.storage.database import check_key_readable, create_database, lock_database
 from kvnode.storage.disk import (
     BALLAST_FILE_NAME,
-    FILESYSTEM_OWNED_FILE_NAMES,
+    SYSTEM_FILE_NAMES,
     sync_directory,
     write_synced,
 )
-from kvnode.storage.identity import Identity, ReplacedDatabaseMarker
+from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
-from kvnode.storage.recovery.powercut import Truncation, truncate_torn_batches
+from kvnode.storage.recovery.powercut import TornWrite, truncate_torn_batches
 
 #: The marker file, which contains the reason why the database must not be opened again.
 CORRUPTION_MARKER_NAME: Final = "DAMAGED"
@@ -40,7 +40,7 @@ OLD_DATABASE_DIRECTORY_PREFIX: Final = "damaged-"
 RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
 #: The directory for the working copy that ``kvnode.replica.takeback`` reads. An earlier release
 #: used names with this prefix for a copy that then replaced the database.
-RECOVERY_WORKING_COPY_DIRECTORY: Final = "taking-back"
+RECOVERY_TEMP_DIRECTORY: Final = "taking-back"
 #: The files that are not part of the database, and are not moved.
 _NON_DATABASE_FILES: Final = (
     "LOCK",
@@ -51,7 +51,7 @@ _NON_DATABASE_FILES: Final = (
 
 
 def replace_if_corrupt(
-    directory: Path, identity: Identity, now_ms: int
+    directory: Path, identity: DatabaseIdentity, now_ms: int
 ) -> ReplacedDatabaseMarker | None:
     """If a node's database is corrupt, move it to a subdirectory and create an empty one.
 
@@ -60,7 +60,7 @@ def replace_if_corrupt(
     is no space for a new one.
     """
     if any(
-        (directory / f"{RECOVERY_WORKING_COPY_DIRECTORY}.{state}").exists()
+        (directory / f"{RECOVERY_TEMP_DIRECTORY}.{state}").exists()
         for state in ("complete", "moving-in")
     ):
         raise CannotStart(
@@ -77,7 +77,7 @@ def replace_if_corrupt(
         raise CannotStart(msg) from error
 
 
-def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Truncation]:
+def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[TornWrite]:
     """Truncate writes that a crash left incomplete, and list them. Raises CannotStart."""
     if not (directory / "CURRENT").exists() or (directory / CORRUPTION_MARKER_NAME).exists():
         return ()
@@ -118,7 +118,7 @@ def _find_corruption(directory: Path) -> str | None:
 
 
 def _replace_database(
-    directory: Path, identity: Identity, now_ms: int, reason: str
+    directory: Path, identity: DatabaseIdentity, now_ms: int, reason: str
 ) -> ReplacedDatabaseMarker:
     with lock_database(directory):
         mark_corrupt(directory, reason)
@@ -147,8 +147,8 @@ def unused_path_for_old_database(directory: Path, now_ms: int) -> Path:
 
 def database_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
-        stays = path.name in _NON_DATABASE_FILES or path.name in FILESYSTEM_OWNED_FILE_NAMES
+        stays = path.name in _NON_DATABASE_FILES or path.name in SYSTEM_FILE_NAMES
         if not stays and not path.name.startswith(
-            (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_WORKING_COPY_DIRECTORY)
+            (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_TEMP_DIRECTORY)
         ):
             yield path

@@ -3,7 +3,7 @@
 from functools import partial
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.clocks.jumps import Jump
+from kvnode.clocks.jumps import ClockJump
 from kvnode.codec import DELETED, EXPIRING
 from kvnode.coordinator import coordinator, write
 from kvnode.coordinator.write import DocumentWrite, Write
@@ -37,7 +37,7 @@ _WRONG_START = partial(
 )
 
 
-@instead(Jump, "advance_confirmation_wait", "I5: |I30: ", _HISTORIES)
+@instead(ClockJump, "advance_confirmation_wait", "I5: |I30: ", _HISTORIES)
 def jumps_confirmed_at_once(*_):
     """The wall clock is trusted immediately after any jump."""
 

@@ -4,14 +4,14 @@ from functools import partial
 from math import inf
 from unittest.mock import ANY
 
-from kvnode.codec import Family
+from kvnode.codec import LifetimeFamily
 from kvnode.replica.cluster_state import Incarnations
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.requests import Requester
 from kvnode.services.membership import checkin
-from kvnode.services.membership.checkin import DiskFreshnessCheckIn
-from kvnode.services.removal.purge import Proposal, Purge, PurgeVoter
+from kvnode.services.membership.checkin import StaleDiskDetector
+from kvnode.services.removal.purge import PurgeProposal, PurgeVoter, TombstonePurger
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.scrub import Scrub
@@ -90,10 +90,12 @@ def unpromised_purge_adopted(self, bucket, newest_deleted_ms):
     )
 
 
-@instead(Purge, "_handle_purge_proposal", "it forgot its promise", first_failing(_PROMISED))
+@instead(
+    TombstonePurger, "_handle_purge_proposal", "it forgot its promise", first_failing(_PROMISED)
+)
 def promise_before_it_is_durable(self, connection, request_id, _, fields):
     """A replica sends its promise before it is durable, so a power loss can erase it."""
-    veto = self._voter.vote_on_proposal(Proposal(*fields[:-1]))
+    veto = self._voter.vote_on_proposal(PurgeProposal(*fields[:-1]))
     connection.reply(request_id, [veto, self.long_absent_nodes()], 0)
 
 
@@ -103,7 +105,10 @@ def promise_before_it_is_durable(self, connection, request_id, _, fields):
 def fenced_tombstones_swept(self, partition, first_retained_ttl_bucket):
     """A fenced replica sweeps tombstones before the other replicas have received them."""
     state = self._replica.lifecycle.purge_state(partition)
-    return {Family.EXPIRING: first_retained_ttl_bucket, Family.DELETED: state.purged_up_to_bucket}
+    return {
+        LifetimeFamily.EXPIRING: first_retained_ttl_bucket,
+        LifetimeFamily.DELETED: state.purged_up_to_bucket,
+    }
 
 
 @instead(
@@ -131,7 +136,7 @@ def leases_never_expire(answered_s, lease_s):
 
 
 @instead(
-    DiskFreshnessCheckIn,
+    StaleDiskDetector,
     "_must_wait_for_peer_confirmation",
     "a majority of its replicas do not have it",
     first_failing(_KNOWS_MORE),
@@ -152,7 +157,9 @@ def incarnations_not_gossiped(*_):
     return []
 
 
-@instead(Purge, "_has_majority", r"\[\] == \['a3'\]|\(\[\], None\)", first_failing(_CUT_OFF))
+@instead(
+    TombstonePurger, "_has_majority", r"\[\] == \['a3'\]|\(\[\], None\)", first_failing(_CUT_OFF)
+)
 def purged_by_a_minority(self, region, partition, missing):
     """An isolated node treats all other nodes as absent and purges alone."""
     return True

@@ -17,10 +17,10 @@ from kvnode.rpc.handshake import Handshake
 from kvnode.rpc.operations import Op
 from kvnode.services.background import BackgroundServices
 from kvnode.services.regions import repair
-from kvnode.services.regions.links import RegionStateSync
+from kvnode.services.regions.links import GoneRegionTracker
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import CrossRegionShipper
-from kvnode.services.removal.purge import Purge
+from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.rings import Rings
 from tests.simulation import test_region_loss, test_regions
@@ -118,7 +118,7 @@ async def outbox_entry_dropped_before_delivery(_merges, records, _deadline_s):
     return [None] * len(records)
 
 
-@instead(Purge, "_find_veto", "I6|I4|assert", first_failing(_PURGE))
+@instead(TombstonePurger, "_find_veto", "I6|I4|assert", first_failing(_PURGE))
 def purged_without_the_other_region(self, original, partition, answers, aware):
     """A purge does not wait for a region that can't be reached."""
     mine = [one for one in answers if self._rings.region_of[one[0]] == self._region]
@@ -197,17 +197,17 @@ _WHATEVER = test_region_loss.test_region_declared_gone_resurrects_nothing_under_
 @ablation("I22.*know nothing", partial(_CALM, 0))
 def purged_before_all_know_region_is_gone(patch):
     """A purge skips a region that was declared gone before all nodes have learned that."""
-    patch.setattr(RegionStateSync, "_send_region_states", lambda self, only=None: None)
-    patch.setattr(RegionStateSync, "peer_agrees_on_region_states", lambda self, peer: True)
+    patch.setattr(GoneRegionTracker, "_send_region_states", lambda self, only=None: None)
+    patch.setattr(GoneRegionTracker, "peer_agrees_on_region_states", lambda self, peer: True)
 
 
-@instead(RegionStateSync, "may_communicate", "nobody takes it|I4|assert", first_failing(_WRONG))
+@instead(GoneRegionTracker, "may_communicate", "nobody takes it|I4|assert", first_failing(_WRONG))
 def writes_from_gone_region_accepted(self, peer):
     """Writes from a region that was declared gone are stored."""
     return True
 
 
-@instead(RegionStateSync, "__init__", "I22.*believes", first_failing(_WRONG))
+@instead(GoneRegionTracker, "__init__", "I22.*believes", first_failing(_WRONG))
 def gone_region_not_fenced(self, original, context, fence_all):
     """A node does not fence its partitions when its region is declared gone or back."""
     original(self, context, fence_all=lambda: None)

@@ -13,7 +13,7 @@ import kvnode.coordinator.write
 import kvnode.node
 import kvnode.replica.replica
 from docservice.client import AsyncClient, wire
-from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.fast_election import OneRoundKeyElection
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.placement import Placement
@@ -30,8 +30,8 @@ from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineTracker
 from kvnode.rpc.transport import Transport
 from kvnode.services.delivery import deliver_records_to_replicas
-from kvnode.services.regions.watermark_tree import WatermarkTree
-from kvnode.services.removal.purge import Purge
+from kvnode.services.regions.watermark_tree import WatermarkAggregator
+from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair import handoff
 from kvnode.services.repair.exchange import RepairSession
 from kvnode.services.repair.handoff import Handoff
@@ -127,7 +127,7 @@ def rejected_hints_block_the_queue(patch):
 
 @instead(
     Hints,
-    "restore",
+    "load_from_disk",
     "0 == 2",
     partial(test_handoff.test_hints_survive_a_restart_of_their_holder, 0),
 )
@@ -371,7 +371,7 @@ def delete_waits_only_for_its_quorum(self, original, **options):
     original(self, **options)
 
 
-@instead(RequestContext, "straggler_deadline_s", "I29: ", healthy)
+@instead(CoordinatorContext, "straggler_deadline_s", "I29: ", healthy)
 def slow_replicas_not_awaited(self, _):
     """The coordinator does not wait for slow but healthy replicas."""
     return self.clock.monotonic_s()
@@ -431,7 +431,7 @@ def deadline_reset_by_each_retry(patch):
 )
 def watermark_sent_before_it_is_durable(patch):
     """A watermark is sent to another region before it is on disk."""
-    original = WatermarkTree._send_watermarks_directly
+    original = WatermarkAggregator._send_watermarks_directly
 
     async def at_once():
         pass
@@ -443,7 +443,7 @@ def watermark_sent_before_it_is_durable(patch):
         finally:
             self._replica = replica
 
-    patch.setattr(WatermarkTree, "_send_watermarks_directly", tell)
+    patch.setattr(WatermarkAggregator, "_send_watermarks_directly", tell)
 
 
 class _Unlisted(list[Any]):
@@ -453,10 +453,10 @@ class _Unlisted(list[Any]):
         return iter(())
 
 
-@instead(Purge, "_run_proposal", "assert|I6: ", partial(_RETURNS, 0))
+@instead(TombstonePurger, "_run_proposal", "assert|I6: ", partial(_RETURNS, 0))
 async def purged_without_a_node_that_has_returned(self, original, proposal):
     """A purge does not check after the vote whether the absent nodes have returned."""
-    absent = _Unlisted(Purge.long_absent_nodes(self))
+    absent = _Unlisted(TombstonePurger.long_absent_nodes(self))
     with pytest.MonkeyPatch.context() as during:
         during.setattr(self, "long_absent_nodes", lambda: absent)
         await original(self, proposal)

@@ -16,7 +16,7 @@ from tests.simulation.ablations import ablation, first_failing, instead, played,
 from tests.simulation.histories import random_sessions
 
 
-@instead(Session, "entry_for", "I13: |I14: ", played(random_sessions, 0))
+@instead(Session, "get_document_entry", "I13: |I14: ", played(random_sessions, 0))
 def token_ignored(self, document_id):
     """A read ignores the session token."""
 
@@ -26,7 +26,7 @@ async def token_of_another_region_ignored(
     self, original, document_id, options, deadline_s, session
 ):
     """A read ignores what its client has seen in another region."""
-    known = session.entry_for(document_id)
+    known = session.get_document_entry(document_id)
     if known is not None and known.region != self.region_tag:
         session = Session()
     return await original(self, document_id, options, deadline_s, session)

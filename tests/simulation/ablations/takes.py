@@ -111,7 +111,7 @@ def rebuilt_disks_vote_at_once(self, partition):
     """A replica votes as soon as it is rebuilt from any one co-owner."""
 
 
-@instead(TakeVotingProbation, "restore", _TWO_WINNERS, _REBUILT)
+@instead(TakeVotingProbation, "load_from_disk", _TWO_WINNERS, _REBUILT)
 def probation_ends_with_a_restart(self):
     """Probation is kept in memory only."""
 

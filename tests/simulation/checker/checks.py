@@ -52,7 +52,7 @@ from math import inf
 import msgspec
 
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
-from kvnode.errors import IdempotencyKeyReused, KeyDeleted, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import Record, VersionSeenByClient
 from kvnode.store import WriteResult
 from tests.simulation.checker.history import Kind, NoAnswer, Refused
@@ -168,7 +168,7 @@ def _absences(creates, deletes, operations, evidence):
                     and _left(create, evidence, op) + op.heard(op.answer.acked) > copies
                 ):
                     yield "I1", f"absent: {op}, after {create}"
-        gone = isinstance(op.answer, DocumentDeleted | KeyDeleted)
+        gone = isinstance(op.answer, DocumentDeleted | IdempotencyKeyDeleted)
         if gone and all(_after(delete, op) for delete in deletes):
             yield "I1", f"nobody had deleted it: {op}"
 
@@ -314,14 +314,15 @@ def _refusals_without_effect(origins, history, evidence):
 def _may_store(create, evidence):
     """Whether a create's content may be on a disk after its answer.
 
-    A create that a delete overtakes is stored, perhaps read, and then answered with KeyDeleted. In
-    the weak mode, and in another region, a body is stored before the node knows of another one.
+    A create that a delete overtakes is stored, perhaps read, and then answered with
+    IdempotencyKeyDeleted. In the weak mode, and in another region, a body is stored before the node
+    knows of another one.
     """
     bounds = evidence.bounds
     weak = create.options.quorum <= bounds.copies // 2 or not bounds.together(*bounds.region_of)
     return (
         not create.refused
-        or isinstance(create.answer, KeyDeleted)
+        or isinstance(create.answer, IdempotencyKeyDeleted)
         or (isinstance(create.answer, IdempotencyKeyReused) and weak)
     )
 
@@ -439,7 +440,7 @@ def _older(before, op, evidence):
                 create.created_at_ms > shown.created_at_ms + evidence.bounds.life_s * 1000
             )
             return None if newer or another_life else "an older document"
-    gone = isinstance(before.answer, DocumentDeleted | KeyDeleted | WriteResult)
+    gone = isinstance(before.answer, DocumentDeleted | IdempotencyKeyDeleted | WriteResult)
     if gone and isinstance(op.answer, FoundDocument):
         return (
             None

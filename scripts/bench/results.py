@@ -175,4 +175,4 @@ def machine(directory: Path) -> Iterator[str]:
     if kind in _IN_MEMORY:
         yield f"The nodes wrote to {kind}, where fsync costs nothing: use a disk."
     if load > 0.25 * cores:
-        yield f"The machine was not idle before (load average {load:.1f})."
+        yield f"The load average was {load:.1f} when the benchmark started."

@@ -97,7 +97,11 @@ class ClusterDirectory:
 
     @cached_property
     def _remote_command_rewriter(self) -> RemoteCommandRewriter:
-        """Cached, because it reads the cluster file and ``command`` may be called many times."""
+        """The object that adapts suggested command lines to a cluster on other hosts.
+
+        It is cached, because creating it reads the cluster file, and ``command_for_cluster`` may be
+        called many times.
+        """
         nodes: Sequence[NodeSettings] = ()
         # Without a valid file, the advice has a placeholder instead of each host.
         with suppress(ConfigError):
@@ -230,7 +234,10 @@ class ClusterDirectory:
             raise UsageError(f"the nodes of {self.root} run on other hosts. {advice}")
 
     def require_local_cluster_for_command(self, verb: WholeClusterCommand) -> None:
-        """Raise UsageError, with the remote equivalent of ``stele VERB``, for a remote cluster."""
+        """Raise UsageError if the nodes run on other hosts, where ``stele VERB`` cannot act.
+
+        The error message tells the user what to do instead.
+        """
         if self.is_remote:
             self.require_local_cluster(
                 self._remote_command_rewriter.advice_for_up_down_or_clean(verb)
@@ -320,7 +327,7 @@ class ClusterDirectory:
     def check_not_mounted(self) -> None:
         """Raise UsageError if a node's directory is a mount point.
 
-        This protects the data on the mounted disk.
+        This keeps the data on the mounted disk from being deleted along with the cluster.
         """
         paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         if mounted := ", ".join(str(place) for place in paths if place.is_mount()):

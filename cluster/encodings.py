@@ -70,7 +70,11 @@ def canonical_encoding(name: str | None) -> str | None:
 
 
 def to_utf_8(blocks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
-    """Convert text to UTF-8. UTF-8 input is passed through unvalidated. Raises Unreadable."""
+    """Convert text from ``encoding`` to UTF-8.
+
+    Raises UnreadableFileError if the text is not valid in that encoding. Text that is already UTF-8
+    is passed through without validation.
+    """
     if encoding == UTF_8:
         yield from blocks
         return
@@ -101,7 +105,7 @@ def count_line_breaks(text: str) -> int:
 def split_lines(
     blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX
 ) -> Iterator[NumberedLine]:
-    """Split a text into numbered lines. Raises Unreadable if a line is far too long."""
+    """Split a text into numbered lines. Raises UnreadableFileError if a line is far too long."""
     number = 1
     partial_line = b""
     dropped = 0

@@ -36,7 +36,10 @@ _REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
 
 
 def format_option_name(name: str) -> str:
-    """Format an option's name for a message, as ``--port-base (PORT_BASE for `make up`)``."""
+    """Format an option's name for a message, together with the equivalent make variable.
+
+    For example, ``port_base`` becomes ``--port-base (PORT_BASE for `make up`)``.
+    """
     return f"--{name.replace('_', '-')} ({name.upper()} for `make up`)"
 
 

@@ -71,7 +71,8 @@ class Authenticator:
     def verify_token(self, token: str, address: str) -> Grant:
         """Verify a token and return its permissions. ``address`` is the client's IP address.
 
-        Raises Unauthorized, TooManyTokens, or Unavailable if the token can't be checked now.
+        Raises Unauthorized if the token is missing, invalid or revoked. Raises TooManyTokens or
+        Unavailable if the token can't be checked now.
         """
         if not token:
             self._count_rejection(_REASON_MISSING, address=address)

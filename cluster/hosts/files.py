@@ -210,7 +210,7 @@ class ClusterFiles:
         return [(path, bundle) for path, _, bundle in files if bundle.credentials[0].kind == "node"]
 
     def _read_files(self) -> Iterator[tuple[Path, Mapping[str, object], TrustBundle]]:
-        """Yield the path, settings and credentials of each file that belongs to this cluster."""
+        """Yield (path, settings, credentials) for each node or operator file of this cluster."""
         cluster_id = read_raw_settings_and_credentials(self._directory.cluster_file)[0].get(
             "cluster_id"
         )

@@ -142,7 +142,7 @@ def add_host(
 
 
 def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -> LayoutView:
-    """Add new nodes to the layout once they run, and wait until the layout change has finished."""
+    """Wait for new nodes to start, add them to the layout, and wait for rebalancing to finish."""
     settings, nodes = var.settings(), nodes_by_name(var, names)
     advice, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
     startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
@@ -202,9 +202,10 @@ def _announce_addresses(others: Sequence[NodeSettings], moved: Sequence[NodeSett
 def sync_config_files_from_nodes(
     var: ClusterDirectory, responding: Sequence[NodeSettings], console: Console
 ) -> bool:
-    """Update the operator's files with the nodes' current addresses and settings.
+    """Update this machine's cluster files with the nodes' current addresses and settings.
 
-    Hosts or other operators may have changed them. Returns whether the files were rewritten.
+    The files may be out of date, because hosts or other operators can change addresses and
+    settings. Returns whether the files were rewritten.
     """
     files = ClusterFiles(var)
     settings = var.settings()
@@ -266,9 +267,10 @@ def _nodes_with_current_addresses(
 def _changed_settings(
     settings: ClusterSettings, responding: Sequence[NodeSettings]
 ) -> Iterator[tuple[str, str, Any]]:
-    """Yield (table, key, value) for each setting in which the nodes differ from ``settings``.
+    """Yield (table, key, value) for each setting that the nodes report with a different value.
 
-    If the nodes disagree with each other, their most common value is used.
+    The reported values are compared with ``settings``. If the nodes disagree with each other, their
+    most common value is used.
     """
     try:
         reports = Responses(
@@ -358,8 +360,8 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
 def _fetch_layouts_or_explain_failure(settings: ClusterSettings, region: str) -> list[LayoutView]:
     """Fetch a region's layout from its nodes.
 
-    Raises Unreachable if no node responds. In a multi-region cluster, the error suggests ``stele
-    region gone``.
+    Raises ClusterUnreachable if no node responds. In a multi-region cluster, the error suggests
+    ``stele region gone``.
     """
     try:
         return fetch_layout_views(settings, region)

@@ -117,7 +117,10 @@ def parse_host_spec(argument: str) -> HostSpec:
 
 
 def _parse_address(argument: str, text: str) -> str:
-    """Validate the IP address or host name ``text``. ``argument`` is quoted in the error."""
+    """Validate an IP address or a host name, and return it without brackets or a final dot.
+
+    ``argument`` is the command-line argument that contains ``text``. The error message quotes it.
+    """
     # A fully qualified DNS name may end in a dot, but names in certificates do not.
     bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text.removesuffix(".")
     if is_ip_address(bare) or _HOST_NAME_PATTERN.fullmatch(bare):

@@ -82,7 +82,7 @@ class RejectedInput(msgspec.Struct, frozen=True, gc=False):
 
 
 class UnreadableFile(RejectedInput, frozen=True, gc=False):
-    """A rejection of a whole file, or of the rest of a file, that cannot be read."""
+    """Rejected input that is a whole file, or the rest of a file, because it cannot be read."""
 
 
 class RejectedInputs(msgspec.Struct):
@@ -208,7 +208,7 @@ class KeyAndTtlColumns(NamedTuple):
         binary: bool = False,
         attributes: dict[str, Any] | None = None,
     ) -> Document | RejectedInput:
-        """Build a document or a rejection from the values in these columns."""
+        """Build a document from a row's content, key and TTL, or a rejection if any is invalid."""
         if (
             self.ttl_column in FIELD_ALIASES
             and (parse_ttl(ttl) or 0) >= _TTL_AS_UNIX_TIME_THRESHOLD

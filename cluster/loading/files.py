@@ -207,7 +207,10 @@ def _is_fortune_index_file(file: Path) -> bool:
 
 
 def parse_input_files(sources: Iterable[InputFile], options: InputOptions) -> Iterator[ParsedItem]:
-    """Yield the documents, rejections and skipped parts of all sources, including duplicates."""
+    """Yield the documents, rejected input and skipped input of all files.
+
+    Duplicate documents are not filtered out.
+    """
     items = chain.from_iterable(_read_input_file(source, options) for source in sources)
     return _make_duplicate_keys_unique(items) if options.keep_duplicates else items
 
@@ -272,7 +275,7 @@ def _make_duplicate_keys_unique(items: Iterable[ParsedItem]) -> Iterator[ParsedI
 
 
 def _read_input_file(source: InputFile, options: InputOptions) -> Iterator[ParsedItem]:
-    """Read one source. Errors become rejections, so that the other sources are still read."""
+    """Read one input file. Errors are yielded, not raised, so that other files are still read."""
     if isinstance(source, SkippedInputFile):
         yield source.reason
         return
@@ -299,13 +302,16 @@ def _read_input_file(source: InputFile, options: InputOptions) -> Iterator[Parse
 
 
 def read_lines(source: InputFile) -> Iterator[NumberedLine]:
-    """Yield the lines of a UTF-8 source. Raises Unreadable or OSError."""
+    """Yield the lines of a UTF-8 input file. Raises UnreadableFileError or OSError."""
     with source.open() as stream:
         yield from split_lines(_decompress(stream), input_record_bytes_max(CONTENT_BYTES_MAX))
 
 
 def _decompress(stream: BufferedReader) -> Iterator[bytes]:
-    """Yield a file's content in blocks, decompressed if necessary. Raises Unreadable, OSError."""
+    """Yield a file's content in blocks, decompressed if necessary.
+
+    Raises UnreadableFileError or OSError.
+    """
     first = stream.peek(len(_ZSTD_MAGIC))
     unpacked: BinaryIO | GzipFile | zstd.ZstdFile = stream
     if first.startswith(_GZIP_MAGIC):

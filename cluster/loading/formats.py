@@ -88,7 +88,7 @@ _JSON_ARRAY_START_PATTERN: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 
 
 def parse_file(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[ParsedItem]:
-    """Yield the documents of one file, in any encoding and format. Raises Unreadable."""
+    """Yield the documents of one file, in any encoding and format. Raises UnreadableFileError."""
     limit = options.content_bytes_max
     for item in _read_any_format(name, blocks, options):
         if isinstance(item, Document) and (size := len(item.content_as_bytes)) > limit:
@@ -138,7 +138,10 @@ def _read_any_format(
 
 
 def detect_format(name: str, head: bytes) -> InputFormat:
-    """Detect the format from a file's name and first block. Raises Unreadable if ambiguous."""
+    """Detect a file's format from its name and its first block of bytes.
+
+    Raises UnreadableFileError if the format is ambiguous.
+    """
     by_extension = _FORMATS_BY_EXTENSION.get(_extension(name))
     lines = head.splitlines()
     body = _strip_leading_comments(lines)
@@ -231,7 +234,7 @@ def _split_text_into_documents(
 def _parse_text_document(
     position: FilePosition, text: bytearray, limit: int
 ) -> Iterator[Document | RejectedInput]:
-    """Yield a document or a rejection for ``text``, or nothing if the text is blank."""
+    """Yield ``text`` as a document, or a ``RejectedInput`` if it is invalid. Skip blank text."""
     if len(text) > limit:
         yield RejectedInput(position, f"over {limit:,} bytes, more than the cluster accepts")
     elif text.strip():
@@ -243,7 +246,10 @@ def _parse_text_document(
 def _read_as_one_document(
     file: str, blocks: Iterable[bytes], options: InputOptions
 ) -> Document | RejectedInput:
-    """Read a whole file as one document, including its final line break. Raises Unreadable."""
+    """Read a whole file as one document, including its final line break.
+
+    Raises UnreadableFileError.
+    """
     content, limit, binary = (
         b"",
         options.content_bytes_max,

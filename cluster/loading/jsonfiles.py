@@ -108,7 +108,10 @@ def read_objects(
     field: str | None = None,
     limit: int = INPUT_RECORD_BYTES_MAX,
 ) -> Iterator[ParsedItem]:
-    """Yield the documents of a JSON file that is not one object per line. Raises Unreadable."""
+    """Yield the documents of a JSON file in any form other than one object per line.
+
+    An example is an array of objects. Raises UnreadableFileError.
+    """
     pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
     offset = _offset_after_match(_LEADING_COMMENTS_PATTERN, text, 0)
@@ -246,7 +249,7 @@ def _document_from_object(
     *,
     is_base64: bool,
 ) -> Document | RejectedInput:
-    """Build a document or a rejection from a decoded object."""
+    """Build a document from a decoded JSON object, or a ``RejectedInput`` if it is invalid."""
     others = columns.ignored_columns
     if others and field is None:
         suggestions = difflib.get_close_matches(others[0], DOCUMENT_FIELDS, n=1)

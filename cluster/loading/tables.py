@@ -66,7 +66,7 @@ class Header(msgspec.Struct, frozen=True):
 def find_header(
     lines: Sequence[bytes], separators: Sequence[str], column: str | None = None
 ) -> Header:
-    """Find the header among a table's first lines. Raises Unreadable.
+    """Find the header among a table's first lines. Raises UnreadableFileError.
 
     Args:
         separators: The candidate separators. A single-column table uses the first.
@@ -138,7 +138,10 @@ def column_names(line: str, separator: str) -> tuple[str, ...]:
 def read_table(
     file: str, lines: Iterable[NumberedLine], header: Header, limit: int = INPUT_RECORD_BYTES_MAX
 ) -> Iterator[ParsedItem]:
-    """Yield a document or a rejection for each row of a table. Raises Unreadable."""
+    """Yield a document for each row of a table, or a ``RejectedInput`` if the row is invalid.
+
+    Raises UnreadableFileError.
+    """
     lines = iter(lines)
     above = [line for _, line in (next(lines) for _ in range(header.line_number))][:-1]
     titles = [number for number, line in enumerate(above, 1) if line.strip(b'\r\n\t ,;|"')]
@@ -155,7 +158,10 @@ def read_table(
     row_start, length = 0, 0
 
     def lines_for_csv_reader() -> Iterator[str]:
-        """Yield lines to the CSV parser. Raises Unreadable if a multi-line row is too long."""
+        """Yield lines to the CSV parser.
+
+        Raises UnreadableFileError if a row that spans several lines is too long.
+        """
         nonlocal length
         for _, line in lines:
             length += len(line)

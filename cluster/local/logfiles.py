@@ -70,7 +70,10 @@ class _OpenFile:
 
 
 class LogFile:
-    """A log that is read from its end and then followed. Raises OSError if it can't be opened."""
+    """Reads the last lines of a log file and then its new lines, like ``tail -F``.
+
+    The constructor raises OSError if the file can't be opened.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -170,7 +170,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
             code = supervisor.returncode if supervisor else None
             how = f"exited with code {code}" if code is not None else "did not respond in time"
             reason = processes.exit_reason(log, 0, f"the supervisor {how}")
-            raise CommandError(f"nothing could be started: {reason} (log {log})")
+            raise CommandError(f"no process of the cluster could be started: {reason} (log {log})")
         time.sleep(_POLL_INTERVAL_S)
         for name in waiting:
             # On a full disk the pid file stays empty, and the node is found by its database lock.

@@ -159,7 +159,10 @@ class Supervisor:
                 self._schedule_restart(name, str(error))
 
     def _time_until_next_check_s(self, wanted: Collection[str]) -> float | None:
-        """Return how long to wait for a signal, or None to wait indefinitely."""
+        """Return how long the supervisor may sleep before it must check its processes again.
+
+        None means that it may sleep until a signal arrives.
+        """
         due_s = [self._restart_at_s[name] for name in wanted if name not in self._running]
         delays_s = [max(0.0, due_s - time.monotonic()) for due_s in due_s]
         if any(isinstance(process, processes.Process) for process in self._running.values()):

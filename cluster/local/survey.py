@@ -44,7 +44,9 @@ _STATUS_TIMEOUT_S: Final = 2.0
 def query_nodes(
     var: ClusterDirectory, nodes: Sequence[NodeSettings], *, full: bool = False
 ) -> list[NodeView]:
-    """Fetch every node's status. Raises Unreachable if another cluster uses all the nodes' ports.
+    """Fetch every node's status.
+
+    Raises ClusterUnreachable if no node responds and another cluster uses a node's port.
 
     Args:
         full: Have every node send its full member list. By default, in a large cluster, only one
@@ -68,7 +70,7 @@ def query_nodes(
 
 
 def _nodes_with_newest_ring(views: Sequence[NodeView]) -> list[NodeSettings]:
-    """For each region, return one node that has the region's newest ring."""
+    """For each region, return one node that knows the region's newest layout (ring)."""
     responding = [(view.status.ring.epoch, view.node) for view in views[::-1] if view.status]
     newest_last = sorted(responding, key=itemgetter(0))
     return list({node.region: node for _, node in newest_last}.values())
@@ -121,7 +123,8 @@ def _infer_unresponsive_node_state(
     """Return a node's view, corrected with the other nodes' reports if the node did not respond.
 
     The node is marked as a non-member if it is not in its region's layout, or if the region was
-    declared permanently lost. If peers are still connected to the node, its problem states that.
+    declared permanently lost. If peers are still connected to the node, the view's ``problem``
+    field reports that.
     """
     name, region = view.node.id, view.node.region
     if view.status:
@@ -202,7 +205,7 @@ def _replicas_by_region(
 
 
 def newest_ring(region: str, rings: Sequence[RingView]) -> RegionRing:
-    """Return a region's newest ring, preferring the reports of the region's own nodes."""
+    """Return a region's newest layout (ring), preferring reports from the region's own nodes."""
     candidates = [(view.all_regions[region], view.region == region) for view in rings]
     return max(candidates, key=lambda candidate: (candidate[1], candidate[0].epoch))[0]
 

@@ -108,7 +108,10 @@ class TokenSource(ABC):
     async def _await_new_auth_header(self, within_s: float) -> Bearer:
         header = await self._wait_for_token_call(within_s)
         if header is None:
-            raise NoAnswer(f"the token function took longer than {within_s:.3g} s", "not_applied")
+            raise NoAnswer(
+                f"the function passed as the 'token' argument took longer than {within_s:.3g} s",
+                "not_applied",
+            )
         return header
 
     def _validate_and_cache_token(self, token: object) -> Bearer:

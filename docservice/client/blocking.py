@@ -124,7 +124,10 @@ class _ServerConnectionPool:
     def encode(self, request: Request, headers: Mapping[str, str]) -> bytes:
         lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         if not lines.count("\n") == lines.count("\r") == len(headers):
-            raise ValueError("a request header contains a line break; check the region names")
+            raise ValueError(
+                "a request header contains a line break; check the region names in the "
+                "'endpoints' argument, which are sent in a header"
+            )
         body = request.body or b""
         if request.method == "POST":
             lines += f"Content-Length: {len(body)}\r\n"

@@ -631,7 +631,7 @@ class ClientCore(ABC):
     def _update_session_from_bulk(
         self, operations: Sequence[Operation], found: Sequence[tuple[Result, str]], response: Answer
     ) -> None:
-        """Update the session with the results and the token of a bulk response."""
+        """Update the session with the results and the session token of a bulk response."""
         session = self._session.get()
         if session is None:
             return
@@ -649,7 +649,10 @@ class ClientCore(ABC):
         self._update_session(latest, response)
 
     def _reject_if_stale(self, result: R, document_id: str) -> R | SteleError:
-        """Return a read's result, or an error if the session has already seen a newer state."""
+        """Return a read's result, or an error if the result is stale.
+
+        A result is stale if the session has already seen a newer state of the document.
+        """
         session = self._session.get()
         if session is None or not isinstance(result, (Document, NotFound)):
             return result

@@ -126,7 +126,7 @@ class Endpoint(msgspec.Struct, eq=False):
     routing_expires_at_s: float = 0.0
 
     def cache_routing(self, routing: Routing, now_s: float) -> None:
-        """Cache the partitions that this server has reported."""
+        """Cache the list of partitions that this server owns, as reported in its response."""
         self.routing, self.routing_expires_at_s = routing, now_s + ROUTING_CACHE_TTL_S
 
     def may_be_replica(self, id_low_bits: int, now_s: float) -> bool:
@@ -151,7 +151,10 @@ class Endpoints:
         self, by_region: Mapping[str, Sequence[str]], region: str | None, random: Random
     ) -> None:
         if region is not None and region not in by_region:
-            raise ValueError(f"there is no region {region!r}; use one of: {', '.join(by_region)}")
+            raise ValueError(
+                f"there is no region {region!r} in the 'endpoints' argument; "
+                f"use one of: {', '.join(by_region)}"
+            )
         regions = sorted(by_region, key=lambda name: name != region)
         self._all_endpoints = [
             Endpoint(url, name, distance)
@@ -171,7 +174,7 @@ class Endpoints:
     def choose(
         self, now_s: float, tried: Sequence[Endpoint] = (), id_low_bits: int | None = None
     ) -> tuple[Endpoint, float]:
-        """Return a server, and how long to wait before sending to it.
+        """Choose the server for the next attempt. Returns (server, seconds to wait first).
 
         Args:
             tried: The servers on which this request has failed. They are tried again only after all

@@ -204,7 +204,7 @@ class Outbox:
             yield [entry for entry in entries if entry.record is not None]
 
     def replace_record(self, entry: OutboxEntry, record: bytes | None) -> None:
-        """Replace the record in an outbox entry, or remove it if ``record`` is None.
+        """Replace the record in an outbox entry, or drop the record if ``record`` is None.
 
         If there is no record to send when the entry is shipped, its partition is repaired instead.
         """
@@ -283,7 +283,7 @@ class Outbox:
             )
 
     def schedule_full_repair(self) -> None:
-        """Schedule a repair of all partitions with all regions, because log entries were lost."""
+        """Schedule a repair of all partitions with all regions, after losing outbox entries."""
         for region in self.regions:
             self._schedule_repair_of_all_partitions(region, self.cursors[region].sent_watermark_ms)
 
@@ -302,7 +302,7 @@ class Outbox:
         return list(self._pending_repairs[region].values())
 
     def complete_repair(self, repair: PendingRegionRepair) -> None:
-        """Clear a pending repair, unless more entries were lost since it started."""
+        """Mark a repair as done, unless more outbox entries were lost since it started."""
         if self._pending_repairs[repair.region].get(repair.partition) == repair:
             del self._pending_repairs[repair.region][repair.partition]
             self._engine.delete(
@@ -311,7 +311,7 @@ class Outbox:
             self.completed_repair_count += 1
 
     def remove_region(self, region: str) -> None:
-        """Stop keeping entries for a region that has been declared gone (rule 7)."""
+        """Stop keeping entries for a region that has been declared gone (module rule 7)."""
         self.regions = tuple(name for name in self.regions if name != region)
         self.trim()
 
@@ -338,7 +338,8 @@ class Outbox:
     def advance_sent_watermark(self, region: str) -> int:
         """Store and return the time up to which a region has received all of this node's writes.
 
-        The caller may send this watermark to the region only once it is durable (rule 4).
+        The caller may send this watermark to the region only once it is durable. That ensures that
+        no later entry gets an earlier timestamp, even after a restart (module rule 4).
         """
         cursor = self.cursors[region]
         watermark_ms = self.watermark_ms(region)
@@ -386,7 +387,7 @@ class Outbox:
                 self._put_cursor(region)
 
     def _now_ms(self) -> int:
-        """Return the wall clock, clamped so that it never decreases (rule 4)."""
+        """Return the wall-clock time, clamped so that it never decreases (module rule 4)."""
         self._last_timestamp_ms = max(self._last_timestamp_ms, self._clock.wall_ms())
         return self._last_timestamp_ms
 
@@ -421,8 +422,8 @@ class Outbox:
     def _find_sequence_bounds(self, known: Sequence[Cursor]) -> None:
         """Find the sequence numbers of the first and last stored entries.
 
-        The log has no gaps, so a binary search finds the last one. ``known`` holds the stored
-        cursors.
+        The log has no gaps, so a binary search finds the last one. ``known`` holds each region's
+        stored position (cursor) in the log.
         """
         newest = max(known, key=lambda cursor: cursor.sequence, default=Cursor())
         # Invariant: low <= the last sequence number < high.

@@ -96,15 +96,19 @@ class _StoredIdFilter:
         return int.from_bytes(self._max_id_needing_lookup[:_TIMESTAMP_BYTES], "big")
 
     def set_horizon(self, horizon_ms: int) -> None:
-        """Set the latest plausible timestamp of a UUIDv7 id. Later ids use the Bloom filter."""
+        """Set the latest plausible timestamp of a UUIDv7 id.
+
+        An id with a later timestamp is tracked in the Bloom filter, not by its timestamp.
+        """
         self._last_plausible_id = horizon_ms.to_bytes(_TIMESTAMP_BYTES, "big") + _MAX_ID_SUFFIX
 
     def lower_floor(self) -> None:
-        """Stop requiring disk lookups for new ids because of a stored id with a future timestamp.
+        """Lower ``floor_ms`` to the latest plausible timestamp, so that new ids need no lookup.
 
-        Such an id raises ``floor_ms``, up to which every id needs a lookup. This method lowers
-        ``floor_ms`` to the latest plausible timestamp (rule 6). First pass all stored ids to
-        ``add_stored``, and do not call ``set_horizon`` between those calls and this one.
+        Every id with a timestamp up to ``floor_ms`` must be looked up on disk, and one stored id
+        with a future timestamp can push ``floor_ms`` into the future (module rule 6). First pass
+        all stored ids to ``add_stored``, and do not call ``set_horizon`` between those calls and
+        this one.
         """
         self._max_id_needing_lookup = min(self._max_id_needing_lookup, self._last_plausible_id)
 
@@ -162,7 +166,7 @@ class _StoredIdFilter:
         """Add the id of an existing record to the Bloom filter.
 
         UUIDv7 ids are skipped, because their timestamps already show whether they may exist. The
-        exception is an id whose timestamp is implausibly far in the future (rule 5).
+        exception is an id whose timestamp is implausibly far in the future (module rule 5).
         """
         if document_id[6] >> 4 == _TIME_ORDERED_UUID_VERSION:
             if document_id <= self._last_plausible_id:

@@ -173,7 +173,8 @@ class RecordStore:
     ) -> None:
         """Store a record.
 
-        ``before`` must be the record that it replaces, from ``get_including_uncommitted``.
+        ``before`` must be the document's current record, as returned by
+        ``get_including_uncommitted``, or None if there is none.
         """
         self._changed_record_count += 1
         if before is None:
@@ -277,7 +278,8 @@ class RecordStore:
     def delete_old_merkle_digests(self) -> None:
         """Delete the old Merkle leaf digests from disk, as they could reveal erased content.
 
-        See ``kvnode.replica.residue``, rule 3.
+        Someone could check guesses of the content against an old digest (see rule 3 in
+        ``kvnode.replica.residue``).
         """
         self._leaf_log.must_delete_history = True
         self._changed_record_count += 1
@@ -403,8 +405,8 @@ class RecordStore:
     def load_from_disk(self) -> bool:
         """Load the totals and the Merkle trees from the database.
 
-        Returns False if the XOR of the trees' digests does not match the stored value (rule 3). The
-        caller must then run ``rebuild_indexes``.
+        Returns False if the XOR of the trees' digests does not match the stored checksum (module
+        rule 3). The caller must then run ``rebuild_indexes``.
 
         Raises:
             CannotStart: The database was written with another bucket duration, so its bucket

@@ -119,7 +119,7 @@ class _MergeBatch(msgspec.Struct):
     reply_bytes: int = 0
 
     def shrink_record_to_fit_reply(self, document_id: bytes, held: bytes) -> bytes | StoreError:
-        """Return what the reply to a merge should contain for the stored record ``held``.
+        """Return as much of the stored record ``held`` as fits in the reply to a merge.
 
         That is the whole record if it still fits, and its size is then added to ``reply_bytes``.
         Otherwise it is only the record's tombstone, or an Overloaded error if there is no
@@ -194,7 +194,11 @@ class Replica:
         return self._owns_partition(partition) and self.is_readable(partition)
 
     def is_readable(self, partition: int) -> bool:
-        """Return whether a partition may serve reads: its lease is valid and it is not fenced."""
+        """Return whether this node may serve reads from a partition.
+
+        The partition must not be fenced (waiting to be rebuilt), and this node must hold a lease:
+        a recent confirmation from the other replicas that its data is up to date.
+        """
         leased = self._clock.monotonic_with_suspend_s() < self.leased_until_s[partition]
         return leased and not self.fenced[partition]
 
@@ -370,8 +374,8 @@ class Replica:
         client or a peer before ``when_durable`` has called back.
 
         Args:
-            vouched: Whether the record comes from an owner that has compared this partition with
-                this node.
+            vouched: Whether the sender is a replica that has compared its copy of the partition
+                with this node's copy, as in an anti-entropy repair.
 
         Returns:
             The record that is now stored, if the sender needs it. None if that record equals
@@ -663,7 +667,7 @@ class Replica:
         )
 
     def reset_future_purge_progress(self) -> int:
-        """Reset any purge progress that lies in the future because clocks were ahead.
+        """Reset the tombstone purge progress wherever fast clocks have moved it into the future.
 
         Returns how many partitions were changed.
         """
@@ -725,8 +729,8 @@ class Replica:
                 voted, now or earlier, and the stored record if there is one.
 
         Raises:
-            Overloaded, NotPartitionOwner, CorruptRecord, Fenced: See ``merge_verified``. No vote
-            was cast.
+            Overloaded, NotPartitionOwner, CorruptRecord, ReplicaFenced: No vote was cast. See
+                ``merge_verified`` for the causes.
         """
         self.require_write_capacity()
         partition = partition_of(document_id, self._partitions)

@@ -78,7 +78,7 @@ class TakeReservations:
         ``header``.
 
         Raises:
-            NotPartitionOwner, Fenced, Overloaded: Nothing was reserved.
+            NotPartitionOwner, ReplicaFenced, Overloaded: Nothing was reserved.
         """
         replica, partition = self._replica, self._partition_of(document_id)
         if epoch < self._get_layout_epoch():
@@ -109,7 +109,8 @@ class TakeReservations:
     ) -> None:
         """Store the tombstone of a take (read-once request), and call ``done`` when it is durable.
 
-        ``done`` receives whether this replica votes for the take (rule 2).
+        ``done`` receives whether this replica votes for the take. The replica does so only if the
+        take still holds its reservation of the document (module rule 2).
 
         Raises:
             Overloaded: nothing was stored.
@@ -195,8 +196,8 @@ class TakeReservations:
         verify(check_id(document_id), tombstone)
         if not has_tombstone(tombstone):
             raise ValueError(
-                "invalid erase step of a read-once request (CONSUME): the record must have a "
-                "tombstone"
+                "invalid erase step of a read-once request (CONSUME): the record sent in the "
+                "request must have a tombstone, but has none"
             )
 
         def reply_with_vote(vote: bool) -> None:

@@ -94,7 +94,7 @@ class PendingErasureRanges:
         """Record that a document's content was deleted, so that its key range gets rewritten.
 
         The key ranges of the Merkle trees are marked too, because an old digest could reveal the
-        content (rule 3).
+        content (module rule 3).
         """
         tail = int.from_bytes(document_id[14:], "big")
         self.mark_range_for_rewrite(
@@ -117,7 +117,7 @@ class PendingErasureRanges:
         )
 
     def range_end_key(self, slot: bytes) -> bytes:
-        """Return the exclusive end of a slot's key range."""
+        """Return the exclusive end of the key range whose first key is ``slot``."""
         if slot.startswith(RECORD_PREFIX):
             return first_key_of_merkle_leaf(int.from_bytes(slot[1:], "big") + self._leaves_per_slot)
         # The leaves, their changes and their total are under neighbouring prefixes.
@@ -141,7 +141,7 @@ class PendingErasureRanges:
         """Load the key ranges that must be rewritten. Call this once, at start-up.
 
         If the node last ran an older release that did not track them, all key ranges are marked for
-        rewriting (rule 5).
+        rewriting (module rule 5).
         """
         gaps: list[tuple[bytes, bytes]] = []
         rows = {

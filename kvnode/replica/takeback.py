@@ -220,7 +220,9 @@ async def _merge_records(
 ) -> bool:
     """Merge a partition's records from the old database into the new one.
 
-    Returns whether other nodes have purged tombstones since the old database was replaced (rule 3).
+    Returns whether other nodes have purged tombstones since the old database was replaced. If so, a
+    document that exists only in the old database may have been deleted, so it is quarantined
+    (module rule 3).
     """
     current = replica.lifecycle.purge_state(partition)
     # A fenced replica may have learned of a purge that it never promised.

@@ -53,8 +53,9 @@ class IdempotencyKeyVotes:
         """Vote for the body with ``fingerprint``, unless this replica has already voted.
 
         Returns the fingerprint that this replica voted for, now or earlier. Pass ``counts=True`` if
-        the coordinator will count this vote. The current time is then stored with the vote
-        (rule 3).
+        the coordinator will count this vote. The current time is then stored with the vote, so that
+        removing an older document with the same idempotency key does not drop the vote
+        (module rule 3).
         """
         key = idempotency_vote_key(document_id)
         voted = self._engine.get_including_uncommitted(key)

@@ -36,9 +36,10 @@ class Watermarks:
     def update_members(self) -> None:
         """Update the tracked nodes after the members of another region have changed.
 
-        A new member starts at its region's watermark, because it has coordinated no earlier writes
-        (``kvnode.services.layout.phases``, rule 5). Departed members are dropped, because all their
-        writes have arrived.
+        A new member's watermark (the time up to which its writes have arrived) starts at that of
+        its region, because it has coordinated no earlier writes (see rule 5 in
+        ``kvnode.services.layout.phases``). Departed members are dropped, because all their writes
+        have arrived.
         """
         for region, reported_ms in self._node_watermarks_ms.items():
             since_ms = self.region_watermark_ms(region)

@@ -389,7 +389,7 @@ class Connection(asyncio.Protocol):
         self._outgoing_bytes = 0
 
     def _encode_as_own_frame(self, message: Message) -> bytes:
-        """Encode one message as its own frame. If it does not fit, fail its request (rule 5)."""
+        """Encode one message as its own frame. If it is too large, fail only its request."""
         try:
             return encode_frame([message])
         except FrameTooLarge as error:

@@ -99,7 +99,8 @@ class Handshake:
 
     Args:
         name: A node id, or ``client/...`` for a document service.
-        release: This process's release. It is empty on a link without TLS (rule 4).
+        release: This process's release. It is empty on a link without TLS, where the peer may run
+            an older release that rejects extra fields in HELLO (module rule 4).
         process: A unique id that distinguishes processes with the same name. It is empty if
             duplicates are impossible.
     """

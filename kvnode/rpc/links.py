@@ -109,7 +109,10 @@ class Dialer:
         self.is_enabled = False
 
     def is_dialer_for(self, node: NodeId) -> bool:
-        """Return whether this process is responsible for dialling ``node`` (rule 1)."""
+        """Return whether this process is responsible for dialling ``node``.
+
+        Of two nodes, the node with the smaller id dials. A document service dials every node.
+        """
         return self._transport.name.startswith(CLIENT_NAME_PREFIX) or self._transport.name < node
 
     def sort_in_dial_order(self, nodes: Iterable[NodeId]) -> list[NodeId]:
@@ -123,7 +126,7 @@ class Dialer:
         """Start dialling a peer.
 
         If other nodes may soon report the peer as up, wait first, because no link may be needed
-        then (rule 3).
+        then (module rule 3).
         """
         if self._transport.may_defer_dialling(node):
             pause_s = self._transport.entropy.uniform(1.0, 2.0) * OPTIONAL_LINK_DIAL_DELAY_S

@@ -168,7 +168,7 @@ class FetchResult(IntEnum):
 
 @unique
 class ReserveResult(IntEnum):
-    """The status in a replica's response to RESERVE, the first step of a read-and-erase."""
+    """The status in a replica's response to RESERVE, the first step of a read-once request."""
 
     GRANTED = 0
     #: Retry: another TAKE request has reserved the document, or the sender's layout is outdated.
@@ -285,9 +285,9 @@ def decode_read_response(document_id: bytes, fields: Fields) -> ReadResult:
 
 
 def encode_take_response(document_id: bytes, taken: TakeResult) -> tuple[Fields, int]:
-    """Encode the result of a read-and-erase as response fields, and return them with their size.
+    """Encode the result of a take as response fields, and return them with their size.
 
-    This is the response to TAKE.
+    This is the response to TAKE, which returns a document and erases it.
     """
     won = (
         encode(document_id, Record(taken.taken_document))

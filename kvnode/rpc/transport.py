@@ -105,7 +105,8 @@ class Transport:
             peer gets a new connection. The reason is empty if the peer was merely idle.
         on_linked: Called with the peer and its layout versions for each new connection, before
             anything else is sent on it.
-        may_communicate: Returns False for a peer that is banned from exchanging requests (rule 4).
+        may_communicate: Returns False for a peer that is banned from exchanging requests
+            (module rule 4).
         on_refused: Called with (peer, reason) after a failed handshake, at a limited rate. The name
             may be empty or unauthenticated.
         on_peer_unresponsive: Called when a watched peer becomes unresponsive.
@@ -504,7 +505,7 @@ class Transport:
         return bool(reason)
 
     def request_received(self, connection: Connection, message: Message) -> None:
-        """Pass a request to ``on_request``, or reject it if the peer is banned (rule 4)."""
+        """Pass a request to ``on_request``, or reject it if the peer is banned (module rule 4)."""
         peer = self._peer_names[connection]
         is_allowed = (
             peer.startswith(CLIENT_NAME_PREFIX)
@@ -571,7 +572,7 @@ class Transport:
             self._on_refused(name, refusal.reason)
 
     def _check_dialled_peer(self, connection: Connection) -> str:
-        """Return a rejection message if a dial has reached the wrong node (rule 6)."""
+        """Return a rejection message if a dial has reached the wrong node, or else ""."""
         expected = self._dialled_peers.get(connection)
         subject = self._describe_certificate_mismatch(connection, expected) if expected else ""
         who = subject.removeprefix("node ")

@@ -115,7 +115,7 @@ def new_certificate_authority(cluster_id: str, name: str, *, now_s: float) -> Ce
 
 
 def certificate_subject(certificate: str) -> Subject | None:
-    """Return the identity in a PEM certificate, or None if it has no Stele URI."""
+    """Return the identity in a PEM certificate, or None if it has no ``stele://`` URI."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     try:
         names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

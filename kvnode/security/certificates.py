@@ -112,7 +112,7 @@ class Certificates:
         return issued_at_s(self._current_certificates.cluster_credentials.certificate)
 
     def reload_if_changed(self) -> None:
-        """Reload the files if they have changed."""
+        """Reload the certificates if their files have changed."""
         versions = self._file_change_stamps()
         if versions != self._loaded_file_versions:
             self._loaded_file_versions = versions

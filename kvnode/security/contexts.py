@@ -101,8 +101,8 @@ def client_context(
 ) -> ssl.SSLContext:
     """Return the context for calls to the HTTP listeners of nodes.
 
-    Any node certificate from the CA is accepted, whatever the address (rule 1). The caller must
-    check the name if it matters which node responds.
+    Any node certificate from the CA is accepted, whatever the node's address (module rule 1). The
+    caller must check the name in the certificate if it matters which node responds.
 
     Args:
         own: The operator's client certificate.

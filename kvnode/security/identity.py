@@ -83,7 +83,7 @@ def parse_subject(uri: str) -> Subject | None:
 def peer_subject(peer: Mapping[str, Any] | None) -> Subject | None:
     """Return a peer's identity, given the verified certificate from ``getpeercert``.
 
-    Returns None if there is no certificate, or if it has no Stele URI.
+    Returns None if there is no certificate, or if it has no ``stele://`` URI.
     """
     names = (peer or {}).get("subjectAltName", ())
     return next(

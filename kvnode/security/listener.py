@@ -211,7 +211,7 @@ class TlsServer(msgspec.Struct, eq=False):
                 self._loop.remove_reader(stream)
 
     async def _respond_in_plaintext(self, stream: socket.socket) -> None:
-        """Send the plaintext response, then drain the client's input.
+        """Send ``plaintext_response`` to a client that does not use TLS, then drain its input.
 
         Closing with unread input would reset the connection, and the response could be lost.
         """
@@ -224,7 +224,7 @@ class TlsServer(msgspec.Struct, eq=False):
 
 
 class _PlaceholderProtocol(asyncio.Protocol):
-    """A placeholder asyncio protocol that creates the real one after the TLS handshake (rule 1)."""
+    """A placeholder asyncio protocol that creates the real one after the TLS handshake."""
 
     def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:
         self._new_protocol = new_protocol

@@ -124,7 +124,7 @@ class ExternalIssuer(Protocol):
     key_change_callbacks: list[Callable[[], None]]
 
     def verify(self, token: str, header: Mapping[str, Any], now_s: float) -> Grant:
-        """Verify a token, and return its grant. Raises Rejected or TokenUnverifiable."""
+        """Verify a token, and return its grant. Raises TokenRejected or TokenUnverifiable."""
 
 
 class TokenSigner:

@@ -82,7 +82,7 @@ class AccessRegistrySync(ServiceBase):
         """
         if len(entries) > ENTRIES_PER_PAGE:
             raise ValueError(
-                f"too many access entries: {len(entries)}; "
+                f"too many token revocations, quotas and node addresses to import: {len(entries)}; "
                 f"send at most {ENTRIES_PER_PAGE} per request"
             )
         new_entries = self._access_registry.merge(entries, self.now_s)
@@ -91,7 +91,10 @@ class AccessRegistrySync(ServiceBase):
         return len(new_entries)
 
     async def wait_until_synced(self, timeout_s: float) -> None:
-        """Wait until this node has received its peers' access entries, or until the timeout."""
+        """Wait until this node has its peers' token revocations, quotas and node addresses.
+
+        Returns after ``timeout_s`` even if they have not arrived.
+        """
         self._mark_synced_if_registry_complete()
         try:
             async with asyncio.timeout(timeout_s):
@@ -100,9 +103,9 @@ class AccessRegistrySync(ServiceBase):
             self._synced_event.set()
 
     def send_registry_to_new_peer(self, peer: NodeId) -> None:
-        """Send the entire access registry to a newly connected peer, in pages (rule 1).
+        """Send all token revocations, quotas and node addresses to a newly connected peer.
 
-        An empty page marks the end.
+        They are sent in pages, and an empty page marks the end.
         """
         page: Sequence[RegistryEntry] = []
         while page := self._access_registry.page_of_entries(page[-1][0] if page else b""):
@@ -112,8 +115,8 @@ class AccessRegistrySync(ServiceBase):
     def reject_replaced_host(self, peer: NodeId, connection: Connection) -> str:
         """Check whether a connection comes from the old host of a node that has been moved.
 
-        If so, send that host the node's new address (rule 4), and return the reason for rejecting
-        the connection. Otherwise return "".
+        If so, send that host the node's new address (module rule 4), and return the reason for
+        rejecting the connection. Otherwise return "".
         """
         if (place := peer_host_identity(connection.peer_certificate)) is None:
             return ""

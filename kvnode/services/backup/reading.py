@@ -67,8 +67,8 @@ class BackupReader(ServiceBase):
     async def handle_encoded_request(self, body: bytes) -> bytes:
         """Serve a msgpack request from ``stele backup``, and return the msgpack response.
 
-        Raises Malformed if the request is invalid, or Refused if the command is too old to store
-        the records.
+        Raises MalformedAdminRequest if the request is invalid, or AdminRequestRefused if the
+        command is too old to store the records.
         """
         try:
             request = msgspec.msgpack.decode(body, type=BackupRequest)
@@ -106,7 +106,7 @@ class BackupReader(ServiceBase):
                 return replace(rows, skipped_id_count=len(ids) - count)
 
     async def _read_throttled(self, read: Callable[[], _Response]) -> _Response:
-        """Call ``read``, then pause to limit the backup's share of event loop time (rule 1)."""
+        """Call ``read``, then pause to limit the backup's share of event loop time."""
         async with self._page_lock:
             started_s = self._clock.monotonic_s()
             response = read()
@@ -268,7 +268,7 @@ class BackupReader(ServiceBase):
     async def _merge_from_replicas(
         self, ids: Sequence[DocumentId], existed_at_ms: int
     ) -> BackupPage:
-        """Fetch documents from all their replicas, and return the merged records (rule 3)."""
+        """Fetch documents from all their replicas, and return the merged records."""
         sent = [(document_id, self._fetch_from_replicas(document_id)) for document_id in ids]
         fetched = [
             (document_id, {node: await response for node, response in pending.items()})
@@ -350,7 +350,7 @@ class BackupReader(ServiceBase):
 
 
 def _check_record_version(response: BackupPage, record_version: int) -> None:
-    """Raise Refused if the ``stele backup`` command is too old for the records in a response.
+    """Raise AdminRequestRefused if ``stele backup`` is too old for the records in a response.
 
     An older command would store them in backup format 1. Restoring that backup would silently lose
     the documents' attributes and erased flags.

@@ -92,7 +92,10 @@ class ReadResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class TakeResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of a take (read-once). ``create`` is set only if the caller got the document."""
+    """The result of a take: a request that returns a document to one caller and erases it.
+
+    ``taken_document`` is set only if this caller got the document.
+    """
 
     #: The document, which only the winner gets.
     taken_document: Create | None
@@ -119,7 +122,7 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
 
     @classmethod
     def of(cls, records: Sequence[tuple[bytes, Record]]) -> "EncodedRecords":
-        """Encode records that are not encoded yet."""
+        """Encode (id, record) pairs, or return ``records`` unchanged if it is already encoded."""
         if isinstance(records, EncodedRecords):
             return records
         return cls([part for pair in records for part in (pair[0], encode(*pair))])
@@ -182,7 +185,10 @@ def start_batch_write(
     deadline_s: float,
     callbacks: Sequence[ResultCallback[R]],
 ) -> None:
-    """Start writing a batch, and pass each result to its item's callback."""
+    """Start writing ``items`` as one batch, by calling ``write`` in the background.
+
+    Each item's result is passed to the callback at the same position in ``callbacks``.
+    """
 
     async def run() -> None:
         try:
@@ -312,15 +318,16 @@ class DocumentStore(Protocol):
         deadline_s: float,
         done: ResultCallback[R],
     ) -> None:
-        """Queue an item, to be passed to ``write`` in one batch with other concurrent items.
-
-        ``write`` builds the records of the whole batch, and stores them with one ``create``. The
-        item's result goes to the callback ``done``, because a future for each item would slow down
-        every create.
+        """Queue a request to create a document, so that concurrent requests are written together.
 
         Args:
-            document_id: The item's stored id, or None if it has not been generated yet. A batch
+            write: Called with the queued requests. It builds all their records, and stores them
+                with one call of ``DocumentStore.create``.
+            item: The request, in the form that ``write`` expects.
+            document_id: The document's stored id, or None if it has not been generated yet. A batch
                 never contains the same id twice.
+            done: Called with the request's result. It is a callback because a future for each
+                request would slow down every create.
         """
 
     async def create(

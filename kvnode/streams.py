@@ -46,9 +46,10 @@ class _BrokenPipeSafeFile(io.FileIO):
 
 
 def protect_standard_streams() -> None:
-    """Protect the standard streams against closing and broken pipes. Entry points call this first.
+    """Make stdin, stdout and stderr safe to use even if they are closed or a pipe breaks.
 
-    Streams that were already replaced, for example by a test, are left alone.
+    Entry points call this first. Streams that were already replaced, for example by a test, are
+    left alone.
     """
     for descriptor in (_STDIN, _STDOUT, _STDERR):
         try:

@@ -40,7 +40,9 @@ def exit_immediately(code: int) -> NoReturn:
 
 @contextmanager
 def block_signals_during_startup() -> Iterator[None]:
-    """Block the signals that a starting node would mishandle. Start or ``exec`` a node inside.
+    """Block the signals that a node cannot handle while it is starting.
+
+    Start or ``exec`` the node inside this ``with`` block, so that it inherits the signal mask.
 
     A node needs almost a second to install its handlers, and then unblocks the signals
     (``kvnode.process``). Until then, SIGHUP, SIGUSR1 and SIGUSR2 would kill it. The first process

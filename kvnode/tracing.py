@@ -189,10 +189,11 @@ class Tracer:
         self.span_count = 0
 
     def _sampling_decisions(self) -> Iterator[Iterable[bool]]:
-        """Yield the results of ``should_sample``, as runs of equal values.
+        """Yield whether to trace each request: a run of False values, then one True, and so on.
 
-        The gap between sampled requests is random, so a client with a periodic pattern cannot
-        escape sampling. A random number is drawn only once per sampled request.
+        ``should_sample`` returns these values one at a time. The gap between sampled requests is
+        random, so a client with a periodic pattern cannot escape sampling. A random number is drawn
+        only once per sampled request.
         """
         if not self._sample_ratio:
             yield repeat(False)

@@ -164,7 +164,10 @@ def increase_incarnation(
 
 
 def read_format_version(engine: Engine) -> int:
-    """Return the database's format version, or the newest one if it has no identity row yet."""
+    """Return the database's format version, which is stored in its identity row.
+
+    If the database has no identity row yet, the result is NEWEST_FORMAT.
+    """
     encoded = engine.get_including_uncommitted(IDENTITY_KEY)
     return NEWEST_FORMAT if encoded is None else decode_identity(encoded).format_version
 

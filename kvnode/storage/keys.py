@@ -117,10 +117,11 @@ def hint_target_of(hint_key: bytes) -> NodeId:
 
 
 def id_tails_in_hint_key_range(target: NodeId, start: bytes, stop: bytes) -> range:
-    """Return the id tails that the key range ``start`` to ``stop`` covers in a node's hints.
+    """Return the range of document id tails whose hints have keys from ``start`` to ``stop``.
 
-    A tail is the last 16 bits of a document id, and determines the document's partition. Only hints
-    that are addressed to ``target`` are considered.
+    A tail is the last 16 bits of a document id, and determines the document's partition. The result
+    thus shows which partitions are affected if that key range is unreadable. Only hints for the
+    node ``target`` are considered.
     """
     prefix = hint_prefix(target)
     tail_at = slice(len(prefix), len(prefix) + 2)

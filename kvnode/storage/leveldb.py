@@ -70,8 +70,8 @@ class LevelDBEngine(Engine):
         fsync: "always" syncs each batch, "interval" syncs every FSYNC_INTERVAL_S, and "os" never
             syncs.
         release_space: Called when the disk is full, before the database is reopened.
-        on_out_of_space_changed: Called with each new value of ``out_of_space``. If it is None, the
-            engine fails instead of waiting for space.
+        on_out_of_space_changed: Called with each new value of ``out_of_space``. Without this
+            callback, the engine fails on a full disk instead of waiting for space.
 
     Raises:
         DatabaseCorrupt, CannotStart: See ``kvnode.storage.database.open_database``.

@@ -26,7 +26,10 @@ class DiskFullNote(NamedTuple):
 
 
 def write_disk_full_note(directory: Path, note: DiskFullNote) -> bool:
-    """Durably save a note as an empty file's name. Returns whether it is new. Raises OSError."""
+    """Durably save a few bytes (``note``) in the name of an empty file, even on a full disk.
+
+    Returns False if the same note was already saved. Raises OSError.
+    """
     is_new = not note.path(directory).exists()
     note.path(directory).touch()
     sync_directory(directory)
@@ -34,7 +37,10 @@ def write_disk_full_note(directory: Path, note: DiskFullNote) -> bool:
 
 
 def read_disk_full_notes(directory: Path, kind: str) -> list[DiskFullNote]:
-    """Return the notes of one kind, ordered by content. Raises OSError."""
+    """Return the notes of one kind that ``write_disk_full_note`` saved, sorted by content.
+
+    Raises OSError.
+    """
     pattern = re.compile(rf"note-{kind}-((?:[0-9a-f]{{2}})+)")
     matches = (pattern.fullmatch(path.name) for path in directory.iterdir())
     return sorted(DiskFullNote(kind, bytes.fromhex(match[1])) for match in matches if match)

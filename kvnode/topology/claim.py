@@ -258,7 +258,10 @@ def _partition_quotas_per_node(
         heapreplace(bids, (load_per_weight(node, quotas[node] + 1), node))
 
     def smallest_full_group(node: int) -> tuple[str, int]:
-        """Return the smallest of the node's host, zone and region that takes no more replicas."""
+        """Return the node's host if it is full, else its zone if that is full, else its region.
+
+        "Full" means that it has reached its limit of replicas.
+        """
         return next(group for group in groups[node] if not left[group])
 
     won = {
@@ -517,9 +520,10 @@ def _nodes_in_mask(nodes: _NodeMask) -> Iterator[int]:
 
 
 def _quota_shortfall_per_node(nodes: _NodeMask, missing: Sequence[int]) -> list[int]:
-    """Return how many replicas each node is below its quota, or 0 if it is not in ``nodes``.
+    """Return how many more replicas each node in the bit mask ``nodes`` needs to reach its quota.
 
-    ``nodes`` is a bit mask, and ``missing`` has the counts of all nodes.
+    The result is a copy of ``missing``, which has that number for every node, with 0 for the nodes
+    outside the mask.
     """
     return [count if nodes >> node & 1 else 0 for node, count in enumerate(missing)]
 

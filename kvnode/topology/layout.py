@@ -106,7 +106,8 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
             raise ValueError(f"the layout of region {self.region} lists a member twice")
         if not len(self.old) == len(self.new) == len(self.target):
             raise ValueError(
-                "the layout's old, new and target assignments have different numbers of partitions"
+                "the layout is inconsistent: its fields 'old', 'new' and 'target' list owners for "
+                "different numbers of partitions"
             )
         for owners in (self.old, self.new, self.target):
             for partition, replicas in enumerate(owners):
@@ -124,7 +125,8 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     def is_last_rebalance_step(self) -> bool:
         """Whether the rebalancing is complete after the current step.
 
-        That is so if each partition's new owners are its target owners, in any order.
+        This compares each partition's owners after the current step (``new``) with its owners at
+        the end of the whole rebalancing (``target``). The order of the owners is ignored.
         """
         pairs = zip(self.new, self.target, strict=True)
         return all(frozenset(replicas) == frozenset(target) for replicas, target in pairs)

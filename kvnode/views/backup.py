@@ -131,9 +131,10 @@ class BackupInfo(msgspec.Struct, frozen=True):
 
 
 def merge_access_entries(*entry_lists: Iterable[AccessEntry] | None) -> list[AccessEntry] | None:
-    """Merge lists of token and quota entries, keeping the greatest value for each key.
+    """Merge lists of key-value pairs that describe tokens, quotas and the latest backup's time.
 
-    Returns None if every list is None.
+    For each key, the greatest value is kept. It is also the newest, because a value starts with its
+    timestamp. Returns None if every list is None.
     """
     known = [entries for entries in entry_lists if entries is not None]
     newest: dict[bytes, bytes] = {}

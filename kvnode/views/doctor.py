@@ -381,7 +381,7 @@ def _disconnected_peers_by_node(views: Sequence[NodeView]) -> _DisconnectedPeers
 
 
 def _network_partition_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Report network partitions, with one finding for all nodes that lost the same peers."""
+    """Report network partitions. Nodes that cannot reach the same peers share one finding."""
     unready = {view.node.id for view in views if view.state is NodeState.NOT_READY}
     for group, peers in _find_network_splits(_disconnected_peers_by_node(views)):
         involved = dict.fromkeys((*group, *peers))

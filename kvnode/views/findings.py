@@ -96,8 +96,8 @@ def make_finding(
 def group_findings(findings: Iterable[Finding]) -> list[Finding]:
     """Merge similar findings about different nodes, to shorten the output for people.
 
-    Only findings with the same code and severity are merged. They must also have equal details,
-    unless there are more than LISTED_NAMES_MAX of them.
+    Only findings with the same code and severity are merged. Their details must be equal too,
+    unless more than LISTED_NAMES_MAX findings have that code and severity.
 
     The "down" finding of a node without a database is dropped. It would advise starting the node,
     but the node cannot start without a database.

@@ -93,9 +93,9 @@ class RemoteCommandRewriter:
         self._host_by_name |= {node.id: node.host for node in nodes}
 
     def command_for_cluster(self, text: str) -> str:
-        """Return the command with ``--cluster``, or its equivalent for ssh or kubectl.
+        """Add ``--cluster`` to a ``stele`` command, or replace it with an ssh or kubectl command.
 
-        If the equivalent does more than the original command, a remark in parentheses follows.
+        If the replacement has side effects, a remark in parentheses describes them.
         """
         _, verb, *rest = text.split()
         if verb not in _SYSTEMD_COMMANDS or not rest:
@@ -107,7 +107,11 @@ class RemoteCommandRewriter:
     def _describe_command_side_effects(
         self, verb: str, names: Sequence[str], hosts: Collection[str]
     ) -> str:
-        """Describe what the remote equivalent of ``stele VERB NAMES`` does in addition."""
+        """Return a remark on the side effects of using ssh or kubectl for ``stele VERB NAMES``.
+
+        For example, stopping a node over ssh also stops the other nodes on its host. Returns "" if
+        there are no side effects.
+        """
         if verb not in _NODE_STOPPING_COMMANDS:
             return ""
         if any(map(_POD_DNS_NAME_PATTERN.fullmatch, hosts)):

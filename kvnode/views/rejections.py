@@ -14,7 +14,7 @@ from typing import Final
 class HandshakeRejection(StrEnum):
     """The reason code of a rejected connection.
 
-    Nodes send each member's name in lower case, so the members must never be renamed.
+    Nodes send each other these names in lower case, so the enum's members must never be renamed.
     """
 
     #: The two sides have different cluster secrets.

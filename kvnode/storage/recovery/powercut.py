@@ -43,7 +43,7 @@ from kvnode.storage.recovery.logcheck import (
 
 
 class TornWrite(NamedTuple):
-    """A torn write to remove by cutting ``file`` from ``size_bytes`` to ``new_size_bytes``."""
+    """An incomplete write at the end of ``file``. Truncating to ``new_size_bytes`` removes it."""
 
     file: Path
     new_size_bytes: int
@@ -70,7 +70,7 @@ def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> 
     Args:
         synced: Whether each batch was fsynced before the next one was written. If False, several
             batches may be torn, so the first torn batch and all later ones are marked for
-            truncation (rule 2).
+            truncation (see rule 2 in the module docstring).
     """
     manifest = _current_manifest(directory)
     if manifest is None:
@@ -141,7 +141,7 @@ def _is_torn_write(broken: InvalidBatch, *, is_last: bool, synced: bool) -> bool
 
 
 def _continues_in_next_log(log: Path, later: Sequence[Path]) -> bool:
-    """Return whether the next log, ``later[0]``, continues ``log`` without missing writes."""
+    """Return whether no writes are missing between ``log`` and the next log, ``later[0]``."""
     if not later:
         return True
     before, after = sequence_range_of(log.read_bytes()), sequence_range_of(later[0].read_bytes())

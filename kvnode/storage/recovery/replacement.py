@@ -56,8 +56,8 @@ def replace_if_corrupt(
     """If a node's database is corrupt, move it to a subdirectory and create an empty one.
 
     Returns the new database's ``ReplacedDatabaseMarker``, or None if the old database is intact.
-    Raises CannotStart if the old database cannot be opened for another reason (rule 1), or if there
-    is no space for a new one.
+    Raises CannotStart if there is no space for a new database, or if the old one cannot be opened
+    for a reason other than corruption (see rule 1 in the module docstring).
     """
     if any(
         (directory / f"{RECOVERY_TEMP_DIRECTORY}.{state}").exists()

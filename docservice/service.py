@@ -38,7 +38,7 @@ _BYTES_PER_CACHED_CALLER: Final = 2048
 class Caller(msgspec.Struct, frozen=True):
     """An authenticated client: its tenant's documents, its permissions and its quota.
 
-    ``grant`` (the permissions) and ``account`` (the quota) are None in a cluster without tokens.
+    ``permissions`` and ``quota_account`` are None in a cluster without tokens.
     """
 
     document_service: DocumentService

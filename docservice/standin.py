@@ -105,7 +105,7 @@ class MemoryStore:
         deadline_s: float,
         done: ResultCallback[R],
     ) -> None:
-        """Write the item immediately, because batching has no benefit in memory."""
+        """Run one write request (``item``) immediately, since batching has no benefit in memory."""
         del document_id
         start_batch_write(write, [item], options, deadline_s, [done])
 
@@ -169,8 +169,8 @@ class MemoryStore:
 class _PurgingStore(MemoryStore):
     """An in-memory store that purges expired and deleted records, as a real cluster does.
 
-    A record becomes due when its TTL or its tombstone's retention period ends. It is purged
-    ``lifecycle.purge_bucket_s`` seconds later.
+    A record is purged ``lifecycle.purge_bucket_s`` seconds after its TTL or its tombstone's
+    retention period ends.
     """
 
     def __init__(self, settings: ClusterSettings, clock: _AdjustableClock) -> None:

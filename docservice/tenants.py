@@ -70,7 +70,7 @@ class TenantStore:
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[WriteResultOrError]:
-        """Store new documents. Their ids must already have the tenant's mask applied."""
+        """Store new documents, whose ids must already be converted by ``to_stored_document_id``."""
         started_s = self._now_s()
         creating: Awaitable[Sequence[WriteResultOrError]] = self._store.create(
             records, options, deadline_s

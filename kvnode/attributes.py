@@ -70,12 +70,12 @@ _decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).dec
 
 
 def encode_attributes(attributes: StoredAttributes) -> bytes:
-    """Encode attributes for ``Create.attributes``."""
+    """Encode a document's attributes as the bytes that are stored in its record."""
     return b"" if attributes == _EMPTY_STORED_ATTRIBUTES else msgspec.msgpack.encode(attributes)
 
 
 def decode_attributes(encoded: bytes) -> StoredAttributes:
-    """Decode ``Create.attributes``. Raises CorruptRecord."""
+    """Decode the attributes that are stored in a document's record. Raises CorruptRecord."""
     if not encoded:
         return _EMPTY_STORED_ATTRIBUTES
     try:

@@ -185,7 +185,7 @@ def has_tombstone(encoded: bytes) -> bool:
 
 
 def fingerprint_of(encoded: bytes) -> bytes:
-    """Return the header field that hashes the document's checksum, TTL and attributes."""
+    """Return an encoded record's fingerprint: a hash of its checksum, TTL and attributes."""
     return encoded[_FINGERPRINT_OFFSET : _FINGERPRINT_OFFSET + FINGERPRINT_BYTES]
 
 

@@ -57,7 +57,7 @@ _SET_CONFLICT_BACKOFF_INITIAL_S: Final = 0.002
 
 
 class KeyCommands:
-    """The Redis commands on keys. Each public method runs the command of its name."""
+    """Implements the Redis commands that take keys, such as GET, with one public method each."""
 
     def __init__(self, settings: ClusterSettings, clock: Clock) -> None:
         redis, majority = settings.redis, resolve_quorum("quorum", settings.replication.copies)

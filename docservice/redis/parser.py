@@ -100,9 +100,10 @@ class Parser:
             self._input_being_parsed = data
 
     def next(self) -> list[bytes] | None:
-        """Return the next command, which may be empty, or None if it is incomplete.
+        """Return the next command's name and arguments, or None if the command is incomplete.
 
-        Raises CommandTooLarge, or ProtocolError, after which the parser must not be used.
+        The list is empty for an empty command, such as a blank line. Raises CommandTooLarge or
+        ProtocolError. After a ProtocolError, the parser must not be used again.
         """
         command = self._parse() if self._input_being_parsed else None
         if command is None and len(self._buffered_input) >= self._bytes_needed:

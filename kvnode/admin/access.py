@@ -83,7 +83,8 @@ def _require_secure_cluster(node: Node) -> None:
 def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any]:
     """Install and save a renewed TLS certificate, and report the node's certificate expiry times.
 
-    Raises Malformed if the certificate is unusable, and Refused if it cannot be saved.
+    Raises MalformedAdminRequest if the certificate is unusable, and AdminRequestRefused if it
+    cannot be saved.
     """
     assert node.certificates is not None
     try:
@@ -98,7 +99,10 @@ def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any
 
 
 def issue_token(node: Node, request: _TokenRequest) -> Token:
-    """Sign a new bearer token, and record that it was issued. Raises Malformed or Refused."""
+    """Sign a new bearer token, and record that it was issued.
+
+    Raises MalformedAdminRequest or AdminRequestRefused.
+    """
     _require_secure_cluster(node)
     now_s = node.access_sync.now_s
     if not 0 < request.lifetime_days <= _TOKEN_LIFETIME_DAYS_MAX:
@@ -133,7 +137,8 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
 async def revoke_tokens(node: Node, name: str) -> TokensAndQuotasView:
     """Revoke all tokens named ``name``, and wait until the revocation is on disk.
 
-    Raises Malformed if the name is invalid, and Refused if the cluster is not secure.
+    Raises MalformedAdminRequest if the name is invalid, and AdminRequestRefused if the cluster has
+    no authentication.
     """
     _require_secure_cluster(node)
     try:
@@ -146,7 +151,8 @@ async def revoke_tokens(node: Node, name: str) -> TokensAndQuotasView:
 async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> TokensAndQuotasView:
     """Set a tenant's rate limits. Each node enforces them separately.
 
-    Raises Malformed if the tenant name is invalid, and Refused if the cluster is not secure.
+    Raises MalformedAdminRequest if the tenant name is invalid, and AdminRequestRefused if the
+    cluster has no authentication.
     """
     _require_secure_cluster(node)
     quota = Quota(**msgspec.structs.asdict(limits))
@@ -162,9 +168,9 @@ async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> TokensAnd
 
 
 async def set_node_address(node: Node, moved: str, address: NodeAddress) -> TokensAndQuotasView:
-    """Record the address of the node with the id ``moved``, which was added or has moved.
+    """Record the address of a node that was added or has moved. ``moved`` is that node's id.
 
-    Raises Refused if that node is unknown, or if the cluster is not secure.
+    Raises AdminRequestRefused if that node is unknown, or if the cluster has no authentication.
     """
     _require_secure_cluster(node)
     expected = [added.id for added in node.layout_changes.staged_changes.add]
@@ -194,7 +200,7 @@ async def restore_tokens_and_quotas(node: Node, entries: list[RegistryEntry]) ->
     """Import token and quota entries from a backup, and return how many were new.
 
     A cluster without authentication stores the entries too, because it may enable authentication
-    later. Raises Malformed if an entry is invalid.
+    later. Raises MalformedAdminRequest if an entry is invalid.
     """
     try:
         new_count = node.access_sync.import_entries(entries)
@@ -208,7 +214,7 @@ async def restore_tokens_and_quotas(node: Node, entries: list[RegistryEntry]) ->
 def report_tokens_and_quotas(node: Node) -> TokensAndQuotasView:
     """Report the issued tokens, revocations, quotas and node addresses that this node knows.
 
-    Raises Refused if the cluster is not secure.
+    Raises AdminRequestRefused if the cluster has no authentication.
     """
     _require_secure_cluster(node)
     registry = node.access

@@ -90,8 +90,8 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
 def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | None:
     """Start draining this node, or put it back in service if ``back`` is set.
 
-    Returns the job that tracks the drain, or None if ``back`` is set. Raises Refused if ``name`` is
-    not this node's id, or if this node is shutting down.
+    Returns the job that tracks the drain, or None if ``back`` is set. Raises AdminRequestRefused if
+    ``name`` is not this node's id, or if this node is shutting down.
     """
     if name == node.own_settings.id:
         draining = node.background.drain
@@ -114,8 +114,9 @@ def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | 
 async def declare_region_gone_or_back(node: Node, region: str, *, gone: bool) -> RegionsView:
     """Record that an operator has declared a region lost (``gone=True``) or back in service.
 
-    Returns the state of all regions once the change is on disk. Raises Refused if this node is not
-    allowed to make the declaration.
+    Returns the state of all regions once the change is on disk. Raises AdminRequestRefused if the
+    region is unknown. It is also raised if a node is asked to declare its own region lost, or to
+    declare another region lost while its own region is declared lost.
     """
     node.region_links.declare_region_state(region, gone=gone)
     await node.replica.wait_until_durable()

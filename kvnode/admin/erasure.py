@@ -44,7 +44,7 @@ _PROGRESS_QUERY_WINDOW_MS: Final = 86_400_000
 async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureReceipt:
     """Start erasing a document, or report the progress of an erasure that has already started.
 
-    Raises Malformed or Refused.
+    Raises MalformedAdminRequest or AdminRequestRefused.
     """
     document_id = _requested_document_id(node, request)
     stored_id = node.tenant_scoped_document_id(document_id, request.tenant)

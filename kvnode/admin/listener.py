@@ -221,7 +221,11 @@ class AdminListener:
         await self._runner.cleanup()
 
     def _new_connection(self) -> asyncio.Protocol:
-        """Create the protocol for a new connection, and enforce the connection limits (rule 4)."""
+        """Create the protocol for a new connection, and enforce the connection limits.
+
+        Above CONNECTIONS_MAX, the oldest idle connections are closed. If CONNECTIONS_HARD_MAX
+        connections are already open, the new connection is rejected.
+        """
         create_protocol = self._runner.server
         assert create_protocol is not None, "a connection arrived before the server was set up"
         connections = create_protocol.connections
@@ -476,9 +480,10 @@ def _readiness_report(checks: list[HealthCheckResult]) -> dict[str, Any]:
 
 
 def decode_body(body: bytes, body_type: Any) -> Any:  # noqa: ANN401 (the type is only known at run time)
-    """Decode a JSON request body as ``body_type``. Raises Malformed if the body is invalid.
+    """Decode a JSON request body as ``body_type``.
 
-    If ``body_type`` is ``bytes``, the body is returned unchanged.
+    If ``body_type`` is ``bytes``, the body is returned unchanged. Raises MalformedAdminRequest if
+    the body is invalid.
     """
     try:
         return body if body_type is bytes else msgspec.json.decode(body, type=body_type)

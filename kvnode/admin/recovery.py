@@ -40,11 +40,13 @@ class _RecoveryRequest(msgspec.Struct):
 async def recover_deleted_document(
     node: Node, tenant: str, document_id: DocumentId, body: bytes, operator: str
 ) -> RecoveredDocumentView:
-    """Create a new document with the content of a deleted one. Raises Malformed or Refused.
+    """Create a new document with the content of a deleted one.
 
     ``document_id`` and the returned id are the ids that clients see, not the tenant-specific ids
     under which documents are stored. ``operator`` is the authenticated user's name, or empty in a
     cluster without authentication.
+
+    Raises MalformedAdminRequest or AdminRequestRefused.
     """
     request = decode_body(body or b"{}", _RecoveryRequest)
     now_ms, id_text = node.clock.wall_ms(), format_document_id(document_id)
@@ -84,7 +86,7 @@ async def recover_deleted_document(
 async def _fetch_deleted_content(
     node: Node, stored_id: DocumentId, id_text: str, now_ms: int
 ) -> Create:
-    """Fetch a deleted document's content from any replica. Raises Refused if that fails."""
+    """Fetch a deleted document's content from any replica, or raise AdminRequestRefused."""
     rows = await node.background.backup_reader.handle_decoded_request(RecordsRequest([stored_id]))
     assert isinstance(rows, BackupPage)
     if not rows.rows:

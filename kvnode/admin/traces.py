@@ -47,7 +47,7 @@ class TraceEndpoints(msgspec.Struct):
     get_peers: Callable[[], Sequence[NodeId]]
 
     async def list_traces(self, query: Mapping[str, str]) -> TracesView:
-        """List the traces that a query selects. Raises Malformed if the query is invalid."""
+        """List the traces that a query selects, or raise MalformedAdminRequest if it is invalid."""
         for name in query:
             if name not in ("order", "limit", "document"):
                 raise MalformedAdminRequest(
@@ -74,7 +74,7 @@ class TraceEndpoints(msgspec.Struct):
         )
 
     async def get_trace(self, text: str) -> TracesView:
-        """Collect one trace from all nodes. Raises Malformed if the trace id is invalid."""
+        """Collect one trace from all nodes. Raises MalformedAdminRequest if its id is invalid."""
         trace_id = bytes.fromhex(text) if _TRACE_ID_PATTERN.fullmatch(text) else None
         if trace_id is None:
             raise MalformedAdminRequest("a trace id must have 32 hexadecimal digits, in lower case")
@@ -123,7 +123,7 @@ class TraceEndpoints(msgspec.Struct):
 
 
 def parse_document_id_or_raise(text: str) -> DocumentId:
-    """Parse a document id. Raises Malformed if the text is not a UUID with hyphens."""
+    """Parse a document id. Raises MalformedAdminRequest if the text is not a UUID with hyphens."""
     document_id = parse_document_id(text)
     if document_id is None:
         raise MalformedAdminRequest("a document id must be a UUID with hyphens")

@@ -78,7 +78,7 @@ class Capacity:
 
     @property
     def effective_connections_max(self) -> int:
-        """The current connection limit, which is lower while memory is short (rule 2)."""
+        """The current connection limit, which is lower while the machine is low on memory."""
         if self._has_available_memory(0):
             return self.connections_max
         return min(self.connections_max, LOW_MEMORY_CONNECTIONS_MAX)

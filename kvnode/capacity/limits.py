@@ -174,7 +174,7 @@ def cap_connections_to_file_limit(
         tables: Whether to reserve file descriptors for LevelDB's table files.
 
     Raises:
-        CannotStart: The limit leaves almost no descriptors for clients (rule 4).
+        CannotStart: The limit on open files leaves almost no file descriptors for clients.
     """
     wanted = settings.http.connections_max
     available = connections_within_file_limit(limit, len(settings.node), tables=tables)

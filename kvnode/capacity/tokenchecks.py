@@ -64,7 +64,8 @@ class TokenCache:
 
         Raises:
             TokenRejected: The token is invalid.
-            TooManyInvalidTokens: The rate limit has been reached (rule 3).
+            TooManyInvalidTokens: The token is not cached, and too many verifications have failed
+                recently, either in total or for this ``address``.
             TokenUnverifiable: The identity provider's keys are unavailable.
         """
         wall_s = self._clock.wall_ms() / 1000

@@ -200,8 +200,9 @@ class ClockGuard:
     def record_clock_probe_reply(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
         """Record a peer's reply to a clock probe that was sent at local time ``sent_ms``.
 
-        If the two clocks agree, this node may adopt the peer's estimate of how far the wall clock
-        has jumped (rules 4 and 5).
+        The reply includes how far the peer's wall clock has jumped. If the two clocks agree, this
+        node adopts that value when its own jump is larger or of unknown size (see rules 4 and 5 in
+        the module docstring).
         """
         self.record_peer_time(peer, sent_ms, reply.wall_ms)
         # The stored bounds may predate a jump, so use only this exchange.
@@ -234,10 +235,11 @@ class ClockGuard:
         return bool(self.jump_ms) or not self._is_jump_size_known
 
     def jump_size_to_report_ms(self) -> int | None:
-        """Return the size of this clock's jump, for the reply to a peer's clock probe.
+        """Return how far this node's wall clock has jumped, for the reply to a peer's clock probe.
 
         The result is 0 once the jump has been accepted as correct. It is None if this clock is
-        wrong or the size is unknown, so that the peer does not adopt a wrong value (rule 4).
+        wrong or the size of the jump is unknown, because the peer may adopt the result as the size
+        of its own jump.
         """
         self.check_for_jump()
         return self.jump_ms if self._is_jump_size_known and not self.is_wrong else None
@@ -260,7 +262,11 @@ class ClockGuard:
         )
 
     def restore_saved_state(self, stored: SavedClockState) -> None:
-        """Load the state saved before a restart. The downtime counts as a forward jump."""
+        """Load the state saved before a restart.
+
+        The downtime is treated as a forward jump of the wall clock, because the node cannot tell
+        the two apart.
+        """
         self._jump = ClockJump(
             self._last_check_wall_ms - stored.last_trusted_wall_ms,
             stored.jump_awaiting_confirmation_ms,

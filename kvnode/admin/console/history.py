@@ -77,7 +77,7 @@ class NodeTrafficHistory:
         self._previous_time_and_traffic = now_s, traffic
 
     def samples_after(self, number: int) -> list[TrafficSample]:
-        """Return the recorded intervals that follow interval ``number``, oldest first."""
+        """Return the traffic samples with an interval number above ``number``, oldest first."""
         return [step for step in self._steps if step.interval_number > number]
 
 

@@ -228,9 +228,10 @@ def render_partitions(overview: Overview) -> str:
 
 
 def render_antientropy(overview: Overview) -> str:
-    """Render the anti-entropy table, with one row per node.
+    """Render the table of anti-entropy repairs, with one row per node.
 
-    Each row shows the peer with which that node has gone longest without completing a repair.
+    A node repairs its data with each of its peers. Its row shows the peer whose last completed
+    repair is the oldest.
     """
     rows = []
     for name, snapshot in overview.status_snapshots_by_node.items():

@@ -19,7 +19,7 @@ def process_metrics(
     exporter: OtlpExporter | None,
     certificates: Certificates | None,
 ) -> Iterator[Metric]:
-    """Yield the metrics of a node or document service that do not concern stored data."""
+    """Yield the metrics that both nodes and document services have, such as client connections."""
     yield counter("stele_events", "Log events since the process started.", events.newest_number)
     yield counter(
         "stele_event_readers_dropped",

@@ -192,8 +192,8 @@ class CreateSuccess(msgspec.Struct, frozen=True):
 class FoundDocument(msgspec.Struct, frozen=True, gc=False):
     """The result of a successful read.
 
-    ``create`` is the document, in the form in which its create stored it. ``read_result`` is the
-    store's response, which includes the number of replicas that responded.
+    ``stored_document`` is the document's content and metadata. ``read_result`` is the store's
+    response, which includes the number of replicas that responded.
     """
 
     stored_document: Create
@@ -302,7 +302,7 @@ class DocumentService:
     ) -> None:
         """Create a document, and pass the result or the error to the callback ``done``.
 
-        The store may batch the write with others. After ContentTooLarge, KeyReused or
+        The store may batch the write with others. After ContentTooLarge, IdempotencyKeyReused or
         IdempotencyKeyDeleted, nothing was written. After WriteTimeout, the document may or may not
         be stored.
 
@@ -649,13 +649,14 @@ class DocumentService:
     ) -> bool:
         """Return whether an id has a future timestamp and no replica has a record for it.
 
-        The caller writes no tombstone for such an id, because that would slow down creates. A
-        replica skips the disk lookup for a new id only if the id is later than all ids that it had
-        at start-up. After each restart, a stored future id would disable that shortcut for a while
-        (``kvnode.replica.presence``).
+        A delete of such an id writes no tombstone, because the tombstone would slow down creates.
+        Normally a replica stores a new document without first looking for its id on disk, but only
+        if the id is later than every id that the replica had at start-up. A tombstone with a future
+        id would disable this shortcut for a while after each restart (``kvnode.replica.presence``).
 
-        The replicas must be checked too, because a node with a wrong clock may have given a future
-        id to a real document. Raises StoreError if no record is found and a replica is unreachable.
+        The timestamp alone is not enough to skip the tombstone, because a node with a wrong clock
+        may have given a future id to a real document. So this method also reads from the replicas.
+        Raises StoreError if no record is found and a replica is unreachable.
         """
         if creation_time_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False
@@ -738,7 +739,7 @@ class DocumentService:
         return deleted_or_expired_message(until_ms, self._clock.wall_ms())
 
     def _may_be_purged(self, entry: SessionEntry) -> bool:
-        """Whether a session entry is so old that its document may already have been purged."""
+        """Whether the document in a session entry may have been purged from the replicas by now."""
         return self._clock.wall_ms() > entry.id_reuse_cutoff_ms + self._clock_skew_ms
 
 

@@ -53,9 +53,9 @@ def put(
 ) -> None:
     """Store a document under its key, and pass the result to the callback ``done``.
 
-    The result is IdempotencyKeyReused if the key already holds different content. With
-    ``new.exclusive``, it is IdempotencyKeyReused even if the content is the same. Other errors are
-    as in ``DocumentService.create``.
+    The result is IdempotencyKeyReused if the key already holds different content. If
+    ``new.fail_if_key_exists`` is set, that error is returned even if the content is the same. Other
+    errors are as in ``DocumentService.create``.
     """
 
     def on_created(result: CreateSuccess | Exception) -> None:
@@ -83,7 +83,8 @@ async def _compare_with_stored(
 ) -> UnchangedPutResult | Exception:
     """Resolve a key conflict by comparing the stored content with the new content.
 
-    Returns Unchanged if they are equal, ``conflict`` if they differ, or the error of a failed step.
+    Returns ``UnchangedPutResult`` if they are equal, and the error ``conflict`` if they differ. If
+    a call to the store fails, its error is returned.
     """
     assert new.key is not None
     document_id, write = documents.id_of_key(new.key), quorums.write

@@ -127,8 +127,8 @@ class DocumentServiceProcess:
             home: The directory of the cluster file, against which relative paths are resolved.
             drain: Called after SIGTERM, when the process starts to drain.
             stop: Called when draining ends. It must shut the process down.
-            pages: Builds the function that adds the web console's routes. None if there is no
-                console.
+            pages: A factory for the web console, or None if there is no console. It returns a
+                function that adds the console's routes to the admin API.
             directory: The data directory of the process, if it has one.
             counts: The metrics for the calls to the store.
             local_replica: This process's database, for the fast path of local reads.

@@ -112,8 +112,8 @@ class QuotaAccount:
     def charge(self, size: int, requests: int = 0) -> None:
         """Deduct ``size`` bytes from the tenant's quota.
 
-        ``requests`` is the number of requests to deduct in addition to the one that
-        ``admit_request`` counted. A bulk request uses it for its operations.
+        ``admit_request`` has already deducted one request. ``requests`` is the number of additional
+        requests to deduct, so that a bulk request is charged for its operations.
         """
         usage = self._usage
         usage.byte_count += size

@@ -78,7 +78,7 @@ class Header:
 
 
 class Session:
-    """A read-your-writes session: reads never return older data than earlier requests did.
+    """A read-your-writes session: reads never return data older than the session has seen.
 
     Args:
         token: The ``token`` of another session to continue, perhaps from another process.
@@ -154,8 +154,9 @@ class Session:
     def note(self, document_ids: Iterable[str], token: str, brought: str) -> None:
         """Store the session token of a response for each of these documents.
 
-        ``brought`` is the Stele-Session header that the request sent. The tokens in that header are
-        replaced by the new token.
+        ``token`` is the response's token, and ``brought`` is the Stele-Session header that the
+        request sent. For each document, ``token`` replaces the stored tokens that appear in that
+        header.
         """
         entries, ids = self._tokens, self._ids_by_key
         only_new, known = (token,), brought.split(",")
@@ -181,7 +182,7 @@ class Session:
             _evict_oldest(self._existence_cache, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
-        """Return True if a read is stale, according to a recent bulk response.
+        """Return True if a read is stale, because it contradicts a recent bulk response.
 
         A read is stale if it found a document that the response reported as deleted, or missed a
         document that the response reported as existing.

@@ -85,7 +85,7 @@ _PROXY_ERRORS_BY_HTTP_STATUS: Final[Mapping[int, tuple[type[ProblemError], str]]
 
 
 class Batch(list[Operation | SteleError]):
-    """The operations of one bulk request, with an error for each item that failed validation."""
+    """The operations of one bulk request, with an error in place of each invalid operation."""
 
     #: Whether this is the last batch of the call.
     is_last = False
@@ -425,9 +425,10 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
 
 
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
-    """Return the document id of each operation except creates, to look up session tokens.
+    """Return the document ids under which to look up session tokens. Creates are skipped.
 
-    For an operation that has a key instead of an id, the result is the key's placeholder id.
+    If an operation names its document by idempotency key, a placeholder id is returned for it (see
+    ``session.name_of``).
     """
     return tuple(
         name
@@ -526,7 +527,7 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
 
 
 def newer_than(result: Document | NotFound) -> SteleError:
-    """Build the error that replaces ``result``, a read result that the session knows is stale.
+    """Build the error to report instead of ``result``, a read that the session shows is stale.
 
     If the read returned a document that the session knows is deleted, the error is Deleted. If the
     read did not find a document that the session knows exists, it is SessionUnreachable.

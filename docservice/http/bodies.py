@@ -356,8 +356,8 @@ class BodyReader:
     def decode_bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
         """Decode the body of a bulk request, and return its operations.
 
-        The list has a RequestRefused error in place of each invalid operation. The error is raised
-        instead if the request as a whole is invalid.
+        The list has a RequestRefused error in place of each invalid operation. If the request as a
+        whole is invalid, RequestRefused is raised.
         """
         given = _decode_or_reject(
             self._bulk_decoder, body, len(body), diagnostics.explain_invalid_bulk

@@ -205,7 +205,7 @@ class BulkRunner:
         results: list[_OperationResult] = []
 
         def read_locally_or_yield() -> Iterator[Coroutine[Any, Any, _OperationResult]]:
-            """Try each get on the local database, and yield a read coroutine if that misses.
+            """Serve each get from the local database, or else yield a coroutine that reads it.
 
             The caller starts each coroutine before it advances this generator, so the gets start in
             request order. The session therefore records the results in the same order whether or
@@ -282,7 +282,7 @@ def _next_batchable_operations(
 ) -> Sequence[Operation | RequestRefused]:
     """Return the operations at the start of the list that can run together as one task.
 
-    A group is a run of consecutive creates, a run of consecutive gets, or a single other operation.
+    The result is either consecutive creates, consecutive gets, or one operation of another type.
     """
     if isinstance(operations[0], GetOperation):
         return list(takewhile(lambda operation: isinstance(operation, GetOperation), operations))

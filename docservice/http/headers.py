@@ -265,7 +265,7 @@ class TraceParent(NamedTuple):
 
 
 def parse_traceparent(headers: Headers) -> TraceParent | None:
-    """Parse the traceparent. Returns None if it is missing, invalid or repeated."""
+    """Parse the W3C traceparent header. Returns None if it is missing, invalid or repeated."""
     value = headers.get(TRACEPARENT, "")
     found = (
         _TRACEPARENT_PATTERN.fullmatch(value) if REPEATED_HEADER_SEPARATOR not in value else None

@@ -91,7 +91,10 @@ async def download_keys(url: str) -> bytes:
         session.get(url, allow_redirects=False) as response,
     ):
         if response.status != _HTTP_OK:
-            raise UnusableKeySet(f"The identity provider responded with status {response.status}.")
+            raise UnusableKeySet(
+                f"The identity provider responded with status {response.status} instead of sending "
+                "its signing keys."
+            )
         body = bytearray()
         async for chunk in response.content.iter_any():
             body += chunk

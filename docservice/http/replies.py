@@ -361,8 +361,8 @@ class ReplyWriter:
 def route_of(path: str) -> str:
     """Return the route pattern that matches a path, such as ``/documents/{id}``.
 
-    For a path under /documents, the result is the very object that one of the ``*_ROUTE`` constants
-    holds, so callers may compare it with ``is``.
+    For a path under /documents, the result is one of the ``*_ROUTE`` constants and not a copy, so
+    callers may compare it with ``is``.
     """
     # In Python 3.11, comparing slices is faster than startswith and endswith.
     if path[:11] == "/documents/":

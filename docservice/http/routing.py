@@ -26,7 +26,8 @@ class RoutingHints:
     """Formats the Stele-Routing header, which lists the partitions that this node serves.
 
     Args:
-        local_replica: This process's replica. A document service without one sends no header.
+        local_replica: This process's database. It is None in a standalone document service, which
+            sends no Stele-Routing header.
     """
 
     def __init__(

@@ -56,7 +56,7 @@ class Client(msgspec.Struct, eq=False):
 
 
 class ClientCommands:
-    """The Redis commands that take no keys. Each public method runs the command of its name."""
+    """The Redis commands that take no keys. Each public method is named after its command."""
 
     def __init__(self, service: Service, release: str) -> None:
         self._service = service

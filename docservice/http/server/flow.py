@@ -35,7 +35,7 @@ class FlowControl(ClientSocket):
         self._pause_or_resume_reading()
 
     def resume_after_full_request_queue(self) -> None:
-        """Resume reading once the queue is empty, and parse the input that was left unparsed."""
+        """Resume reading once the request queue is empty, and parse the buffered input."""
         self._queue_is_full = False
         self.data_received(b"")
         self._pause_or_resume_reading()

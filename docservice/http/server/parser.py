@@ -84,7 +84,7 @@ class ParserConfig:
     """The configuration that the parsers of all connections of a listener share.
 
     Args:
-        header_names: The lower-case names of the fields that requests keep.
+        header_names: The lower-case names of the headers to keep in each parsed request.
     """
 
     def __init__(self, header_names: tuple[str, ...]) -> None:
@@ -203,8 +203,9 @@ class Parser:
         """Pass ``data`` to the httptools parser, from offset ``at`` up to the next blank line.
 
         Returns the buffer and the offset at which parsing continues. The buffer is normally
-        ``data``. If the request has an Upgrade header, it is a new buffer that starts with
-        substitute headers, so that llhttp parses the body as ordinary HTTP (rule 4).
+        ``data``. The exception is a request with an Upgrade header, whose body httptools would
+        treat as another protocol. For such a request, a new buffer is returned that has substitute
+        headers without Upgrade before the body (see rule 4 in the module docstring).
         """
         assert self._llhttp is not None, "input arrived after the parser was closed"
         end = data.find(_BLANK_LINE, at) + len(_BLANK_LINE)
@@ -262,7 +263,7 @@ class Parser:
             )
 
     def on_headers_complete(self) -> None:
-        """Validate the head, and queue its request."""
+        """Validate the request line and headers, and queue the request."""
         parser = self._llhttp
         assert parser is not None
         if self._rejection is not None:
@@ -308,8 +309,8 @@ class Parser:
     def on_message_complete(self) -> None:
         """Mark the request's body as complete.
 
-        If the request has an Upgrade header, llhttp calls this method too early, before the body.
-        That call is ignored.
+        If the request has an Upgrade header, httptools calls this method too early, before the
+        body. That call is ignored.
         """
         if not self._head_without_upgrade:
             assert self.body is not None
@@ -360,7 +361,7 @@ def _unsupported_feature_error(method: str, version: str, fields: Headers) -> Se
 
 
 def _rejection_for_error(error: HttpParserError, received: bytes) -> RequestRefused:
-    """Choose the rejection for an error that llhttp has found in ``received``."""
+    """Convert an error that the httptools parser found in ``received`` to a RequestRefused."""
     if isinstance(error, HttpParserInvalidMethodError):
         token = _HTTP_METHOD_PATTERN.match(received)
         if token and token[1] not in _METHODS:

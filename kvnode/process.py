@@ -71,7 +71,8 @@ class Signals:
         """Move signal handling into the event loop, once the process is ready to serve.
 
         Args:
-            drain_s: How long to keep serving after SIGTERM, so that load balancers notice (rule 1).
+            drain_s: How long to keep serving after SIGTERM, so that load balancers notice (see rule
+                1 in the module docstring).
             drain: Called when that period starts.
             stop: Called when it ends. It must shut the process down.
             reload: Called after SIGHUP to reload certificates.

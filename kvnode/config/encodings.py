@@ -48,7 +48,9 @@ class UnreadableFileError(Exception):
 
 
 def detect_encoding(head: bytes, requested: str | None = None) -> tuple[str, int]:
-    """Return a file's encoding and the length of its byte-order mark. Raises Unreadable.
+    """Return a file's encoding and the length of its byte-order mark.
+
+    Raises UnreadableFileError if the file is not text, or its encoding cannot be determined.
 
     Args:
         head: The start of the file; at least a few hundred bytes.

@@ -94,7 +94,8 @@ def line_number_prefix_for_key(text: str, path: Sequence[str | int]) -> str:
     Returns "" if the key or table is not found.
 
     Args:
-        path: Such as ("replication", "copies"), ("node", 2, "zone") or ("node", 2).
+        path: The key or table to find, such as ("replication", "copies"), ("node", 2, "zone") or
+            ("node", 2).
     """
     table: list[str | int] = []
     count: dict[str, int] = {}

@@ -50,7 +50,7 @@ _QUEUES_MAX: Final = 256
 
 
 class _BatchQueue:
-    """The items that wait for a batch. They share a write function, options and timeout."""
+    """Queued creates or deletes that share a write function, options and timeout."""
 
     __slots__ = (
         "callbacks",
@@ -93,7 +93,9 @@ class Batcher:
         done: ResultCallback[R],
         group: Hashable = None,
     ) -> None:
-        """Queue an item for the next batch, and call ``done`` with its result once it is written.
+        """Queue one create or delete (``item``) for the next batch.
+
+        The batch is stored by calling ``write``. ``done`` is then called with this item's result.
 
         Args:
             group: Identifies the document's replica set (``WritePlan.replica_set_key``). Each
@@ -119,7 +121,7 @@ class Batcher:
             queue.group_by_document_id[document_id] = group
 
     def _schedule_next_batch(self, queue: _BatchQueue, now_s: float, deadline_s: float) -> None:
-        """Write any items that are waiting in a queue, and schedule the queue's next batch."""
+        """Start writing the creates or deletes in ``queue``, and schedule its next batch."""
         # A callback that is called at once may add another item.
         while queue.items:
             self._flush(queue)

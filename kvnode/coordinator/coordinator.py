@@ -113,11 +113,10 @@ class Coordinator:
         deadline_s: float,
         done: ResultCallback[R],
     ) -> None:
-        """Queue a write, so that concurrent writes can be sent as one batch.
+        """Queue one create or delete (``item``), so that concurrent ones are sent as one batch.
 
-        An item is written on its own if its request is traced or needs a quorum in each region. So
-        is an item whose idempotency key needs a separate round of votes
-        (``kvnode.coordinator.idempotency``).
+        The write is not batched if its request is traced, needs a quorum in each region, or has an
+        idempotency key that needs a separate round of votes (``kvnode.coordinator.idempotency``).
         """
         group: Hashable = None
         can_share = not options.quorum_in_each_region and CURRENT_SPAN.get() is None
@@ -217,7 +216,7 @@ class Coordinator:
     ) -> None:
         """Check with one peer that it has the same record as this node, for a read at R=2.
 
-        ``done`` is called with the result (``kvnode.store.LocalReplica``).
+        ``done`` is called with the result, as ``kvnode.store.LocalReplica`` describes.
         """
         PeerRecordCheck(self.context, partition, document_id, header, options, deadline_s, done)
 

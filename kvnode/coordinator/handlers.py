@@ -96,7 +96,10 @@ async def _handle_take(
     document_id, encoded = fields
     record = decode(document_id, encoded)
     if record.tombstone is None or not record.tombstone.erased:
-        raise ValueError("a TAKE request must contain a tombstone with the erased flag set")
+        raise ValueError(
+            "invalid read-once request (TAKE): the record sent with it must be a tombstone "
+            "with the erased flag set"
+        )
     return encode_take_response(
         document_id, await coordinator.take(document_id, record, deadline_s)
     )

@@ -76,7 +76,8 @@ def election_verdict(
         fingerprint: The hash of the caller's request body.
         votes: The hash that each replica has voted for so far.
         voters: The number of replicas that may vote.
-        moving: Whether the partition is moving to another node (rule 3).
+        moving: Whether the partition is moving to another node. If so, only a majority can win, and
+            a split vote stays PENDING (see rule 3 in the module docstring).
     """
     counts = Counter(votes)
     majority = voters // 2 + 1
@@ -169,8 +170,8 @@ async def _request_first_vote(
 ) -> None:
     """Request one replica's vote first, so that concurrent elections don't split the votes.
 
-    If that replica has voted for another request body, wait briefly for that body to be stored
-    (rule 5).
+    If that replica has voted for another request body, wait briefly for that body to be stored (see
+    rule 5 in the module docstring).
     """
     now_s, pause_s = context.clock.monotonic_s, _INITIAL_WINNER_POLL_DELAY_S
     until_s, remaining = attempt_deadline_s(now_s(), deadline_s), list(voters)

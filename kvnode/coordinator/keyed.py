@@ -280,7 +280,7 @@ class IdempotentCreates:
         return result
 
     def _require_same_document(self, held: Record, wanted: Record) -> None:
-        """Check that the key's record matches the wanted document.
+        """Check that the record stored for an idempotency key matches the document to create.
 
         Raises IdempotencyKeyReused or IdempotencyKeyDeleted if it does not.
         """

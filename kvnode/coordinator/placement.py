@@ -93,7 +93,7 @@ class WritePlan(msgspec.Struct, frozen=True):
 
     @property
     def quorum_target_count(self) -> int:
-        """The number of targets whose acknowledgements count toward the write quorum."""
+        """The number of nodes in this plan whose acknowledgements count toward the write quorum."""
         if not self.bootstrapping_nodes:
             return len(self.targets)
         return sum(

@@ -202,7 +202,7 @@ class Read:
     # Read repair --------------------------------------------------------------------------------
 
     def _is_record_on_quorum(self, merged: Record) -> bool:
-        """Whether a quorum of the responses has the merged record, or a quorum has a tombstone."""
+        """Whether a quorum of nodes returned ``merged``, or a quorum returned a tombstone."""
         held = [record for _, record in self._replica_records] + self._fallback_records
         self._up_to_date_replica_count = held.count(merged)
         deleted = sum(record is not None and record.tombstone is not None for record in held)

@@ -111,7 +111,7 @@ async def _send_to_region(
     size_bytes: int,
     deadline_s: float,
 ) -> _RegionResult:
-    """Send a request to another region, trying its nodes in turn until one responds (rule 1)."""
+    """Send a request to another region, trying its nodes in turn until one responds."""
     nodes = _connected_nodes_in(context, region, document_id)
     response = await request_with_failover(
         context.peers, context.clock, nodes, op, deadline_s, fields, size_bytes
@@ -141,11 +141,13 @@ def _quorum_size(rings: Rings, region: str, document_id: bytes) -> int:
 
 
 class CrossRegionReader:
-    """Reads documents from other regions when this region may be behind (rules 1 to 7).
+    """Reads documents from other regions when this region may be behind.
+
+    See rules 1 to 7 in the module docstring.
 
     Args:
         slack_ms: The maximum time between the timestamp in a document id and the write of that
-            document (rule 4).
+            document (see rule 4 in the module docstring).
     """
 
     def __init__(self, context: CoordinatorContext, watermarks: Watermarks, slack_ms: int) -> None:
@@ -200,7 +202,8 @@ class CrossRegionReader:
     ) -> ReadResult:
         """Read a state of a document that is at least as new as the client's session has seen.
 
-        Other regions are queried if this region has only an older state (rule 7).
+        Other regions are queried if this region has only an older state (see rule 7 in the module
+        docstring).
 
         Args:
             read_in_this_region: Reads from the replicas of this region only.
@@ -323,7 +326,7 @@ class EachQuorumCoordinator:
         write_in_this_region: Callable[[], Awaitable[Sequence[WriteResultOrError]]],
         deadline_s: float,
     ) -> WriteResult:
-        """Write to this region, and then to all other regions in parallel (rules 8 and 9).
+        """Write to this region, and then to all other regions in parallel (module rules 8 and 9).
 
         Raises:
             Unavailable: Nothing was written.
@@ -366,7 +369,7 @@ class EachQuorumCoordinator:
         read_in_this_region: ReadDocumentFunction,
         deadline_s: float,
     ) -> ReadResult:
-        """Read from a quorum in each region, and merge the results (rule 10).
+        """Read from a quorum in each region, and merge the results (module rule 10).
 
         Args:
             read_in_this_region: Reads from the replicas of this region only.
@@ -404,10 +407,11 @@ class EachQuorumCoordinator:
 
         Returns:
             The key's existing record if a replica has one. Otherwise None, which means that the
-            body with the hash ``fingerprint`` has won in every region (rule 11).
+            body with the hash ``fingerprint`` has won in every region (see rule 11 in the module
+            docstring).
 
         Raises:
-            KeyReused: Another body has won.
+            IdempotencyKeyReused: Another body has won.
             Unavailable: The vote in some region is undecided.
         """
         for region in self._rings.by_region:

@@ -286,7 +286,11 @@ class _TakeAttempt:
                 self._send_request(node, Op.RELEASE, [], lambda _: None)
 
     async def _replicate_tombstone(self, tombstone: Record) -> None:
-        """Copy an existing tombstone to a majority of the replicas, waiting briefly (rule 4)."""
+        """Copy an existing tombstone to a majority of the replicas, waiting briefly.
+
+        This keeps the caller's later reads from finding the deleted document (see rule 4 in the
+        module docstring).
+        """
         until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
         await self._write_in_region(
@@ -334,7 +338,8 @@ class _TakeAttempt:
         """Return the seconds left until the deadline.
 
         Time during which this machine was suspended counts toward TAKE_TIMEOUT_MAX_S, because other
-        nodes assume that no read-once request runs longer than that (rule 7).
+        nodes assume that no read-once request runs longer than that (see rule 7 in the module
+        docstring).
         """
         clock = self._context.clock
         suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.monotonic_with_suspend_s()

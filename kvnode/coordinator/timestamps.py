@@ -50,7 +50,7 @@ def adjust_timestamps_after_clock_jump(
     """Make a write's timestamps safe after the clocks have jumped back, or reject the write.
 
     Either the time before the jump or the time after it may be correct, so each tombstone gets the
-    later of the two (rule 2). Documents are returned unchanged.
+    later of the two (see rule 2 in the module docstring). Documents are returned unchanged.
 
     Args:
         maybe_purged_before_ms: Tombstones up to this time may have been purged. A document created

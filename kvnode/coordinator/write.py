@@ -75,7 +75,8 @@ class Write:
     Args:
         records: Documents with their ids. All have the same replicas.
         from_replica: Whether the records come from a replica in any region, not from a client. They
-            are then not queued for replication to other regions (rule 6).
+            are then not queued for replication to other regions (see rule 6 in the module
+            docstring).
         count_quarantined: Whether a replica counts toward the quorum even if it has quarantined the
             record as possibly deleted.
     """
@@ -391,10 +392,10 @@ class DocumentWrite:
         self.complete_if_decided()
 
     def _was_quarantined_or_ignored(self, held: bytes | RpcFailure | None) -> bool:
-        """Return whether a replica's response shows that the write took no effect there (rule 8).
+        """Return whether a replica's response shows that the write took no effect there.
 
-        Either the replica quarantined the document as possibly deleted, or it ignored the
-        tombstone.
+        Either the replica quarantined the document as possibly deleted, or it ignored the tombstone
+        (see rule 8 in the module docstring).
         """
         if isinstance(held, RpcFailure):
             return held.code == StaleCopy.code
@@ -404,7 +405,7 @@ class DocumentWrite:
         """Count a node that has the document on disk, as its own copy or as a hint.
 
         A new replica does not count while it is still receiving its partition. A hint for that
-        replica does not count either (rule 5).
+        replica does not count either (see rule 5 in the module docstring).
         """
         if (target.hint_for or target.node) in self._plan.bootstrapping_nodes:
             self.tally.fail(maybe_stored=True)
@@ -412,7 +413,7 @@ class DocumentWrite:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
 
     def _store_hint_for_failed_target(self, target: ReplicaTarget, lost: RpcFailure) -> None:
-        """Store a hint for a replica that failed, on a fallback node or on this node (rule 3)."""
+        """Store a hint for a replica that failed, on a fallback node or on this node."""
         primary = target.hint_for or target.node
         if self.tally.verdict is QuorumState.PENDING and (fallback := self._next_fallback()):
             self.tally.add_pending()

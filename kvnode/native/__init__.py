@@ -34,7 +34,7 @@ _CORE_INTERFACE_VERSION: Final = 13
 
 
 def _load_native_core() -> tuple[Any, str]:
-    """Return the core, or None and the reason why it is not available."""
+    """Import the C++ extension. Returns ``(module, "")``, or ``(None, reason)`` on failure."""
     try:
         module = import_module("kvnode.native.core")
     except ModuleNotFoundError:

@@ -154,7 +154,7 @@ class AccessRegistry:
         return at if _NODE_ADDRESS_ROW.unpack_from(value)[0] > certificate.issued_at_s else None
 
     def entries_for_node_address(self, node: str) -> list[RegistryEntry]:
-        """Return the entry with a moved node's new address as a list; empty if there is none."""
+        """Return a list with the registry entry for a node's new address, or [] if it has none."""
         key = _NODE_ADDRESS_KEY_PREFIX + node.encode()
         return [(key, self._entries[key])] if key in self._entries else []
 
@@ -223,7 +223,7 @@ class AccessRegistry:
         key = kind + name.encode()
         if len(key) > 1 + NAME_BYTES_MAX:
             raise ValueError(
-                f"the name has {len(key) - 1} bytes; use at most {NAME_BYTES_MAX} bytes"
+                f"the name is too long ({len(key) - 1} bytes); use at most {NAME_BYTES_MAX} bytes"
             )
         count = sum(known.startswith(kind) for known in self._entries)
         if key not in self._entries and count >= limit:
@@ -292,14 +292,15 @@ class AccessRegistry:
                 key, _ = _validate_entry(row_key[len(ACCESS_CONTROL_PREFIX) :], value)
             except ValueError as error:
                 raise CorruptBlock(
-                    f"an entry of the access registry is corrupt: {error}"
+                    "the stored list of tokens, quotas and node addresses (access registry) has a "
+                    f"corrupt entry: {error}"
                 ) from error
             if key[:1] in _ROW_FORMAT_BY_KEY_PREFIX:
                 self._set_entry(key, value)
         self.drop_expired(now_s)
 
     def drop_expired(self, now_s: int) -> None:
-        """Drop expired entries, such as revocations whose tokens have all expired (rule 4)."""
+        """Drop expired entries, such as revocations whose tokens have all expired."""
         # Use confirmed time: dropping a revocation while the clock is ahead would revive its
         # tokens.
         now_s = int(min(now_s, self.certainly_passed_s()))
@@ -365,7 +366,10 @@ def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
     An entry of an unknown kind is accepted, because it may come from a later release.
     """
     if not (isinstance(key, bytes) and isinstance(value, bytes)):
-        raise TypeError("the key and the value of an access registry entry must be bytes")
+        raise TypeError(
+            "invalid token, quota or node address entry (access registry): "
+            "its key and its value must be bytes"
+        )
     row = _ROW_FORMAT_BY_KEY_PREFIX.get(key[:1])
     if row is None:
         return key, value
@@ -373,8 +377,8 @@ def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
     names = 2 if row is _ISSUED_TOKENS_ROW else 1
     if len(key) > 1 + names * NAME_BYTES_MAX or not row.size <= len(value) <= row.size + text_max:
         raise ValueError(
-            f"an access registry entry has an invalid size: a key of {len(key)} bytes "
-            f"and a value of {len(value)} bytes"
+            "invalid token, quota or node address entry (access registry): "
+            f"its key ({len(key)} bytes) or its value ({len(value)} bytes) has the wrong size"
         )
     key[1:].decode()
     value[row.size :].decode()
@@ -383,5 +387,8 @@ def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
     if time_s > _ENTRY_TIMESTAMP_MAX_S or not all(
         isfinite(number) and copysign(1, number) > 0 for number in numbers
     ):
-        raise ValueError("an access registry entry has a timestamp or a quota that is out of range")
+        raise ValueError(
+            "invalid token, quota or node address entry (access registry): "
+            "a timestamp or a quota in it is out of range"
+        )
     return key, value

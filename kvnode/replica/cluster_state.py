@@ -142,7 +142,7 @@ class Incarnations:
         """Clear the "possibly stale" flag of this disk, if a peer's report settles the question.
 
         ``stored_starts`` lists the starts of this node that the peer has stored. The report settles
-        the question in two cases (rule 5):
+        the question in two cases (see rule 5 in the module docstring):
 
         - The peer knows a start from before this disk's files were copied. It would then also know
           any later start.
@@ -172,7 +172,7 @@ class Incarnations:
     def record_peer_start_unless_stale(
         self, peer: NodeId, incarnation: Incarnation, known: Sequence[Incarnation]
     ) -> list[Incarnation]:
-        """Record that a peer has started, unless its disk turns out to be stale (rule 2).
+        """Record that a peer has started, unless its disk turns out to be stale (module rule 2).
 
         ``incarnation`` is the peer's new start, and ``known`` lists the earlier starts on its disk.
         Returns the peer's starts that this node has stored but the peer's disk lacks. The new start
@@ -209,8 +209,8 @@ class Incarnations:
     def store_gossiped_incarnation(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Store a peer's start (incarnation) that was learned through gossip, if it is the newest.
 
-        It never replaces the last start that the peer reported itself, because it may come from a
-        stale disk (rule 4).
+        The last start that the peer reported itself is kept as well, because the gossiped start may
+        come from a stale disk (see rule 4 in the module docstring).
         """
         stored_starts = self._stored_incarnations(peer)
         if all(entry.number < incarnation.number for entry in stored_starts):
@@ -223,7 +223,8 @@ class Incarnations:
 
         ``listener`` is the node that will receive the message, and ``peers`` defaults to all peers.
         While this node's disk may be a stale copy, the listener's own start is left out. The
-        listener would otherwise take it as proof that its own disk is current (rule 5).
+        listener would otherwise take it as proof that its own disk is current (see rule 5 in the
+        module docstring).
         """
         if peers is None:
             peers = [

@@ -104,8 +104,8 @@ class ReplicaHandlers:
         check_id(document_id)
         if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
             raise TypeError(
-                "invalid request to reserve a key (VOTE request): the content fingerprint must be "
-                f"{FINGERPRINT_BYTES} bytes"
+                "invalid request to vote on an idempotency key (VOTE request): the hash of the "
+                f"request body (fingerprint) must be {FINGERPRINT_BYTES} bytes"
             )
         voted = partial(_reply_with_vote, connection, request_id)
         self._replica.vote_on_idempotency_key(document_id, fingerprint, voted)

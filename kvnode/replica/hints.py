@@ -167,9 +167,9 @@ class Hints:
 
         Args:
             done: Called with True once the hint is durable, or with False if it was rejected.
-            capped: Whether to reject the hint if it exceeds the size limits for hints (rule 2).
-                Pass False if the hint must be stored, for example because this node is about to
-                remove its own copy of the record.
+            capped: Whether to reject the hint if it exceeds the size limits for hints (see rule 2
+                in the module docstring). Pass False if the hint must be stored, for example because
+                this node is about to remove its own copy of the record.
         """
         key, partition = hint_key(target, document_id), partition_of(document_id, self._partitions)
         try:
@@ -219,7 +219,7 @@ class Hints:
     def remove_hint(
         self, target: NodeId, document_id: bytes, value: bytes, reason: HintRemovalReason
     ) -> bool:
-        """Delete a delivered or abandoned hint. Returns False if it has changed meanwhile."""
+        """Delete a delivered or abandoned hint. Returns False if it no longer equals ``value``."""
         key = hint_key(target, document_id)
         try:
             if self._engine.get_including_uncommitted(key) != value:
@@ -262,7 +262,10 @@ class Hints:
     def page_for_target(
         self, target: NodeId, after: bytes, limit: int
     ) -> list[tuple[DocumentId, bytes]]:
-        """Return a page of a target's durable hints as (id, value), after the id ``after``."""
+        """Return a page of the hints that this node has on disk for the node ``target``.
+
+        Each entry is (document id, encoded hint). The page starts after the id ``after``.
+        """
         prefix = hint_prefix(target)
         start = hint_key(target, after) + b"\x00" if after else prefix
         found = self._engine.scan_skipping_corruption(
@@ -299,7 +302,7 @@ class Hints:
         return [target for target, _ in self.target_nodes_with_stats() if has_hint(target)]
 
     def has_hints_in_partition(self, partition: int) -> bool:
-        """Return whether any target has a durable hint in a partition."""
+        """Return whether this node's disk holds a hint for any document in ``partition``."""
         found = (
             self._engine.scan_skipping_corruption(*self._hint_key_range(target, partition), 1)
             for target, _ in self.target_nodes_with_stats()
@@ -309,7 +312,10 @@ class Hints:
     def ids_in_partition(
         self, target: NodeId, partition: int, after: bytes, limit: int
     ) -> list[DocumentId]:
-        """Return the ids of a target's durable hints in a partition, after the id ``after``."""
+        """Return the ids of a partition's documents for which a hint for ``target`` is on disk.
+
+        The result has at most ``limit`` ids, and starts after the id ``after``.
+        """
         start, stop = self._hint_key_range(target, partition)
         if after:
             start = hint_key(target, after) + b"\x00"

@@ -156,8 +156,9 @@ class ExpiryAndPurgePolicy:
         """Decide what to do with an incoming record of a document that this replica lacks.
 
         Args:
-            vouched: Whether the sender has compared the partition with this node. If so, the
-                document cannot have been deleted and purged (rule 2).
+            vouched: Whether the sender has compared its copy of the whole partition with this
+                node's copy (anti-entropy). If so, the document cannot have been deleted and purged
+                (see rule 2 in the module docstring).
         """
         if lifetime.family is DELETED:
             is_in_purged_bucket = (
@@ -217,7 +218,8 @@ class ExpiryAndPurgePolicy:
     def content_expiry_ms(self, record: Record) -> int | None:
         """Return when a record's content must be dropped, or None if there is no such time.
 
-        That is the end of its TTL or of its recovery window, whichever comes first (rule 10).
+        That is the end of its TTL or of its recovery window, whichever comes first (see rule 10 in
+        the module docstring).
         """
         ends = []
         if record.create is not None and record.create.expires_at_ms != NEVER_EXPIRES_MS:
@@ -276,7 +278,8 @@ class ExpiryAndPurgePolicy:
 
         ``merged`` is the merge of the two, and is normally the result. A tombstone is *late* if the
         replicas have already agreed to purge its time bucket. A late tombstone is ignored if it is
-        older than the document. Otherwise it gets a new purge time (rule 3).
+        older than the document. Otherwise it gets a new purge time (see rule 3 in the module
+        docstring).
         """
         assert alive.create is not None
         assert merged.tombstone is not None
@@ -294,7 +297,7 @@ class ExpiryAndPurgePolicy:
         return Record(merged.create, renewed)
 
     def first_unexpired_ttl_bucket(self) -> int:
-        """Return the oldest time bucket of records with a TTL that has not certainly expired.
+        """Return the oldest time bucket whose records with a TTL may not have expired yet.
 
         Anti-entropy compares this bucket and later ones.
         """
@@ -318,9 +321,9 @@ class ExpiryAndPurgePolicy:
         )
 
     def rewind_future_purge_state(self, state: PurgeState) -> PurgeState:
-        """Return a partition's purge state, with any times in the future moved back (rule 9).
+        """Return a partition's purge state, with any times in the future moved back.
 
-        Such times are left behind by clocks that were ahead.
+        Such times are left behind by clocks that were ahead (see rule 9 in the module docstring).
         """
         if not self.is_future_bucket(
             max(state.purged_up_to_bucket, state.purge_agreed_up_to_bucket)

@@ -86,7 +86,7 @@ class BackgroundThrottle:
         """Return how long a service must pause after occupying the event loop for ``loop_time_s``.
 
         ``more`` is whether the service has more work to do. If it has none, the result is 0, and
-        its share of the event loop's time goes to the other services (rule 2).
+        its share of the event loop's time goes to the other services.
         """
         if not more:
             self._busy_services.pop(service_name, None)
@@ -98,7 +98,7 @@ class BackgroundThrottle:
     def adjust_speed_to_event_loop_lag(self, delay_s: float) -> None:
         """Speed up or slow down background work, based on how late a service's timer fired.
 
-        A late timer means that the event loop is busy with clients, so services slow down (rule 3).
+        A late timer means that the event loop is busy with clients, so services slow down.
         """
         self.lag_s += _LAG_SMOOTHING_FACTOR * (delay_s - self.lag_s)
         step = _SPEED_INCREASE_STEP * (EVENT_LOOP_LAG_TARGET_S - delay_s) / EVENT_LOOP_LAG_TARGET_S

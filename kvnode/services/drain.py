@@ -55,14 +55,14 @@ class NodeDrain(ServiceBase):
         return DrainState.DRAINED if self._job.state is JobState.DONE else DrainState.DRAINING
 
     def mark_stopping(self) -> None:
-        """Record that the process is shutting down, so that it can't return to service (rule 4)."""
+        """Record that the process is shutting down, so that it can't return to service."""
         self._is_stopping = True
         self._log.info("node.draining")
 
     def begin(self) -> Job:
         """Start draining, and return the new or existing drain job.
 
-        Raises Refused if the node is shutting down.
+        Raises AdminRequestRefused if the node is shutting down.
         """
         if self._is_stopping:
             raise AdminRequestRefused("cannot drain this node: it is already shutting down")

@@ -25,7 +25,7 @@ class JobState(Enum):
 
 
 class Job(msgspec.Struct):
-    """The progress of a long operation. ``done`` and ``total`` count items such as partitions."""
+    """The progress of a long operation, counted in units of work such as partitions."""
 
     id: str
     kind: str
@@ -69,7 +69,7 @@ class Jobs:
         job.ended_s = self._clock.monotonic_s()
 
     def cancel(self, job: Job) -> None:
-        """Cancel a job if it is running. Raises Refused if it can't be cancelled."""
+        """Cancel a job if it is running. Raises AdminRequestRefused if it can't be cancelled."""
         if job.state is JobState.RUNNING:
             if isinstance(job.on_cancel, str):
                 raise AdminRequestRefused(job.on_cancel)

@@ -76,7 +76,7 @@ class Engine(ABC):
     """An ordered map of byte strings. Changes are collected, and committed one batch at a time.
 
     Args:
-        failed: Called once in the event loop when a batch could not be written (rule 6).
+        failed: Called once in the event loop when a batch could not be written.
     """
 
     def __init__(
@@ -221,7 +221,7 @@ class Engine(ABC):
 
     @property
     def pending_bytes(self) -> int:
-        """The size of the pending batch."""
+        """The size of the changes that are waiting for the next commit."""
         return self._pending_bytes
 
     def is_overloaded(self) -> bool:
@@ -271,8 +271,9 @@ class Engine(ABC):
         """Call ``done`` when all writes so far are durable. It is never called synchronously.
 
         Args:
-            deferrable: True if no client waits for these writes. If all barriers of a batch are
-                deferrable, its commit may be delayed by a few milliseconds to collect more writes.
+            deferrable: True if no client waits for these writes. If all callers waiting for a
+                batch pass True, its commit may be delayed by a few milliseconds to collect more
+                writes.
         """
         if self._pending:
             self._pending_barriers.append(done)

@@ -56,7 +56,10 @@ _STATX_STRUCT_BYTES: Final = 256
 
 
 class DiskGuard:
-    """Watches the file system of a node's directory. The node calls ``check`` once a second."""
+    """Watches the file system of a node's directory.
+
+    The node calls ``refresh_free_space`` once a second.
+    """
 
     def __init__(self, directory: Path, *, ballast_bytes: int, low_bytes: int) -> None:
         self._directory = directory

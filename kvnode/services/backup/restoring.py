@@ -75,7 +75,7 @@ class Restorer(ServiceBase):
     async def restore_batch(self, batch: RestoreBatch) -> RestoreResult:
         """Restore one batch, and return counts of the records restored, skipped and failed.
 
-        Raises Malformed or Refused if the batch can't be accepted.
+        Raises MalformedAdminRequest or AdminRequestRefused if the batch can't be accepted.
         """
         records = self._parse_batch(batch)
         partitions = {
@@ -113,12 +113,12 @@ class Restorer(ServiceBase):
     def _parse_batch(self, batch: RestoreBatch) -> list[tuple[DocumentId, bytes]]:
         """Return the ids and encoded records of a batch.
 
-        Raises Malformed if the batch is invalid, or Refused if a record needs a data format that
-        the cluster has not enabled yet.
+        Raises MalformedAdminRequest if the batch is invalid, or AdminRequestRefused if a record
+        needs a data format that the cluster has not enabled yet.
         """
         if len(batch.lines) > RECORDS_PER_RESTORE_BATCH_MAX:
             raise MalformedAdminRequest(
-                f"too many lines: {len(batch.lines)}; "
+                f"too many backup lines in one restore batch: {len(batch.lines)}; "
                 f"send at most {RECORDS_PER_RESTORE_BATCH_MAX} per batch"
             )
         try:

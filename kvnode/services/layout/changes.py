@@ -87,9 +87,9 @@ class LayoutChanges(ServiceBase):
         return self._clock.monotonic_s() - self._last_progress_at_s if is_blocked else 0.0
 
     def stage(self, addition: StagedChanges) -> StagedChanges:
-        """Add to the staged layout change, and return the combined change.
+        """Add ``addition`` to the staged (not yet started) layout change, and return the result.
 
-        Raises Malformed or Refused if the change would be invalid.
+        Raises MalformedAdminRequest or AdminRequestRefused if the change would be invalid.
         """
         for name, weight in addition.weights.items():
             if not 0 < weight <= NODE_WEIGHT_MAX:
@@ -107,7 +107,10 @@ class LayoutChanges(ServiceBase):
         return staged
 
     def preview_staged_change(self) -> LayoutPlanView:
-        """Preview the staged layout change. Raises Refused if it is empty or invalid."""
+        """Preview the staged layout change.
+
+        Raises AdminRequestRefused if it is empty or invalid.
+        """
         return plan_layout_change(
             self._layout_protocol.own_region_layout,
             self._layout_for_first_phase(self._require_staged_change()),
@@ -116,8 +119,8 @@ class LayoutChanges(ServiceBase):
     def commit(self, request: LayoutCommitRequest) -> Job:
         """Start the staged layout change, and return the job that tracks it.
 
-        Raises Refused if it can't start, for example because the layout has changed since the plan
-        was made.
+        Raises AdminRequestRefused if it can't start, for example because the layout has changed
+        since the plan was made.
         """
         epoch, own = request.epoch, self._layout_protocol.own_region_layout
         if epoch != own.epoch:
@@ -140,7 +143,10 @@ class LayoutChanges(ServiceBase):
         return self.staged_changes
 
     def start_node_removal(self, name: str) -> Job:
-        """Start a change that removes one node from the region. Raises Refused."""
+        """Start a layout change that removes one node from the region.
+
+        Raises AdminRequestRefused if another change is staged, or if the removal can't start.
+        """
         if self.staged_changes:
             raise AdminRequestRefused(
                 "another layout change is staged on this node; commit or revert it first"
@@ -148,10 +154,10 @@ class LayoutChanges(ServiceBase):
         return self._start_change(StagedChanges(remove=(NodeId(name),)))
 
     def rebuild_node(self, name: str) -> Job:
-        """Stop serving this node's partitions until they are rebuilt from its peers (rule 4).
+        """Stop serving this node's partitions until they are rebuilt from its peers.
 
-        Returns the job that tracks the rebuild. Raises Refused if ``name`` is another node, or if a
-        rebuild is not safe now.
+        Returns the job that tracks the rebuild. Raises AdminRequestRefused if ``name`` is another
+        node, or if a rebuild is not safe now.
         """
         if name != self._node:
             raise AdminRequestRefused(
@@ -191,7 +197,9 @@ class LayoutChanges(ServiceBase):
         return sum(map(self._is_up, local)) >= required and any(map(self._is_up, others))
 
     def _check_new_node(self, new_node: NodeSettings) -> None:
-        """Check the host, id and ports of a node to be added. Raises Malformed or Refused.
+        """Check the host, id and ports of a node to be added.
+
+        Raises MalformedAdminRequest or AdminRequestRefused.
 
         ``kvnode.config.validation`` applies the same checks to the cluster file.
         """
@@ -229,7 +237,7 @@ class LayoutChanges(ServiceBase):
     def _layout_for_first_phase(self, staged: StagedChanges) -> Layout:
         """Return the layout for the first phase of a staged change.
 
-        Raises Refused if the change is invalid.
+        Raises AdminRequestRefused if the change is invalid.
         """
         add, remove, weights = staged.add, staged.remove, staged.weights
         try:

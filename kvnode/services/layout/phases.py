@@ -147,7 +147,7 @@ class LayoutProtocol(ServiceBase):
     def may_coordinate_writes(self) -> bool:
         """Whether this node may coordinate writes, given its role in the current layout.
 
-        A joining node must wait until all other regions know that it is a member (rule 5). A
+        A joining node must wait until all other regions know that it is a member (module rule 5). A
         leaving node stops in the last phase of the change.
         """
         layout = self.own_region_layout
@@ -162,7 +162,7 @@ class LayoutProtocol(ServiceBase):
         return self._clock.monotonic_s() - self._phase_started_s
 
     def is_previous_phase_drained(self) -> bool:
-        """Return whether all nodes have finished the requests from before this layout phase."""
+        """Return whether all nodes have finished the requests started in earlier layout phases."""
         return all(node in self._member_progress for node in self.own_region_layout.ids)
 
     def members_blocking_phase(self) -> dict[NodeId, str]:
@@ -195,8 +195,8 @@ class LayoutProtocol(ServiceBase):
     def begin_layout_change(self, layout: Layout) -> None:
         """Start a layout change by adopting its first layout.
 
-        Raises Refused unless this node is the region's first member, and all members are connected
-        and have the current layout (rule 4).
+        Raises AdminRequestRefused unless this node is first in the layout's list of members, and
+        all members are connected and have the current layout (module rule 4).
         """
         own, first = self.own_region_layout, self.own_region_layout.ids[0]
         if self._node != first:
@@ -243,7 +243,7 @@ class LayoutProtocol(ServiceBase):
         return RunOutcome.IDLE
 
     def _announce_to_next_peers(self) -> None:
-        """Send a few peers this node's layout versions and layout change progress (rule 6)."""
+        """Send this node's layout versions and layout change progress to a few peers in turn."""
         transport, own = self._transport, self.own_region_layout
         peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
         # There can be hundreds of peers, and this loop is much of an idle node's work, so it avoids
@@ -302,7 +302,7 @@ class LayoutProtocol(ServiceBase):
         """Return whether this node's layout is recent enough to send requests to a peer.
 
         A peer reports its layout version when it connects. If the peer is in this region and its
-        version is newer, this node must fetch that layout first (rule 1). For peers in other
+        version is newer, this node must fetch that layout first (module rule 1). For peers in other
         regions, the result is always true.
         """
         if self._rings.region_of[peer] != self._region:

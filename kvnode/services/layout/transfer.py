@@ -154,7 +154,7 @@ class PartitionTransfer(ServiceBase):
         """List the hints, queued writes and quarantined copies that this node must hand over.
 
         Each item is a phrase for operators, such as "3 hints". The layout change waits until the
-        list is empty (rule 4).
+        list is empty.
         """
         outbox = self._replica.outbox
         waiting = {"stale copies": len(self._quarantined_copies_to_hand_over())}

@@ -205,7 +205,7 @@ class StaleDiskDetector(ServiceBase):
         """Return the latest known incarnation (process start) of each node, to report to a peer.
 
         In a large cluster, only peers that grant this node's leases get the full list. Any other
-        peer gets only the nodes that share partitions with that peer (rule 6).
+        peer gets only the nodes that share partitions with that peer (module rule 6).
         """
         incarnations, rings = self._replica.incarnations, self._rings
         if (
@@ -308,8 +308,8 @@ class StaleDiskDetector(ServiceBase):
     def _renew_lease(self, partition: PartitionId) -> None:
         """Extend this node's lease on a partition, using the other replicas' confirmations.
 
-        A partition that has no lease gets one only after all its reachable replicas have responded
-        (rule 4).
+        A partition that has no lease gets one only after all its reachable replicas have responded,
+        because any one of them may know that this node's disk is outdated.
         """
         now_s, others = (
             self._clock.monotonic_with_suspend_s(),
@@ -326,7 +326,10 @@ class StaleDiskDetector(ServiceBase):
         )
 
     def _must_wait_for_peer_confirmation(self, peer: NodeId, now_s: float) -> bool:
-        """Return whether a partition without a lease must keep waiting for this peer (rule 4)."""
+        """Return whether a new lease must wait until ``peer`` has confirmed this node's disk.
+
+        This applies only to partitions that have no valid lease (module rule 4).
+        """
         if self._transport.connected(peer):
             return not self._has_confirmed_checkin(peer)
         return peer not in self._confirmed_checkin_sent_at_s and now_s < self._startup_grace_until_s
@@ -334,7 +337,8 @@ class StaleDiskDetector(ServiceBase):
     def _record_peer_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
         """Record how far a peer has purged the tombstones of each partition.
 
-        If this node missed a purge, the partition is fenced until it has been rebuilt (rule 3).
+        If this node missed a purge, the partition is fenced until it has been rebuilt (module rule
+        3).
         """
         fenced_before = sum(self._replica.fenced)
         for partition, bucket, newest_deleted_ms in purges:
@@ -352,7 +356,7 @@ class StaleDiskDetector(ServiceBase):
         """Stop serving all partitions until they are rebuilt, because this disk is outdated.
 
         ``unknown`` lists the earlier starts of this node that ``peer`` has seen, but that this disk
-        has no record of (rule 2).
+        has no record of.
         """
         number = max(incarnation.number for incarnation in unknown)
         reason = "a peer has seen an incarnation that this disk has no record of"

@@ -105,7 +105,7 @@ class ClockSkewMonitor(ServiceBase):
     async def accept_current_time(self) -> ClockView:
         """Accept the current wall time as correct, and return the clock's previous status.
 
-        Raises Refused if the clock is known to be wrong.
+        Raises AdminRequestRefused if the clock is known to be wrong.
         """
         before = self.clock_status()
         if before.problem:
@@ -179,7 +179,7 @@ class ClockSkewMonitor(ServiceBase):
             self._checkpoint_stored_at_s = self._clock.monotonic_s()
 
     def _rewind_future_timestamps(self) -> None:
-        """Correct future timestamps that were stored while a clock was ahead (rule 4).
+        """Correct future timestamps that were stored while a clock was ahead.
 
         These timestamps record the progress of tombstone purges and cross-region replication.
         """

@@ -84,8 +84,8 @@ class ReplacedNodeShutdown(ServiceBase):
     def exit_if_replaced_or_rejected(self) -> None:
         """Raise CannotStart if this node was replaced or its peers keep rejecting its id.
 
-        The node calls this periodically. The error is raised only after a short delay (rules 2 and
-        3).
+        The node calls this periodically. The error is raised only after a short delay, during which
+        the node tries to reach its peers (module rules 2 and 3).
         """
         now_s = self._clock.monotonic_s()
         if self.reason:

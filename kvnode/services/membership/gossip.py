@@ -110,7 +110,11 @@ class Gossip(ServiceBase):
         self.neighbours.peer_connection_changed(peer)
 
     def peer_unresponsive(self, peer: NodeId) -> None:
-        """Report to other nodes that a monitored peer has stopped responding (rules 3 and 4)."""
+        """Report to other nodes that a monitored peer has stopped responding.
+
+        This node also checks its connections to the peer's entire region, because it may itself be
+        the node that is cut off.
+        """
         region = self._rings.region_of[peer]
         if region == self._region:
             self._spread_suspicions(self.membership.liveness_queries_for([peer]))
@@ -131,7 +135,7 @@ class Gossip(ServiceBase):
     def _handle_suspicions(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        """Handle a peer's report that some nodes may have failed (rule 3).
+        """Handle a peer's report that some nodes may have failed.
 
         If this node has a newer heartbeat from a suspected node, it responds with that heartbeat.
         Otherwise it checks its own connection to the suspect, and forwards the suspicion.
@@ -189,7 +193,7 @@ class Gossip(ServiceBase):
         self._spread_urgent_updates()
 
     def _spread_urgent_updates(self) -> None:
-        """Forward urgent membership updates to the neighbours (rule 2)."""
+        """Forward urgent membership updates to the peers that this node monitors."""
         if urgent := self.membership.pop_urgent_updates():
             self.neighbours.broadcast(
                 Op.NEWS, [encode_gossip_rows(urgent)], 64 * len(urgent), ignore_response

@@ -55,7 +55,7 @@ _RECENT_OUTAGE_REPORT_IDS_MAX: Final = 64
 
 
 class StartupDialDelayPolicy:
-    """Decides whether a starting node may postpone connecting to a peer (rule 4)."""
+    """Decides whether a starting node may postpone connecting to a peer (module rule 4)."""
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self._rings = rings
@@ -114,7 +114,7 @@ class NeighbourMonitor(ServiceBase):
         return is_too_large_for_full_mesh(len(self._rings.region_of))
 
     def refresh_monitored_peers(self) -> None:
-        """Select the neighbours again if connections or layouts have changed."""
+        """Select the peers to monitor again, if connections or layouts have changed."""
         if not self.needs_refresh:
             return
         self.needs_refresh = False
@@ -247,7 +247,7 @@ class NeighbourMonitor(ServiceBase):
     def probe_all_nodes_in_region(self, region: str, suspicion_id: bytes | None = None) -> None:
         """Check all connections to a region, because a monitored node there is unresponsive.
 
-        In a large cluster, the other nodes of this region are told to do the same (rule 3).
+        In a large cluster, the other nodes of this region are told to do the same (module rule 3).
         ``suspicion_id`` identifies that message. It is None if the suspicion starts on this node.
         """
         if region != self._region and self._cluster_closes_idle_connections:
@@ -274,7 +274,7 @@ class NeighbourMonitor(ServiceBase):
         connection.reply(request_id, [], 0)
 
     def peer_connection_changed(self, peer: NodeId) -> None:
-        """Update the records of live nodes after a peer has connected or disconnected."""
+        """Update the lists of nodes that are up, after a peer has connected or disconnected."""
         self.needs_refresh = True
         region = self._rings.region_of[peer]
         if region == self._region:
@@ -294,10 +294,10 @@ class NeighbourMonitor(ServiceBase):
 
 
 def _peers_to_ask_for_live_nodes(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
-    """Return the nodes that ``node`` could ask which nodes of a remote region are up.
+    """Return the remote peers that can tell ``node`` which nodes of their region are up.
 
     There is one list for each other region, in order of preference. ``node`` subscribes to the
-    first candidate that is connected (rule 1).
+    first candidate that is connected.
     """
     nodes: dict[str, list[NodeId]] = {}
     for peer, region in rings.region_of.items():

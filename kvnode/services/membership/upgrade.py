@@ -44,7 +44,7 @@ class RollingUpgrade(ServiceBase):
         return {Op.FORMAT: self._handle_data_format_announcement}
 
     def send_data_format_to_new_peer(self, peer: NodeId) -> None:
-        """Send the cluster's data format number to a peer on a new connection (rule 2)."""
+        """Send the cluster's data format number to a peer on a new connection."""
         # At the oldest format, the peer may run a release that lacks this operation.
         if self._cluster_format.number > OLDEST_FORMAT:
             self._transport.broadcast(
@@ -72,7 +72,8 @@ class RollingUpgrade(ServiceBase):
     async def finalize(self) -> UpgradeView:
         """Enable the newest data format if all nodes are up and support it.
 
-        Returns the resulting upgrade status. Raises Refused if this node's disk is full.
+        Returns the resulting upgrade status. Raises AdminRequestRefused if this node's disk is
+        full.
         """
         before = await self.collect_upgrade_status()
         if before.finalized or before.ids_in_state("outdated") or before.ids_in_state("down"):

@@ -57,7 +57,7 @@ class GoneRegionTracker(ServiceBase):
         self._region_states_by_peer: dict[NodeId, Mapping[str, int]] = {}
 
     def send_region_states_to_new_peer(self, peer: NodeId) -> None:
-        """Tell a newly connected peer which regions are declared gone or active (rule 2)."""
+        """Tell a newly connected peer which regions are declared gone or active."""
         self._region_states_by_peer.pop(peer, None)
         if self._region_states.state_counters:
             self._send_region_states(peer)
@@ -88,7 +88,7 @@ class GoneRegionTracker(ServiceBase):
         connection.reply(request_id, [], 0)
 
     def may_communicate(self, peer: NodeId) -> bool:
-        """Return whether this node may communicate with a peer (rule 1).
+        """Return whether this node may communicate with a peer.
 
         The regions of both nodes must be active, and the nodes must agree on the declared states of
         those regions.
@@ -113,7 +113,8 @@ class GoneRegionTracker(ServiceBase):
     def peer_agrees_on_region_states(self, peer: NodeId) -> bool:
         """Return whether a peer agrees with this node on which regions are declared gone.
 
-        The peer must have reported the same state counter for every region.
+        Each region has a counter of how often it was declared gone or active. The peer must have
+        reported the same counters as this node has.
         """
         return self._region_states_by_peer.get(peer, {}) == self._region_states.state_counters
 
@@ -133,7 +134,8 @@ class GoneRegionTracker(ServiceBase):
     def declare_region_state(self, region: str, *, gone: bool) -> None:
         """Declare a region gone (permanently lost) or active again, at an operator's request.
 
-        Raises Refused if the region is unknown, or if this node may not declare it gone.
+        Raises AdminRequestRefused if the region is unknown, or if this node may not declare it
+        gone.
         """
         region_states = self._region_states
         if region not in self._rings.by_region:

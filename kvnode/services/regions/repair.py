@@ -38,9 +38,10 @@ _OUTBOX_BYTES_DROPPED_PER_RUN: Final = 64 * 1024
 
 
 class RegionRepair(OutboxReader):
-    """Replaces the oldest queued cross-region writes with repairs when the queue is too large.
+    """Drops the oldest writes queued for other regions when that queue (outbox) is too large.
 
-    It then polls the replicas until those repairs are complete.
+    It schedules anti-entropy repairs to deliver the dropped writes instead, and polls the replicas
+    until those repairs are complete.
     """
 
     name = "settling"

@@ -174,7 +174,10 @@ class CrossRegionShipper(OutboxReader):
             yield batch
 
     def _read_record_of_outbox_entry(self, entry: OutboxEntry) -> bytes | None:
-        """Return an outbox entry's record, or None if it has expired or can't be read (rule 3)."""
+        """Return an outbox entry's record, or None if it has expired or can't be read.
+
+        If the record may still exist, a repair with the target region is scheduled to deliver it.
+        """
         partition = partition_of(entry.document_id, self._rings.partitions)
         try:
             record = entry.record or self._replica.records.get_durable(entry.document_id)

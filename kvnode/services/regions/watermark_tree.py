@@ -59,7 +59,7 @@ class SlowestNodeWatermark(
 ):
     """The replication progress of the slowest node in a subtree of ``WatermarkAggregator``.
 
-    The remote ``region`` has all writes that ``node`` coordinated before ``until_ms``.
+    ``destination_region`` has all writes that ``node`` coordinated before ``replicated_until_ms``.
     """
 
     destination_region: str
@@ -174,7 +174,7 @@ class WatermarkAggregator(ServiceBase):
         """Tell the nodes of other regions up to what time they have all of this node's writes.
 
         A remote node is skipped until it has confirmed that this node's disk is not an old copy
-        (rule 1).
+        (module rule 1).
         """
         watermarks = {
             peer: self._outbox.advance_sent_watermark(region)
@@ -237,7 +237,8 @@ class WatermarkAggregator(ServiceBase):
         """Return up to what time the remote ``region`` has received all of this region's writes.
 
         That time is the minimum watermark of all local nodes. If ``report`` lacks a node, the
-        previous time is repeated (rules 3 and 5).
+        result is the previously sent time, or 0 if none was sent for this layout version (module
+        rules 3 and 5).
         """
         members = int.from_bytes(report.covered_nodes_bitmap, "little")
         ids = self._rings.layouts[self._region].ids

@@ -30,7 +30,7 @@ _RECORDS_PER_COMPACTION_GROUP: Final = 32_000
 
 
 class Compaction(ServiceBase):
-    """Compacts the groups of partitions from which enough records were removed."""
+    """Reclaims disk space by compacting partitions from which many records were removed."""
 
     name = "reclaim"
 
@@ -56,7 +56,7 @@ class Compaction(ServiceBase):
         return RunOutcome.BUSY
 
     def _next_partitions_to_compact(self) -> Sequence[int]:
-        """Return the sorted partitions of the first group that needs compaction, if any."""
+        """Return the next group of adjacent partitions to compact, sorted; empty if none is due."""
         removed = self._sweep.removed_count_by_partition
         # Partitions that this node has handed over are included.
         partitions = sorted({*self._rings.partitions_of(self._node), *removed})

@@ -61,10 +61,11 @@ def erasure_check_interval_s(settings: LifecycleSettings) -> float:
 def count_ranges_to_rewrite_together(
     ranges: Sequence[KeyRange], size_bytes: Callable[[bytes, bytes], int]
 ) -> int:
-    """Return how many of the leading key ranges to rewrite in one step (rule 3).
+    """Return how many key ranges from the start of ``ranges`` to erase in one file rewrite.
 
-    ``ranges`` must be sorted. Ranges are added while the gaps between them are small and their
-    total size is within REWRITE_STEP_BYTES_MAX. The result is at least 1.
+    Nearby ranges are combined because each rewrite has a fixed cost. ``ranges`` must be sorted.
+    Ranges are added while the gaps between them are small and their total size is within
+    REWRITE_STEP_BYTES_MAX. The result is at least 1.
     """
     first = ranges[0][0]
     limit = bisect_right(
@@ -183,9 +184,11 @@ class DiskErasureService(ServiceBase):
         return [(slot, self._erasure_marks.range_end_key(slot)) for slot in slots]
 
     async def _rewrite_next_ranges(self, ranges: list[KeyRange]) -> int:
-        """Erase dropped content from the first few of ``ranges``, by rewriting their files.
+        """Erase deleted content from the next few key ranges, by rewriting their database files.
 
-        These ranges are then removed from ``ranges``. Returns the number of bytes written.
+        ``ranges`` is the caller's list of key ranges that still need erasing. The finished ranges
+        are removed from its front, so the next call continues with the rest. Returns the number of
+        bytes written.
         """
         async with self._rewrite_lock:
             length = count_ranges_to_rewrite_together(ranges, self._replica.size_bytes)

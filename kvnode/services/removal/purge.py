@@ -108,7 +108,7 @@ class PurgeVoter:
         )
 
     def propose(self, partition: int) -> PurgeProposal | None:
-        """Return a proposal for a partition, or None if no purge is due."""
+        """Return a proposal to purge a partition's old tombstones, or None if no purge is due."""
         due = self._lifecycle.first_retained_ttl_bucket()
         oldest = self._replica.records.forest.oldest_bucket_number(DELETED, partition)
         state = self._lifecycle.purge_state(partition)
@@ -299,7 +299,7 @@ class TombstonePurger(ServiceBase):
     ) -> tuple[NodeId, str] | None:
         """Return a node that blocks the purge and the reason, or None if the purge may proceed.
 
-        A purge is blocked in four cases (rules 2 and 4 to 6):
+        A purge is blocked in four cases (module rules 2 and 4 to 6):
 
         - A node vetoes it.
         - A node may not know which regions are declared gone (it is not in ``informed_nodes``).
@@ -331,7 +331,7 @@ class TombstonePurger(ServiceBase):
     def long_absent_nodes(self) -> list[NodeId]:
         """Return this region's nodes that have been down for longer than the tombstone retention.
 
-        Purges proceed without them (rule 4).
+        Purges proceed without these nodes (module rule 4).
         """
         region = self._rings.nodes_of(self._region)
         return [

@@ -124,7 +124,11 @@ class ErasedCopyCleaner(ServiceBase):
                     break
 
     def _drop_if_retention_ended(self, copy: PendingDocumentCopy, record: Record) -> bool:
-        """Remove a copy's content if its TTL or recovery window is over. Return whether it did."""
+        """Remove a document copy's content if its TTL or recovery window is over.
+
+        The copy is a hint, an outbox entry or a quarantined record. Returns whether the content was
+        removed.
+        """
         lifecycle, tombstone = self._lifecycle, record.tombstone
         ends_ms = lifecycle.content_expiry_ms(record)
         if ends_ms is None or ends_ms > lifecycle.time_passed_on_all_clocks_ms():
@@ -166,7 +170,7 @@ class ErasedCopyCleaner(ServiceBase):
         """Fetch a document's current record from this region, to learn whether it was erased.
 
         If this node serves the partition, its own record is used. Otherwise the region's other
-        replicas are queried (rule 2). Returns a future for each response.
+        replicas are queried. Returns a future for each response.
         """
         partition = partition_of(copy.document_id, self._rings.partitions)
         header = header_of(copy.encoded_record)
@@ -185,7 +189,7 @@ class ErasedCopyCleaner(ServiceBase):
 
 
 def _is_conclusive_response(response: ResponseOrFailure) -> bool:
-    """Return whether a FETCH response shows if the replica has the document or not."""
+    """Return whether a FETCH response is definite: neither a failure nor UNKNOWN."""
     return not isinstance(response, RpcFailure) and response[0] != FetchResult.UNKNOWN
 
 

@@ -324,7 +324,7 @@ class RepairSession(ServiceBase):
         """Merge the differing records on both sides, and return whether all succeeded.
 
         If large records exhaust the rate limit, fetching stops early, and the remaining ids stay in
-        ``difference.pull``.
+        ``difference.ids_to_pull``.
         """
         succeeded = True
         for batch in _split_into_batches(difference.records_to_push):

@@ -176,7 +176,7 @@ class Handoff(ServiceBase):
         """Return whether to process the hints for the node ``target`` now.
 
         Hints are sent while the target is up. While it is down, they are only scanned, to find
-        hints that have expired or whose partition has moved to another node (rules 5 and 6).
+        hints that have expired or whose partition has moved to another node (module rules 5 and 6).
         """
         state = self._target_states[target]
         if state.delivery_task or self._clock.monotonic_s() < state.backoff.retry_at_s:

@@ -87,7 +87,7 @@ class RepairLedger(ServiceBase):
         self._requested_partitions.setdefault(peer, {})[partition] = None
 
     def layout_changed(self) -> None:
-        """Discard all completed and requested repairs, after a layout change (rule 3)."""
+        """Discard all completed and requested repairs, after a layout change (module rule 3)."""
         self._last_completed_attempt_number.clear()
         self._requested_partitions.clear()
         for repair in self._replica.hints.pending_repairs():
@@ -253,7 +253,7 @@ class RepairLedger(ServiceBase):
         self._repair_sequence_at_last_fencing = self.latest_attempt_number
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
-        """Resume serving a partition if its rebuild from the other replicas is done (rule 5)."""
+        """Resume serving a partition if its rebuild from the other replicas is done."""
         # The partition may have moved to another node in the meantime.
         if not self._replica.owns(partition):
             del self._rebuild_results_by_partition[partition]
@@ -270,7 +270,7 @@ class RepairLedger(ServiceBase):
         """Resume serving all partitions that are waiting for a rebuild, at an operator's request.
 
         An operator needs this when all replicas are waiting, so that none can be the source of a
-        rebuild (rule 6). Raises Refused if this node's region is declared gone.
+        rebuild. Raises AdminRequestRefused if this node's region is declared gone.
         """
         if self._replica.region_states.is_own_region_gone:
             raise AdminRequestRefused(

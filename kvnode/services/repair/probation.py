@@ -69,11 +69,11 @@ class TakeVotingProbationReview(ServiceBase):
     def _is_repaired_with_enough_replicas(
         self, partition: PartitionId, after_sequence: int
     ) -> bool:
-        """Return whether a partition has been repaired against enough replicas (rule 1).
+        """Return whether this node has repaired a partition with enough replicas to vote again.
 
-        If so, this node may vote on the partition's read-once requests again. Only repairs with a
-        sequence number above ``after_sequence`` count. If there are too few, the missing repairs
-        are requested.
+        This node may vote on the partition's read-once requests only once it has learned of every
+        completed one (module rule 1). Only repairs with a sequence number above ``after_sequence``
+        count. If there are too few, the missing repairs are requested.
         """
         is_enough = True
         for region in (self._region, *self._replica.region_states.other_active_regions):

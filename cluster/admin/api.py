@@ -85,7 +85,8 @@ def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSett
             node.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = _TLSContexts(operations, clients)
     elif settings.secure:
         raise UsageError(
-            f"{file} has no credentials, but the cluster is secure. Use operator.stele."
+            f"{file} has no credentials, but the cluster is secure. Use the cluster's "
+            "operator.stele file, which has the operator's credentials."
         )
     return settings
 
@@ -194,8 +195,8 @@ def open_response(
 ) -> Iterator[http.client.HTTPResponse]:
     """Send a request to a node and yield the response, which must be read inside the context.
 
-    Raises NoResponse if connecting, sending or reading fails, and Rejected if the node rejects the
-    request.
+    Raises NoResponse if connecting, sending or reading fails, and RequestRejected if the node
+    rejects the request.
 
     Args:
         reuse: An existing connection to send the request on. It stays open after a success.

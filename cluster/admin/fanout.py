@@ -37,7 +37,7 @@ def map_in_threads(function: Callable[[_Item], _Result], items: Sequence[_Item])
 class Responses(Generic[_Result]):
     """The responses and errors from sending one request to several nodes concurrently.
 
-    The constructor sends the requests, and raises Unreachable if no node responds.
+    The constructor sends the requests, and raises ClusterUnreachable if no node responds.
     """
 
     def __init__(self, nodes: Sequence[NodeSettings], request: Request[_Result]) -> None:
@@ -55,7 +55,7 @@ class Responses(Generic[_Result]):
 
 
 def first_response(nodes: Sequence[NodeSettings], request: Request[_Result]) -> _Result:
-    """Query the nodes in turn, and return the first response. Raises Unreachable."""
+    """Query the nodes in turn, and return the first response. Raises ClusterUnreachable."""
     errors: list[NoResponse] = []
     for node in nodes:
         response = try_request(node, request)
@@ -72,7 +72,10 @@ def send_admin_request(
     body: object = None,
     method: str = "POST",
 ) -> _Result:
-    """Send a request to ``/admin/PATH`` on one node. Raises Unreachable or Rejected."""
+    """Send a request to ``/admin/PATH`` on one node, and return the response.
+
+    Raises ClusterUnreachable if the node does not respond, or RequestRejected.
+    """
     return first_response([node], post(f"/admin/{path}", response_type, body, method))
 
 

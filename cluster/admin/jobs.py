@@ -42,15 +42,15 @@ def _show_progress(console: Console, advice: str, poll: Callable[[], JobProgress
 
 
 def fetch_current_layout(settings: ClusterSettings, region: str) -> LayoutView:
-    """Return a region's newest layout, as its nodes report it. Raises Unreachable."""
+    """Return a region's newest layout, as its nodes report it. Raises ClusterUnreachable."""
     return newest_layout_view(fetch_layout_views(settings, region))
 
 
 def newest_layout_view(views: Sequence[LayoutView]) -> LayoutView:
-    """Return the view with the newest layout (assignment of data to nodes) of a region.
+    """Given several nodes' reports of a region's layout, return the one with the newest layout.
 
-    Each view is one node's report. Views from nodes that are not members of the region are used
-    only if no member responded.
+    A layout is the assignment of partitions to nodes. Reports from nodes that are not members of
+    the region are used only if no member responded.
     """
     members = [view for view in views if view.node in view.own_region_layout.ids]
     return max(
@@ -60,7 +60,7 @@ def newest_layout_view(views: Sequence[LayoutView]) -> LayoutView:
 
 
 def fetch_layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
-    """Fetch a region's layout from each of its responding nodes. Raises Unreachable.
+    """Fetch a region's layout from each of its responding nodes. Raises ClusterUnreachable.
 
     In a large region, only one node with the newest layout sends it in full. The others send a
     summary.
@@ -77,7 +77,10 @@ def fetch_layout_views(settings: ClusterSettings, region: str) -> list[LayoutVie
 
 
 def layout_change_initiator(settings: ClusterSettings, region: str) -> NodeSettings:
-    """Return the node that starts a region's layout changes. Raises Unreachable or UsageError."""
+    """Return the node that starts a region's layout changes.
+
+    Raises ClusterUnreachable or UsageError.
+    """
     return find_node(settings, fetch_current_layout(settings, region).change_initiator_node)
 
 

@@ -39,7 +39,7 @@ fetch_tokens_and_quotas = get("/admin/tokens", TokensAndQuotasView)
 
 
 def fetch_node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) -> NodeStatus:
-    """Fetch a node's status. With ``brief``, healthy members are omitted."""
+    """Fetch a node's status. With ``brief``, its list of cluster members omits healthy ones."""
     return get(f"/admin/status{'?brief' if brief else ''}", NodeStatus)(node, timeout_s)
 
 

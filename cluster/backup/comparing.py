@@ -140,7 +140,7 @@ class BackupComparison:
         self.partitions_with_unresolved_documents: set[int] = set()
 
     async def run(self) -> None:
-        """Compare the backup with the nodes, and pass each new line to ``write_record_json``.
+        """Find the cluster's records that the backup lacks, and pass them to ``write_record_json``.
 
         Call it again to retry after a node has failed.
         """
@@ -171,7 +171,7 @@ class BackupComparison:
                 )
 
     def incomplete_partitions(self) -> list[int]:
-        """Return the partitions in which the backup may be incomplete (rule 7).
+        """Return the partitions in which the backup may be incomplete (module rule 7).
 
         In these partitions, either too few replicas were read, or the replicas could not determine
         a document's state.
@@ -265,10 +265,10 @@ class BackupComparison:
     # Comparing ----------------------------------------------------------------------------------
 
     def _drop_expired_time_buckets(self, trees: Iterable[MerkleTreeDigests]) -> None:
-        """Remove past time buckets from the backup's index (rule 5).
+        """Remove from the backup's index each time bucket that any replica has already dropped.
 
-        A time bucket groups records by their expiry or purge time. It is removed as soon as any
-        replica has dropped it.
+        A time bucket groups records by their expiry or purge time. Nodes drop it once that time has
+        passed. See rule 5 in the module docstring.
         """
         for tree in trees:
             for family, first in (
@@ -293,7 +293,11 @@ class BackupComparison:
                     self._changed_ranges.add(erased_range)
 
     def _is_tree_range_retained(self, tree_range: MerkleTreeRange) -> bool:
-        """Return False for a time bucket that the nodes have dropped, and True for other ranges."""
+        """Return whether the nodes still keep a Merkle tree range.
+
+        A range is a tree leaf or a time bucket (records grouped by expiry or purge time). Leaves
+        are always kept. A time bucket is dropped once its time has passed.
+        """
         return (
             tree_range.first_leaf_or_bucket
             >= self._oldest_retained_time_bucket[tree_range.partition, tree_range.family]
@@ -369,7 +373,8 @@ class BackupComparison:
         """Find out why some backed-up records are on no node, and update the backup's index.
 
         A record is removed from its Merkle tree range in the index if it was purged, or if it now
-        belongs to another range. A document that the cluster has lost stays in the backup (rule 4).
+        belongs to another range. A document that the cluster has lost stays in the backup (see
+        rule 4 in the module docstring).
         """
         #: The ids to query, by node and by the time up to which the backup has every deletion.
         queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
@@ -414,7 +419,11 @@ class BackupComparison:
                     self._set_record_digest(tree_range, document_id, None)
 
     def _digests_by_tree_range(self, tree: MerkleTreeDigests) -> dict[MerkleTreeRange, int]:
-        """Return a digest for each non-empty leaf and current time bucket of a Merkle tree."""
+        """Return the digests of a Merkle tree's non-empty leaves and of its time buckets.
+
+        A time bucket groups records by their expiry or purge time. Buckets that any replica has
+        already dropped are omitted.
+        """
         width = len(tree.leaf_digests) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaf_digests)
         leaves = enumerate(digests, tree.partition * width)
@@ -554,7 +563,10 @@ class BackupComparison:
 
 
 def _index_range_of_erased_ids(bucket: MerkleTreeRange) -> MerkleTreeRange:
-    """Return the index range that lists which tombstones in ``bucket`` are of erased documents."""
+    """Return the key under which the backup's index lists the erased documents of ``bucket``.
+
+    ``bucket`` is a group of tombstones that are due for purging in the same period.
+    """
     return replace(bucket, family=ERASED_IDS_FAMILY)
 
 

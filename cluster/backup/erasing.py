@@ -150,7 +150,7 @@ class _ObsoleteContentRemover:
                         self._outdated_index_files.add(name)
 
     def _mark_expired_and_purged_documents(self, part: LayerPart) -> None:
-        """Read a part's data file, and mark its expired and purged documents for removal."""
+        """Read one backup data file, and mark its expired and purged documents for removal."""
         bucket_ms, review_at_ms = self._manifest.bucket_ms, 0
         lines = read_lines(self._storage, part.data, self._manifest.partitions)
         for partition, rows in groupby(lines, key=itemgetter(0)):
@@ -209,7 +209,10 @@ class _ObsoleteContentRemover:
         )
 
     def _is_expired_or_purged_bucket(self, tree_range: MerkleTreeRange) -> bool:
-        """Return whether a range is a past time bucket whose records all expired or were purged."""
+        """Return whether ``tree_range`` is a past time bucket with only expired or purged records.
+
+        A time bucket groups documents by expiry time, or tombstones by purge time.
+        """
         if (
             tree_range.family not in (EXPIRING, DELETED)
             or tree_range.first_leaf_or_bucket >= self._current_bucket
@@ -314,9 +317,9 @@ class _ObsoleteContentRemover:
 def _version_digests_to_keep(newest: BackupLine) -> frozenset[int] | None:
     """Return the digests of the versions of a document that may stay in the backup.
 
-    ``newest`` is the document's latest backed-up state. Returns None, meaning all versions, if that
-    state is a tombstone without content and the document was not erased: a deleted document stays
-    recoverable (rule 1).
+    ``newest`` is the document's latest backed-up state. Returns None if all versions may stay. That
+    is the case if ``newest`` is a tombstone without content from an ordinary delete (not an
+    erasure), because a deleted document must stay recoverable (see rule 1 in the module docstring).
     """
     if newest.purged:
         return _NO_DIGESTS

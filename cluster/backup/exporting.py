@@ -68,7 +68,10 @@ def is_live_document(line: BackupLine, now_ms: int) -> bool:
 
 
 def read_exported_lines(sources: Iterable[InputFile]) -> Iterator[BackupLine]:
-    """Yield the lines of files from ``stele export --with-ids``. Raises Unreadable."""
+    """Yield the decoded lines of files that ``stele export --with-ids`` wrote.
+
+    Raises UnreadableFileError if a line is invalid.
+    """
     decode = msgspec.json.Decoder(BackupLine).decode
     for source in sources:
         for number, text in read_lines(source):

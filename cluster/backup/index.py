@@ -143,9 +143,9 @@ class Index:
         """Return the numbers of documents and of tombstones in the backup.
 
         Args:
-            first_expiring: The number of the current time bucket. Documents with a TTL are grouped
-                into buckets by expiry time. Documents in earlier buckets have expired, and are not
-                counted.
+            first_expiring: Documents with a TTL are grouped into numbered buckets by expiry time.
+                This is the number of the bucket for the current time. Documents in earlier buckets
+                have expired, and are not counted.
         """
         documents = deletions = 0
         for ranges in self._entries_by_partition.values():

@@ -110,9 +110,10 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def newest_layer_of_each_kind(self) -> list[BackupLayer]:
-        """The layers that show whether the backup is complete: the newest layer of each kind.
+        """The newest backup layer (the files of one run) for each value of ``BackupLayer.kind``.
 
-        This release writes only the kind "records". Older releases also wrote "deletions".
+        These layers show whether the backup is complete. This release writes only the kind
+        "records". Older releases also wrote "deletions".
         """
         return list({layer.kind: layer for layer in self.layers}.values())
 

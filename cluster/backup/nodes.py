@@ -50,7 +50,7 @@ class NodeFailed(Exception):
 class NodeConnectionPool(AbstractContextManager["NodeConnectionPool"]):
     """A pool of connections to all nodes, used as a context manager.
 
-    The constructor raises Unreachable if no node responds.
+    The constructor raises ClusterUnreachable if no node responds.
     """
 
     def __init__(self, settings: ClusterSettings) -> None:

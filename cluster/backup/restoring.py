@@ -142,7 +142,10 @@ class Restorer:
     _last_progress_at_s: float = 0.0
 
     async def run(self, *phases: Iterable[RecordToRestore]) -> None:
-        """Send all documents, finishing each phase before the next. Raises RestoreError."""
+        """Send all documents to their replicas. Raises RestoreError.
+
+        Each of ``phases`` is a group of documents that is stored completely before the next starts.
+        """
         nodes = len({node for replicas in self.replicas_by_partition for node in replicas})
         concurrency = (
             min(_BATCHES_IN_FLIGHT_PER_NODE * nodes, _CONCURRENCY_MAX)

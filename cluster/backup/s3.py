@@ -164,7 +164,7 @@ class S3(RemoteStorage):
         return started_s
 
     def _check_other_locks(self, own_lock: str) -> None:
-        """Delete expired lock objects. Raises Locked if another writer has an unexpired one."""
+        """Raise BackupLocked if another writer holds the lock. Delete expired lock objects."""
         written_s = dict(self._list_objects(_LOCK_PREFIX))
         if own_lock not in written_s:
             raise BackupError(

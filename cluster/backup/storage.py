@@ -87,7 +87,10 @@ class Storage(ABC):
 
     @abstractmethod
     def lock(self) -> AbstractContextManager[object]:
-        """Return a context manager for the write lock. Raises Locked if another process has it."""
+        """Return a context manager that holds the backup's write lock.
+
+        Raises BackupLocked if another process holds the lock.
+        """
 
     def retained_copies_warning(self) -> str:
         """Return a warning if this storage keeps copies of deleted files, or "" otherwise."""
@@ -232,7 +235,7 @@ class TarStreamStorage(RemoteStorage):
         return set()
 
     def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
-        """Do nothing: a stream has one layer, and all its files are in use."""
+        """Do nothing: a tar stream holds a single backup run, so it has no unused files."""
 
     def lock(self) -> AbstractContextManager[object]:
         return nullcontext()

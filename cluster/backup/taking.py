@@ -139,7 +139,10 @@ async def _read_all_partitions(
     writer: LayerWriter,
     report: Callable[[int, int], None],
 ) -> None:
-    """Read all partitions from the nodes, several groups at a time, and write them in order."""
+    """Read all partitions from the nodes, and write them to the backup in partition order.
+
+    The partitions are split into groups, and several groups are read concurrently.
+    """
     total = nodes.cluster_info.partitions
     # Groups are spooled to disk, so they have fewer records where documents may be large.
     records = (

@@ -111,7 +111,7 @@ class PartitionGroupBuffer:
         self._buffered_bytes = 0
 
     def drain_compressed_frames(self) -> Iterator[bytes]:
-        """Yield the buffered lines as compressed zstd frames, and then close this group."""
+        """Yield the buffered lines as compressed zstd frames, and then close this buffer."""
         if self._frame_offsets_and_lengths:
             self._spill_buffers_to_temp_file()
             for partition, frames in sorted(self._frame_offsets_and_lengths.items()):
@@ -190,7 +190,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         self._record_version, self._earliest_expiry_or_purge_ms = 1, 0
 
     def add_partition_group(self, group: PartitionGroupBuffer) -> None:
-        """Add the next group of partitions."""
+        """Write the buffered records of the next group of partitions to this layer's files."""
         # Detach the file while writing, so that a partly written group is never committed.
         data, self._data_file = self._data_file, None
         try:
@@ -275,9 +275,10 @@ def layers_to_merge(layers: Sequence[BackupLayer]) -> list[BackupLayer]:
 
 
 def _newest_small_layers(layers: Sequence[BackupLayer]) -> list[BackupLayer]:
-    """Choose the newest layers for a merge (rule 3).
+    """Return the newest backup layers, to be merged so that the number of files stays small.
 
-    Chooses none if there are at most UNMERGED_LAYERS_MAX layers.
+    Returns an empty list if there are at most UNMERGED_LAYERS_MAX layers. Rule 3 in the module
+    docstring explains how many layers are chosen.
     """
     if len(layers) <= UNMERGED_LAYERS_MAX:
         return []

@@ -94,7 +94,10 @@ def _erase_and_wait_for_receipt(
 
 
 def _send_erase_request(nodes: Sequence[NodeSettings], request: EraseRequest) -> ErasureReceipt:
-    """Send the request to the first node that accepts it. Raises Rejected, Unreachable."""
+    """Send an erase request to each node in turn until one accepts it, and return the receipt.
+
+    If none accepts it, raises the first RequestRejected, or ClusterUnreachable if none responded.
+    """
     send = api.post("/admin/erase", ErasureReceipt, request)
     errors: list[api.NoResponse] = []
     rejections: list[api.RequestRejected] = []

@@ -250,8 +250,8 @@ def add(
     spec = parse_host_spec(place)
     if not call.var.is_remote:
         raise UsageError(
-            f"{call.var.root} is a local cluster. Add a node with `stele layout stage --add "
-            f"{spec.name}`."
+            f"cannot add a host, because {call.var.root} is a local cluster. Add a node with "
+            f"`stele layout stage --add {spec.name}`."
         )
     with call.var.lock_cluster_files():
         file, names = members.add_host(call.var, spec, per_host, call.console)

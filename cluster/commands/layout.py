@@ -139,7 +139,8 @@ def stage(
         )
     if add and call.var.is_remote:
         raise UsageError(
-            f"the nodes of {call.var.root} run on other hosts. Use `stele add {add[0]}=HOST`."
+            f"--add works only for a local cluster, but the nodes of {call.var.root} run on other "
+            f"hosts. Use `stele add {add[0]}=HOST`."
         )
     removed = nodes_by_name(call.var, remove or [])
     weights = {

@@ -86,7 +86,7 @@ class Reporter:
             raise typer.Exit(int(exit_code))
 
     def write(self, value: object, text: str) -> None:
-        """Print ``text`` verbatim, or ``value`` for JSON output."""
+        """Print ``value`` as JSON if the output format is JSON, and otherwise ``text`` verbatim."""
         if self.is_json:
             print_json(value)
         else:
@@ -163,7 +163,8 @@ class Invocation(Reporter):
         if not matching:
             known_zones = dict.fromkeys(f"{node.zone} in region {node.region}" for node in nodes)
             raise UsageError(
-                f"no node matches these options. The zones are {', '.join(known_zones)}."
+                "no node matches the given region or zone. The available zones are "
+                f"{', '.join(known_zones)}."
             )
         return matching
 

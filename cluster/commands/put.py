@@ -46,7 +46,7 @@ MediaTypeOption = Annotated[
 
 
 def attributes_for_media_type(media_type: str | None) -> dict[str, Any] | None:
-    """Return the document attributes that store the value of ``--media-type``, or None."""
+    """Return the document attributes for ``--media-type``, or None if it was not given."""
     return None if media_type is None else {"media_type": media_type}
 
 

@@ -160,7 +160,10 @@ def open_backup_source(argument: str | Path) -> Iterator[Backup]:
         return
     piped: Any = getattr(sys.stdin, "buffer", None)
     if source == STDIN_OR_STDOUT_PATH and (piped is None or sys.stdin.isatty()):
-        raise UsageError("there is no input. Pipe a backup into the command, or pass its path.")
+        raise UsageError(
+            "there is no backup on standard input. Pipe a backup into the command, or pass its "
+            "path."
+        )
     with tempfile.TemporaryDirectory(prefix="stele-restore-") as directory:
         packed = nullcontext(piped) if source == STDIN_OR_STDOUT_PATH else source.open("rb")
         with packed as stream, explain_write_errors(Path(directory), TEMP_FILE_WRITE_ERROR_ADVICE):

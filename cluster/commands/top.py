@@ -73,7 +73,7 @@ def show_top(
 
 
 def _poll_all_nodes(poller: Poller) -> bool:
-    """Poll every node, and return whether all responded. Raises Unreachable if none did."""
+    """Poll every node, and return whether all responded. Raises ClusterUnreachable if none did."""
     errors = poll_nodes(poller)
     if len(errors) == len(poller.nodes):
         nodes = [polled.node for polled in poller.nodes.values()]

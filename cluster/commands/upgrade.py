@@ -62,7 +62,7 @@ def _send_upgrade_request(call: Invocation, request: Request[UpgradeView]) -> Up
     """Send an upgrade request to a node that supports it.
 
     If every running node is too old to support the request, return a locally built result that
-    lists those nodes as outdated. Raises Unreachable if no node is running.
+    lists those nodes as outdated. Raises ClusterUnreachable if no node is running.
     """
     nodes = call.settings.node
     running = Responses(nodes, routes.readiness_request).received

@@ -81,7 +81,7 @@ class Service:
         self.authenticator = authenticator
         self.quotas: Quotas | None = None
         self._wall_ms = clock.wall_ms
-        #: The default tenant's documents. Adapters use the ``documents`` of a caller.
+        #: The default tenant's documents. Adapters use the ``document_service`` of a caller.
         self.documents = DocumentService(
             store,
             settings,

@@ -13,9 +13,9 @@ Rules
 2. Once a client has seen a document, later reads return that document or "deleted". Once it has
    seen the deletion, no read returns the document again.
 3. After a deleted document is purged, its idempotency key may create a new document with the same
-   id. The entry for a deletion therefore has a cutoff time, ``until_ms``. A document that was
-   created after the cutoff is new: reads return it, and it replaces the deletion in the token. The
-   cutoff is at least ``clock_skew_ms`` after the delete, because clock skew can make the old
+   id. The entry for a deletion therefore has a cutoff time, ``id_reuse_cutoff_ms``. A document that
+   was created after the cutoff is new: reads return it, and it replaces the deletion in the token.
+   The cutoff is at least ``clock_skew_ms`` after the delete, because clock skew can make the old
    document appear to have been created after it was deleted.
 4. A token is authenticated but not encrypted. It contains the ids that the client knows, never the
    ids under which a tenant's documents are stored.

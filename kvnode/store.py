@@ -335,16 +335,16 @@ class DocumentStore(Protocol):
     ) -> Sequence[WriteResultOrError]:
         """Store records durably, and return the result of each. Errors are returned, not raised.
 
-        If ``options.keyed`` is set, the ids come from idempotency keys, so a document may already
-        exist. If its body is the same, the existing record is written again, so that a retry also
-        reaches the write quorum. If its body differs, the result is IdempotencyKeyReused. If it is
-        deleted or expired, the result is IdempotencyKeyDeleted.
+        If ``options.has_idempotency_key`` is set, the ids come from idempotency keys, so a document
+        may already exist. If its body is the same, the existing record is written again, so that a
+        retry also reaches the write quorum. If its body differs, the result is
+        IdempotencyKeyReused. If it is deleted or expired, the result is IdempotencyKeyDeleted.
 
         WriteTimeout means that too few replicas acknowledged in time, so the outcome is unknown.
 
         Args:
-            records: At most BATCH_RECORDS_MAX records with distinct ids. Unless ``options.keyed``
-                is set, all must be in one partition.
+            records: At most BATCH_RECORDS_MAX records with distinct ids. Unless
+                ``options.has_idempotency_key`` is set, all must be in one partition.
         """
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> ReadResult:

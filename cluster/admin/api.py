@@ -40,7 +40,7 @@ _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FOR
 #: The text of a 401 or 403 response is truncated to this length for the error message.
 _AUTH_ERROR_TEXT_CHARS_MAX: Final = 200
 _Response = TypeVar("_Response")
-#: Sends a request to one node, with a timeout in seconds. Raises NoResponse or Rejected.
+#: Sends a request to one node, with a timeout in seconds. Raises NoResponse or RequestRejected.
 Request = Callable[[NodeSettings, float], _Response]
 
 

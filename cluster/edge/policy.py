@@ -136,7 +136,8 @@ _UNKNOWN_WRITE_OUTCOME_MESSAGE: Final = (
 UNAVAILABLE_ERROR: Final = _build_error_body(
     "unavailable", "No node could be reached. Nothing was written. Send it again after a moment."
 )
-#: Replaces UNAVAILABLE for an idempotent write, whose earlier attempt may have reached a node.
+#: Replaces UNAVAILABLE_ERROR for an idempotent write, whose earlier attempt may have reached a
+#: node.
 UNAVAILABLE_AFTER_RETRY_ERROR: Final = _build_error_body(
     "unavailable",
     "No node can be reached any more. The write may or may not have been applied.",

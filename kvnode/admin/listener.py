@@ -110,7 +110,7 @@ class Route(NamedTuple):
     #: The path below ``/admin/``. Its ``{parameters}`` are passed to ``handler`` in order.
     #: ``{document_id}`` is validated and parsed first.
     path: str
-    #: The handler. It may raise Malformed (400) or Refused (409).
+    #: The handler. It may raise MalformedAdminRequest (400) or AdminRequestRefused (409).
     handler: Callable[..., RouteResult | Awaitable[RouteResult]]
     #: The type into which the JSON body is decoded for ``handler``; ``bytes`` passes it unchanged.
     body_type: Any = None

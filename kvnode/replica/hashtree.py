@@ -61,7 +61,7 @@ DIGEST_BYTES: Final = 8
 
 
 class LeafRange(msgspec.Struct, frozen=True, order=True):
-    """A Merkle tree node, which covers ``width`` consecutive leaves starting at ``first``."""
+    """A Merkle tree node, which covers ``leaf_count`` consecutive leaves from ``first_leaf``."""
 
     first_leaf: int
     leaf_count: int

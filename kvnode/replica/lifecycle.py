@@ -143,8 +143,8 @@ class ExpiryAndPurgePolicy:
         window_s = settings.recovery_window_s
         self.recovery_window_ms = None if window_s is None else round(window_s * 1000)
         self._purge_states = [PurgeState()] * partitions
-        #: The largest ``newest_deleted_ms`` of any partition, plus the clock skew. Most records are
-        #: newer than this, and so cannot belong to a purged document.
+        #: The largest ``newest_purged_deletion_ms`` of any partition, plus the clock skew. Most
+        #: records are newer than this, and so cannot belong to a purged document.
         self.maybe_purged_before_ms = -1
         #: The highest time bucket up to which this node has agreed to purge tombstones, over all
         #: partitions.

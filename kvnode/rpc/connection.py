@@ -72,7 +72,7 @@ _REPLY, _FAILED, _PULSE, _TRACED = Op.REPLY, Op.FAILED, Op.PULSE, Op.TRACED
 
 
 class RpcFailure(msgspec.Struct):
-    """The outcome of a failed request. If ``sent`` is true, the peer may have executed it."""
+    """The outcome of a failed request, including whether the peer may have executed it."""
 
     code: str
     detail: str

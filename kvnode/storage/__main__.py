@@ -59,8 +59,9 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         action="store_const",
         const=_recover_databases,
         dest="act",
-        help="Recover the node's old databases that were mistaken for corrupt. Their data is "
-        "merged into the current database. The node must be stopped.",
+        help="Recover data after a power cut under release 0.1.0, which could move an intact "
+        "database to damaged-*. That data is merged into the current database. The node must be "
+        "stopped.",
     )
     mode.add_argument(
         "--replace",

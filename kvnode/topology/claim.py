@@ -6,9 +6,9 @@ partitions that it holds.
 
 Spreading replicas
 ------------------
-At most ``host_max`` replicas of a partition share a host, and at most ``zone_max`` share a zone.
-Each limit is as low as the nodes allow, and the host limit is chosen first. Both are 1 if there are
-enough zones.
+At most ``replicas_per_host_max`` replicas of a partition share a host, and at most
+``replicas_per_zone_max`` share a zone. Each limit is as low as the nodes allow, and the host limit
+is chosen first. Both are 1 if there are enough zones.
 
 Algorithm
 ---------

@@ -329,7 +329,7 @@ class Words(Strikes):
 
 
 def say(cluster, via, region, *, gone):
-    """Do what ``stele region`` does on one node. Raises Refused."""
+    """Do what ``stele region`` does on one node. Raises AdminRequestRefused."""
     machine = cluster.nodes[via]
     # Run it in the node's process, so that a power cut ends it.
     machine.process.context.copy().run(

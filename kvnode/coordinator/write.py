@@ -394,8 +394,9 @@ class DocumentWrite:
     def _was_quarantined_or_ignored(self, held: bytes | RpcFailure | None) -> bool:
         """Return whether a replica's response shows that the write took no effect there.
 
-        Either the replica quarantined the document as possibly deleted, or it ignored the tombstone
-        (see rule 8 in the module docstring).
+        A create has no effect if the replica quarantined the document as possibly deleted. A delete
+        has no effect if the replica's record still has no tombstone. Such a replica does not count
+        toward the write quorum.
         """
         if isinstance(held, RpcFailure):
             return held.code == StaleCopy.code

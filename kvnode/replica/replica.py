@@ -778,10 +778,11 @@ class Replica:
         return contested
 
     def vote_and_merge(self, pairs: list[tuple[bytes, bytes]], done: MergeDoneCallback) -> None:
-        """Vote for each record as the winner for its idempotency key, and store it in one step.
+        """Vote on the idempotency keys of new records, and store the accepted records in one step.
 
-        A record that does not get this replica's vote is not stored. ``done`` is called once the
-        votes and records are durable. See ``kvnode.coordinator.fast_election``.
+        A record is rejected if this replica already has a record or another vote for its key, or
+        cannot vote now. ``done`` is called once the votes and records are durable. See
+        ``kvnode.coordinator.fast_election``.
 
         Raises:
             Overloaded, CorruptRecord, UnsupportedFormat: no record was stored.

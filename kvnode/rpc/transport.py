@@ -377,13 +377,13 @@ class Transport:
         only: NodeId | None = None,
         size_bytes: int = 64,
     ) -> None:
-        """Send a request on every link, or only to the peer ``only``.
+        """Send a request to every connected peer, or to a single peer if ``only`` names one.
 
         If the request to a peer fails, the link to that peer is closed. Otherwise the peer could
         receive later messages although it has missed this request.
 
         Args:
-            size_bytes: The approximate size of the fields.
+            size_bytes: The approximate size of the request's payload, ``fields``.
         """
         links = self.links
         recipients = (

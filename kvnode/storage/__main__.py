@@ -51,8 +51,8 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         action="store_const",
         const=_list_recoverable_databases,
         dest="act",
-        help="Do not create a database. Instead, print a JSON list of the node's old databases "
-        "that were mistaken for corrupt. --take-back can recover them.",
+        help="Do not create a database. Instead, print a JSON list of the intact databases that "
+        "release 0.1.0 moved to damaged-* after a power cut. --take-back can recover them.",
     )
     mode.add_argument(
         "--take-back",

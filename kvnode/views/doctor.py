@@ -75,11 +75,11 @@ class ClusterState(Enum):
 
 
 def cluster_state(views: Sequence[NodeView], edge: LoadBalancerView | None = None) -> ClusterState:
-    """Derive the overall state of a cluster from its members' findings and its load balancer.
+    """Return whether a cluster is OK, degraded or unreachable.
 
-    Scripts depend on the state, so its meaning is stable across releases. The state is based only
-    on the members' own reports. It ignores the problems that ``diagnose`` infers by comparing
-    nodes, such as a lagging region.
+    Scripts depend on this state, so its meaning is stable across releases. It reflects the problems
+    that members report about themselves, and whether the load balancer is ready. It ignores the
+    problems that ``diagnose`` infers by comparing nodes, such as a lagging region.
     """
     if not any(view.status for view in views):
         return ClusterState.UNREACHABLE

@@ -23,7 +23,7 @@ def split_natively(target):
 @example(f"{ID[1:]}?", True)
 @example(f"{ID}?a?b", True)
 @example(f"{ID[2:]}é?é", True)
-def test_core_declines_a_target_or_splits_it_as_python_does(rest, is_below_documents):
+def test_native_router_splits_a_url_like_python_or_falls_back_to_python(rest, is_below_documents):
     target = "/documents/" * is_below_documents + rest
     assert split_natively(target) in (None, _split_route_path_and_query(target))
 

@@ -161,7 +161,7 @@ class _SectionedHelpGroup(TyperGroup):
                 formatter.write_dl(rows)
 
 
-def _create_typer(**options: Any) -> typer.Typer:  # noqa: ANN401 (those of typer)
+def _create_typer_app(**options: Any) -> typer.Typer:  # noqa: ANN401 (those of typer)
     return typer.Typer(
         cls=_SectionedHelpGroup,
         context_settings={"help_option_names": ["-h", "--help"]},
@@ -202,7 +202,7 @@ def stele(
 
 def build_app(only: str | None = None) -> typer.Typer:
     """Build the typer application. If ``only`` names a command, register just that command."""
-    app = _create_typer(callback=stele, no_args_is_help=True)
+    app = _create_typer_app(callback=stele, no_args_is_help=True)
     for section, commands in _COMMANDS.items():
         for name, command in commands.items():
             if only not in (None, name):
@@ -211,9 +211,9 @@ def build_app(only: str | None = None) -> typer.Typer:
                 app.command(name, rich_help_panel=section)(_import_command(command))
                 continue
             if command.default is None:
-                group = _create_typer(help=command.help, no_args_is_help=True)
+                group = _create_typer_app(help=command.help, no_args_is_help=True)
             else:
-                group = _create_typer(
+                group = _create_typer_app(
                     callback=_import_command(command.default), invoke_without_command=True
                 )
             for verb, subcommand in command.commands.items():
@@ -253,7 +253,7 @@ def main() -> None:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     try:
-        _build_app_without_gc(_find_command_name(sys.argv[1:]))()
+        _build_app_with_gc_paused(_find_command_name(sys.argv[1:]))()
     except CommandError as error:
         reasons = ["interrupted"] if isinstance(error, Interrupted) else []
         _exit_with_error("; ".join([*reasons, *map(str, error.args)]), error.exit_code)
@@ -263,7 +263,7 @@ def main() -> None:
         _exit_with_error(f"{error.filename or 'the system'}: {error.strerror or error}", 1)
 
 
-def _build_app_without_gc(only: str | None) -> typer.Typer:
+def _build_app_with_gc_paused(only: str | None) -> typer.Typer:
     """Build the typer application with garbage collection paused, and then call ``gc.freeze``.
 
     Imported modules never become garbage. Scanning them during the imports, and again at exit,

@@ -84,7 +84,7 @@ class ClusterDirectory:
 
     root: Path
 
-    def command_for_cluster(self, words: str) -> str:
+    def rewrite_command(self, words: str) -> str:
         """Return a command line, such as ``stele start a2``, for use in a message to the user.
 
         The command line is adjusted to act on this cluster, for example with ``--var DIR``. It
@@ -92,14 +92,14 @@ class ClusterDirectory:
         PATH.
         """
         if self.is_remote:
-            return self._remote_command_rewriter.command_for_cluster(words)
-        return LocalCommandRewriter(self.root).command_for_cluster(words)
+            return self._remote_command_rewriter.rewrite_command(words)
+        return LocalCommandRewriter(self.root).rewrite_command(words)
 
     @cached_property
     def _remote_command_rewriter(self) -> RemoteCommandRewriter:
         """The object that adapts suggested command lines to a cluster on other hosts.
 
-        It is cached, because creating it reads the cluster file, and ``command_for_cluster`` may be
+        It is cached, because creating it reads the cluster file, and ``rewrite_command`` may be
         called many times.
         """
         nodes: Sequence[NodeSettings] = ()
@@ -324,7 +324,7 @@ class ClusterDirectory:
         # remove the documents that were written since.
         sync_directory(self.root)
 
-    def check_not_mounted(self) -> None:
+    def require_no_mount_points(self) -> None:
         """Raise UsageError if a node's directory is a mount point.
 
         This keeps the data on the mounted disk from being deleted along with the cluster.
@@ -360,7 +360,7 @@ class ClusterDirectory:
     def _no_cluster_message(self) -> str:
         return (
             f"there is no cluster in {self.root} (no {_CLUSTER_FILE}). Create one with "
-            f"{self.command_for_cluster('stele up')}, or pass another directory with --var DIR."
+            f"{self.rewrite_command('stele up')}, or pass another directory with --var DIR."
         )
 
 

@@ -67,7 +67,7 @@ class Workload(NamedTuple):
         )
 
 
-class NodeUsage(NamedTuple):
+class NodeResourceUsage(NamedTuple):
     """The resources that one node uses."""
 
     cores: float
@@ -101,7 +101,7 @@ class CapacityPlan(NamedTuple):
     #: Nodes per region, in each cluster.
     nodes: int
     #: The resources that each node uses.
-    usage_per_node: NodeUsage
+    usage_per_node: NodeResourceUsage
 
 
 def plan_capacity(workload: Workload) -> CapacityPlan:
@@ -117,7 +117,7 @@ def plan_capacity(workload: Workload) -> CapacityPlan:
     raise AssertionError("unreachable: the loop above ends only by returning")
 
 
-def node_usage(workload: Workload, nodes: int) -> NodeUsage:
+def node_usage(workload: Workload, nodes: int) -> NodeResourceUsage:
     """Return the resources that each node uses, given the number of nodes per region."""
     documents = workload.documents * workload.copies / nodes
     disk_bytes = documents * (workload.content_bytes + _cost_coefficient("overhead"))
@@ -125,7 +125,7 @@ def node_usage(workload: Workload, nodes: int) -> NodeUsage:
     response_bytes = reads * (
         _cost_coefficient("answer") + workload.content_bytes
     ) + created * _cost_coefficient("answer")
-    return NodeUsage(
+    return NodeResourceUsage(
         cores=cpu_cores_per_node(workload, nodes),
         memory_bytes=_cost_coefficient("process")
         + _cost_coefficient("engine")

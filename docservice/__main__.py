@@ -16,7 +16,7 @@ import msgspec
 
 from docservice.process import DocumentServiceProcess
 from kvnode.admin.health import (
-    INSECURE_WARNING,
+    INSECURE_MODE_WARNING,
     CheckSeverity,
     HealthCheckResult,
     failed_check_messages,
@@ -120,7 +120,7 @@ def _health_checks(
             certificates.identity_provider_warning() if certificates else "",
         ),
         HealthCheckResult(
-            "openness", CheckSeverity.WARNING, INSECURE_WARNING if settings.insecure else ""
+            "openness", CheckSeverity.WARNING, INSECURE_MODE_WARNING if settings.insecure else ""
         ),
     ]
 
@@ -170,7 +170,7 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: LogAndSig
             drain=draining.set,
             stop=stop.set,
         ) as listener:
-            listener.shed_clients_while(draining.is_set)
+            listener.disconnect_clients_while(draining.is_set)
             redis_port = settings.redis.port(listener.port)
             extra_fields = {} if redis_port is None else {"redis_port": redis_port}
             log.info("docservice.started", port=listener.port, **extra_fields)

@@ -19,7 +19,7 @@ from kvnode.security.tokens import (
     TokenVerifier,
 )
 
-_LOG_LINES_PER_S: Final = 5
+_REJECTION_LOGS_PER_S_MAX: Final = 5
 #: Labels for ``rejection_counts``, in addition to those in ``TokenRejectionReason``.
 _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY = "missing", "scope", "too-many"
 
@@ -61,7 +61,7 @@ class Authenticator:
         self._token_cache = TokenCache(verifier, clock)
         self._clock = clock
         self._log = log
-        self._log_sampler = LogRateLimiter(_LOG_LINES_PER_S)
+        self._log_sampler = LogRateLimiter(_REJECTION_LOGS_PER_S_MAX)
         #: The number of rejected requests by reason, for the metrics.
         self.rejection_counts = dict.fromkeys(
             [*map(str, TokenRejectionReason), _REASON_MISSING, _REASON_SCOPE, _REASON_TOO_MANY], 0
@@ -87,7 +87,7 @@ class Authenticator:
         except TokenRejected as error:
             self._count_rejection(error.reason, error.name, address)
             raise Unauthorized(str(error)) from None
-        if self.access.is_revoked(grant.name, grant.issued_s):
+        if self.access.is_revoked(grant.name, grant.issued_at_s):
             self._count_rejection(TokenRejectionReason.REVOKED, grant.name, address)
             raise Unauthorized("The token was revoked.")
         return grant
@@ -101,7 +101,7 @@ class Authenticator:
     def _count_rejection(self, reason: str, name: str = "", address: str = "") -> None:
         """Count a rejected request in the metrics, and log it unless the log rate limit is hit."""
         self.rejection_counts[reason] += 1
-        unlogged = self._log_sampler.admit(self._clock.monotonic_s())
+        unlogged = self._log_sampler.try_admit_event(self._clock.monotonic_s())
         if unlogged is not None:
             fields = {"name": name, "client": address, "unlogged": unlogged}
             present = {key: value for key, value in fields.items() if value}

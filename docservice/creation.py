@@ -16,9 +16,9 @@ from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
     PartitionId,
-    apply_tenant_mask,
     id_from_idempotency_key,
     uuid7,
+    xor_id_with_tenant_mask,
 )
 
 #: New documents in two forms. The first list is for the store, and alternates between a stored id
@@ -59,7 +59,7 @@ def fits_v1_record_format(new: NewDocument) -> bool:
     )
 
 
-def with_canonical_content(new: NewDocument) -> NewDocument:
+def with_content_as_str_or_bytes(new: NewDocument) -> NewDocument:
     """Return the document with its content as ``str`` or ``bytes``, depending on its record format.
 
     The content becomes ``str`` if the document fits version 1 of the format, and ``bytes`` if it
@@ -137,7 +137,7 @@ def new_documents(
         fingerprint = bytes(FINGERPRINT_BYTES)
         if attributes or new.key is not None:
             fingerprint = _idempotency_fingerprint(checksum, ttl_s, attributes)
-        stored_id = apply_tenant_mask(document_id, int.from_bytes(mask, "big"))
+        stored_id = xor_id_with_tenant_mask(document_id, int.from_bytes(mask, "big"))
         expires_at_ms = now_ms + 1000 * ttl_s if ttl_s else NEVER_EXPIRES_MS
         create = Create(content, now_ms, expires_at_ms, checksum, fingerprint, attributes)
         flat += stored_id, encode(stored_id, Record(create))

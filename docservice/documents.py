@@ -53,7 +53,7 @@ from docservice.creation import (
     new_documents,
     select_record_builder,
     split_into_batches,
-    with_canonical_content,
+    with_content_as_str_or_bytes,
 )
 from docservice.events import DocumentEventLogger, GetLogFields
 from docservice.session import (
@@ -97,8 +97,8 @@ from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
     creation_time_ms,
+    derive_tenant_id_xor_mask,
     id_from_idempotency_key,
-    mask_of_tenant,
     partition_of_id_tail,
 )
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
@@ -107,7 +107,7 @@ from kvnode.work import run_concurrently
 
 #: A document to create, with its request's session and log fields.
 _CreateBatchItem = tuple[NewDocument, Session, GetLogFields]
-_get_document_from_item: Final = itemgetter(0)
+_document_of_batch_item: Final = itemgetter(0)
 
 #: The tenant of clients without a token, and of documents that predate tenants.
 DEFAULT_TENANT: Final = ""
@@ -279,7 +279,7 @@ class DocumentService:
             assert self._secret, "tenants need the cluster secret, or their ids would be guessable"
             service = copy(self)
             service.tenant, service._tenant_services = tenant, {}  # noqa: SLF001 (a copy of this one)
-            mask = mask_of_tenant(self._secret, tenant)
+            mask = derive_tenant_id_xor_mask(self._secret, tenant)
             service.id_mask = mask.to_bytes(DOCUMENT_ID_BYTES, "big")
             service._store = self._store.for_tenant(tenant, mask)  # noqa: SLF001
             if len(self._tenant_services) >= _CACHED_TENANTS_MAX:
@@ -316,7 +316,7 @@ class DocumentService:
                 self._store.to_stored_document_id(self.id_of_key(new.key)),
             )
         if not fits_v1_record_format(new):
-            new = with_canonical_content(new)
+            new = with_content_as_str_or_bytes(new)
         creation = new, session, get_log_fields
         if type(new.content) is str:
             self._store.batch(self._create_batch, creation, stored_id, options, deadline_s, done)
@@ -347,7 +347,8 @@ class DocumentService:
         if wanted and wanted[0].key is not None:
             options = _idempotent_write_options(options)
         wanted = [
-            new if fits_v1_record_format(new) else with_canonical_content(new) for new in wanted
+            new if fits_v1_record_format(new) else with_content_as_str_or_bytes(new)
+            for new in wanted
         ]
         batches = split_into_batches(wanted)
         writes = (
@@ -377,8 +378,8 @@ class DocumentService:
     ) -> Sequence[CreateSuccess | StoreError]:
         """Validate and store a batch of documents, and return a result or an error for each.
 
-        The documents must have passed through ``with_canonical_content``, and have the same record
-        version.
+        The documents must have passed through ``with_content_as_str_or_bytes``, and have the same
+        record version.
         """
         rejections = {}
         # Short text without a key is never rejected early.
@@ -392,7 +393,7 @@ class DocumentService:
             creations = [item for index, item in enumerate(creations) if index not in rejections]
         results: list[CreateSuccess | StoreError] = []
         if creations:
-            flat, built = self._build_ids_and_records([*map(_get_document_from_item, creations)])
+            flat, built = self._build_ids_and_records([*map(_document_of_batch_item, creations)])
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
             results = self._build_and_log_create_results(creations, built, stored)
         for index, rejection in rejections.items():
@@ -409,7 +410,7 @@ class DocumentService:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
         if new.key is not None and session.encoded_entries:
             entry = session.get_document_entry(self.id_of_key(new.key))
-            if entry is not None and entry.deleted and not self._may_be_purged(entry):
+            if entry is not None and entry.deleted and not self._may_have_been_purged(entry):
                 return IdempotencyKeyDeleted(
                     deleted_or_expired_message(entry.id_reuse_cutoff_ms, self._clock.wall_ms())
                 )
@@ -478,7 +479,7 @@ class DocumentService:
         The document must have an idempotency key. Its original create may have timed out after
         reaching only one replica. Raises StoreError.
         """
-        records = EncodedRecords.of(
+        records = EncodedRecords.from_pairs(
             [(self._store.to_stored_document_id(document_id), Record(create))]
         )
         single_result_or_raise(
@@ -523,7 +524,7 @@ class DocumentService:
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         """
         entry = session.get_document_entry(document_id)
-        if entry is not None and entry.deleted and not self._may_be_purged(entry):
+        if entry is not None and entry.deleted and not self._may_have_been_purged(entry):
             raise DocumentDeleted(
                 self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
             )
@@ -537,7 +538,11 @@ class DocumentService:
             counts = {"acked": error.acked, "required": error.required}
             raise SessionUnreachable(error.detail, **counts) from error
         record, acked, required = fetched.record, fetched.response_count, fetched.required
-        if entry is not None and entry.is_newer_than(record) and not self._may_be_purged(entry):
+        if (
+            entry is not None
+            and entry.is_newer_than(record)
+            and not self._may_have_been_purged(entry)
+        ):
             # No replica has the document, and it cannot have been purged yet, so it must still be
             # in transit to them.
             raise SessionUnreachable(
@@ -609,7 +614,7 @@ class DocumentService:
         After WriteTimeout the document may be erased although nobody got it.
         """
         entry = session.get_document_entry(document_id)
-        if entry is not None and self._may_be_purged(entry):
+        if entry is not None and self._may_have_been_purged(entry):
             entry = None
         if entry is not None and entry.deleted:
             raise DocumentDeleted(
@@ -738,7 +743,7 @@ class DocumentService:
             return "a client removed it, or it has expired"
         return deleted_or_expired_message(until_ms, self._clock.wall_ms())
 
-    def _may_be_purged(self, entry: SessionEntry) -> bool:
+    def _may_have_been_purged(self, entry: SessionEntry) -> bool:
         """Whether the document in a session entry may have been purged from the replicas by now."""
         return self._clock.wall_ms() > entry.id_reuse_cutoff_ms + self._clock_skew_ms
 

@@ -52,7 +52,7 @@ class DocumentEventLogger:
         get_log_fields: GetLogFields,
     ) -> None:
         """Log an acknowledged create."""
-        unlogged = self._create_log_sampler.admit(self._now_s())
+        unlogged = self._create_log_sampler.try_admit_event(self._now_s())
         if unlogged is not None:
             fields = _common_log_fields(tenant, document_id, acks, get_log_fields, unlogged)
             self._log.info("document.created", **fields, **_size_and_expiry_fields(create))
@@ -68,7 +68,7 @@ class DocumentEventLogger:
         taken: bool = False,
     ) -> None:
         """Log an acknowledged delete or take. Deletes of unknown documents are logged too."""
-        unlogged = self._delete_log_sampler.admit(self._now_s())
+        unlogged = self._delete_log_sampler.try_admit_event(self._now_s())
         if unlogged is not None:
             fields = _common_log_fields(tenant, document_id, stored, get_log_fields, unlogged)
             fields |= {name: True for name, on in (("erased", erased), ("taken", taken)) if on}

@@ -65,7 +65,7 @@ def put(
         elif isinstance(result, CreateSuccess) and result.replayed:
             done(UnchangedPutResult(result.document_id, result.stored_document))
         elif isinstance(result, IdempotencyKeyReused):
-            comparing = _compare_with_stored(documents, new, quorums, deadline_s, session, result)
+            comparing = _resolve_put_conflict(documents, new, quorums, deadline_s, session, result)
             start(comparing, lambda compared: done(compared or result))
         else:
             done(result)
@@ -73,7 +73,7 @@ def put(
     documents.create(new, quorums.write, deadline_s, session, get_log_fields, on_created)
 
 
-async def _compare_with_stored(
+async def _resolve_put_conflict(
     documents: DocumentService,
     new: NewDocument,
     quorums: Quorums,

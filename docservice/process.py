@@ -31,7 +31,7 @@ from kvnode.capacity.limits import (
     MemoryMonitor,
     cap_connections_to_file_limit,
     overflow_connection_limit,
-    raise_file_limit,
+    raise_open_file_limit,
 )
 from kvnode.errors import CannotStart
 from kvnode.process import SHUTDOWN_GRACE_S, LogAndSignals
@@ -68,7 +68,7 @@ class DocumentServiceProcess:
         *,
         tables: bool,
     ) -> None:
-        open_files_max = raise_file_limit()
+        open_files_max = raise_open_file_limit()
         self.log, self.events, self.signals = program
         self.settings = cap_connections_to_file_limit(
             settings, open_files_max, self.log, tables=tables
@@ -200,7 +200,7 @@ class DocumentServiceProcess:
             )
             yield listener
             await listener.stop(SHUTDOWN_GRACE_S)
-            await admin.cleanup()
+            await admin.stop()
 
     async def _serve_redis(self, service: Service, listener: Listener, host: str) -> None:
         """Open the Redis port if it is enabled. Raises CannotStart or OSError."""

@@ -159,6 +159,6 @@ class Quotas:
             )
         return account
 
-    def reset(self) -> None:
+    def reset_rate_limiters(self) -> None:
         """Discard every tenant's rate limiter, so that changed quotas take effect."""
         self._accounts.clear()

@@ -25,14 +25,14 @@ from docservice.session import SessionTokenCodec
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
-from kvnode.recent import RecentCache
+from kvnode.recent import ApproximateLruCache
 from kvnode.security.tokens import Grant, Scope
 from kvnode.store import DocumentStore, LocalReplica
 from kvnode.topology.settings import ClusterSettings
 
-_CALLER_CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
+_AUTH_CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
 #: The memory that a cached caller needs at most, not counting its token.
-_BYTES_PER_CACHED_CALLER: Final = 2048
+_AUTH_CACHE_ENTRY_BYTES: Final = 2048
 
 
 class Caller(msgspec.Struct, frozen=True):
@@ -95,13 +95,13 @@ class Service:
         )
         #: The caller of all requests in a cluster without tokens; otherwise None.
         self.anonymous_caller = Caller(self.documents) if authenticator is None else None
-        self._callers_by_token: RecentCache[tuple[Caller, Grant, QuotaAccount]] = RecentCache(
-            _CALLER_CACHE_BYTES_MAX
+        self._callers_by_token: ApproximateLruCache[tuple[Caller, Grant, QuotaAccount]] = (
+            ApproximateLruCache(_AUTH_CACHE_BYTES_MAX)
         )
         if authenticator is not None:
             self.quotas = Quotas(authenticator.access, clock)
-            authenticator.access.change_callbacks.append(self._reset_callers_and_quotas)
-            authenticator.verifier.key_change_callbacks.append(self._reset_callers_and_quotas)
+            authenticator.access.change_callbacks.append(self._reset_auth_cache_and_quotas)
+            authenticator.verifier.key_change_callbacks.append(self._reset_auth_cache_and_quotas)
 
     def authorize_and_charge_quota(
         self, token: str, scope: Scope | None, address: Callable[[], str]
@@ -119,7 +119,7 @@ class Service:
         if self.anonymous_caller is not None:
             return self.anonymous_caller
         cached = self._callers_by_token.get(token)
-        if cached is None or cached[1].expires_s * 1000 <= self._wall_ms():
+        if cached is None or cached[1].expires_at_s * 1000 <= self._wall_ms():
             cached = self._authenticate(token, address())
         caller, grant, account = cached
         if scope is not None and scope not in grant.scopes:
@@ -138,10 +138,10 @@ class Service:
         grant = self.authenticator.verify_token(token, address)
         account = self.quotas.account_for_tenant(grant.tenant)
         cached = Caller(self.documents.for_tenant(grant.tenant), grant, account), grant, account
-        self._callers_by_token.put(token, cached, len(token) + _BYTES_PER_CACHED_CALLER)
+        self._callers_by_token.put(token, cached, len(token) + _AUTH_CACHE_ENTRY_BYTES)
         return cached
 
-    def _reset_callers_and_quotas(self) -> None:
+    def _reset_auth_cache_and_quotas(self) -> None:
         assert self.quotas is not None
-        self._callers_by_token = RecentCache(_CALLER_CACHE_BYTES_MAX)
-        self.quotas.reset()
+        self._callers_by_token = ApproximateLruCache(_AUTH_CACHE_BYTES_MAX)
+        self.quotas.reset_rate_limiters()

@@ -27,7 +27,7 @@ from kvnode.store import (
     WriteResult,
     WriteResultOrError,
 )
-from kvnode.topology.ids import apply_tenant_mask, format_document_id
+from kvnode.topology.ids import format_document_id, xor_id_with_tenant_mask
 from kvnode.tracing import CURRENT_SPAN, OpenSpan, use_span
 
 T = TypeVar("T")
@@ -38,8 +38,8 @@ _ReadOrWriteOptions = ReadOptions | WriteOptions | None
 class TenantStore:
     """Wraps a ``DocumentStore`` for one tenant, and translates its document ids to stored ids.
 
-    ``mask`` is XORed with each id. It comes from ``mask_of_tenant``, and is 0 for the default
-    tenant.
+    ``mask`` is XORed with each id. It comes from ``derive_tenant_id_xor_mask``, and is 0 for the
+    default tenant.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class TenantStore:
 
     def to_stored_document_id(self, document_id: bytes) -> bytes:
         """Return the id under which one of this tenant's documents is stored."""
-        return apply_tenant_mask(document_id, self._id_mask) if self._id_mask else document_id
+        return xor_id_with_tenant_mask(document_id, self._id_mask) if self._id_mask else document_id
 
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
@@ -76,8 +76,8 @@ class TenantStore:
             records, options, deadline_s
         )
         if CURRENT_SPAN.get() is not None:
-            ids = [apply_tenant_mask(stored_id, self._id_mask) for stored_id in records.ids]
-            creating = self._await_with_spans("create", ids, options, creating)
+            ids = [xor_id_with_tenant_mask(stored_id, self._id_mask) for stored_id in records.ids]
+            creating = self._await_with_tracing("create", ids, options, creating)
         results = await creating
         if self._metrics is not None:
             count, seconds = self._latency_histogram("create", options), self._now_s() - started_s
@@ -116,7 +116,7 @@ class TenantStore:
     ) -> T:
         started_s = self._now_s()
         if CURRENT_SPAN.get() is not None:
-            call = self._await_with_spans(name, [document_id], options, call)
+            call = self._await_with_tracing(name, [document_id], options, call)
         try:
             result = await call
         except StoreError as error:
@@ -140,7 +140,7 @@ class TenantStore:
             return counts.each_quorum_histograms[name]
         return counts.local_quorum_histograms[name][options.quorum]
 
-    async def _await_with_spans(
+    async def _await_with_tracing(
         self, name: str, ids: Sequence[bytes], options: _ReadOrWriteOptions, call: Awaitable[T]
     ) -> T:
         """Await a store call, and record a trace span for each document in ``ids``.

@@ -40,7 +40,7 @@ from kvnode.storage.recovery.mapped import (
     record_fatal_signals,
 )
 from kvnode.storage.recovery.replacement import (
-    has_unrecovered_database,
+    has_unrecovered_old_database,
     mark_corrupt,
     replace_if_corrupt,
     truncate_torn_writes,
@@ -184,7 +184,7 @@ def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
     corrupt before, this function only marks it and returns without a restart. The disk may then be
     failing, and an operator must decide whether to keep using it.
     """
-    before = has_unrecovered_database(directory)
+    before = has_unrecovered_old_database(directory)
     mark_corrupt(directory, reason)
     if not before:
         log.error("database.damaged", detail=f"restarting with an empty database: {reason}")
@@ -292,7 +292,7 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
                 data.requests_in_flight,
             )
             draining.get_recent_client_addresses = data.clients_active_during_drain
-            data.shed_clients_while(lambda: draining.state is not DrainState.SERVING)
+            data.disconnect_clients_while(lambda: draining.state is not DrainState.SERVING)
             await node.run()
     finally:
         await node.stop()

@@ -197,10 +197,10 @@ def decode(document_id: bytes, encoded: bytes) -> Record:
         UnsupportedFormat: The record is intact, but was written by a later release.
     """
     verify(document_id, encoded)
-    return decode_verified(encoded)
+    return decode_without_verifying(encoded)
 
 
-def decode_verified(encoded: bytes) -> Record:
+def decode_without_verifying(encoded: bytes) -> Record:
     """Decode a record that has already passed ``verify``."""
     (
         version,

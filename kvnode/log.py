@@ -148,7 +148,7 @@ class LogRateLimiter:
         self._admitted_count = 0
         self._suppressed_count = 0
 
-    def admit(self, now_s: float) -> int | None:
+    def try_admit_event(self, now_s: float) -> int | None:
         """Try to admit one event.
 
         Returns None if the event is suppressed, or else the number of events that were suppressed

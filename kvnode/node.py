@@ -36,7 +36,7 @@ from kvnode.log import Log, LogRateLimiter
 from kvnode.ports import Clock, Disk, Entropy
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation, load_layouts_from_disk
-from kvnode.replica.conflicts import Conflict, conflict_to_dict
+from kvnode.replica.conflicts import IdempotencyConflict, conflict_to_dict
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
@@ -52,8 +52,8 @@ from kvnode.services.access import AccessRegistrySync
 from kvnode.services.background import BackgroundServices, create_background_rate_limiter
 from kvnode.services.context import ServiceContext
 from kvnode.services.jobs import Jobs
-from kvnode.services.layout.changes import LayoutChanges
-from kvnode.services.layout.phases import LayoutProtocol
+from kvnode.services.layout.changes import LayoutChangeService
+from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.membership.checkin import (
     LEASE_FRACTION_OF_RETENTION,
     StaleDiskDetector,
@@ -76,7 +76,12 @@ from kvnode.storage.identity import (
     increase_incarnation,
     pop_replaced_database_marker,
 )
-from kvnode.topology.ids import DocumentId, NodeId, apply_tenant_mask, mask_of_tenant
+from kvnode.topology.ids import (
+    DocumentId,
+    NodeId,
+    derive_tenant_id_xor_mask,
+    xor_id_with_tenant_mask,
+)
 from kvnode.topology.layout import Layout
 from kvnode.topology.rings import LayoutVersion, Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -174,7 +179,7 @@ class Node:
 
     def tenant_scoped_document_id(self, document_id: DocumentId, tenant: str) -> DocumentId:
         """Return the id under which a tenant's document is stored."""
-        return apply_tenant_mask(document_id, mask_of_tenant(self._secret, tenant))
+        return xor_id_with_tenant_mask(document_id, derive_tenant_id_xor_mask(self._secret, tenant))
 
     def all_peers(self) -> list[NodeId]:
         """Return the other nodes of all regions."""
@@ -226,7 +231,9 @@ class Node:
                 self.dismissal.exit_if_replaced_or_rejected,
             ),
             PeriodicService(
-                "placement", REPLICA_ORDER_REFRESH_INTERVAL_S, self.placement.refresh_cached_plans
+                "placement",
+                REPLICA_ORDER_REFRESH_INTERVAL_S,
+                self.placement.drop_stale_routing_plans,
             ),
         ]
         if self.certificates is not None:
@@ -344,7 +351,7 @@ class Node:
             self.replica.clock_guard.earliest_possible_now_ms() / 1000
         )
         self.gossip = Gossip(
-            context, self.placement.refresh_cached_plans, self.clocks.record_peer_clock_reading
+            context, self.placement.drop_stale_routing_plans, self.clocks.record_peer_clock_reading
         )
         self.access_sync = AccessRegistrySync(context, self.access)
         self.access.change_callbacks.append(self._apply_address_overrides)
@@ -364,7 +371,7 @@ class Node:
             grace_s=PEER_CONNECT_GRACE_S,
         )
         #: Exchanges layouts with peers, and advances a layout change through its phases.
-        self.layouts = LayoutProtocol(
+        self.layouts = LayoutPhaseService(
             context,
             adopted=self._on_layout_adopted,
             is_done=self._is_partition_transfer_done,
@@ -382,7 +389,7 @@ class Node:
             layouts=self.layouts,
         )
         #: Handles operators' requests to change the layout or to rebuild a node.
-        self.layout_changes = LayoutChanges(
+        self.layout_changes = LayoutChangeService(
             context, self.layouts, self.background.transfer, ledger, self._connect_to_new_node
         )
 
@@ -493,7 +500,7 @@ class Node:
         if connected:
             if reason:
                 self.log.info("peer.connected", peer=peer)
-            if self.transport.has_usable_link(peer):
+            if self.transport.has_open_connection(peer):
                 self.has_reached_all_peers = self.has_reached_all_peers or all(
                     map(self.transport.connected, self.peers_in_region)
                 )
@@ -513,8 +520,8 @@ class Node:
             self.log.warning("region.cut_off", region=region)
         self.placement.on_peer_status_changed(peer)
 
-    def _log_key_conflict(self, conflict: Conflict) -> None:
-        unlogged = self._conflict_log_sampler.admit(self.clock.monotonic_s())
+    def _log_key_conflict(self, conflict: IdempotencyConflict) -> None:
+        unlogged = self._conflict_log_sampler.try_admit_event(self.clock.monotonic_s())
         if unlogged is not None:
             unlogged_field = {"unlogged": unlogged} if unlogged else {}
             self.log.warning(
@@ -559,7 +566,7 @@ class Node:
         self.gossip.layout_changed()
         if layout.region == self.region:
             self._on_own_region_layout_adopted(before, layout)
-        self.watermarks.update_members()
+        self.watermarks.refresh_tracked_nodes()
         self.reachability.layout_changed(self.clock.wall_ms())
         self.background.layout_changed()
 

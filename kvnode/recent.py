@@ -1,4 +1,4 @@
-"""``RecentCache`` is an approximate LRU cache with a size limit in bytes.
+"""``ApproximateLruCache`` is an approximate LRU cache with a size limit in bytes.
 
 It has two generations. A value that is used moves into the new generation. When that is full, it
 becomes the old generation, and the previous old one is dropped. Frequently used values therefore
@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class RecentCache(Generic[T]):
+class ApproximateLruCache(Generic[T]):
     """A cache that evicts the values that have not been used recently.
 
     Args:

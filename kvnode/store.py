@@ -15,7 +15,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from kvnode.codec import decode_verified, encode
+from kvnode.codec import decode_without_verifying, encode
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import Create, Record, Status, VersionSeenByClient
 from kvnode.topology.ids import PartitionId
@@ -121,7 +121,7 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
         self.flat = flat
 
     @classmethod
-    def of(cls, records: Sequence[tuple[bytes, Record]]) -> "EncodedRecords":
+    def from_pairs(cls, records: Sequence[tuple[bytes, Record]]) -> "EncodedRecords":
         """Encode (id, record) pairs, or return ``records`` unchanged if it is already encoded."""
         if isinstance(records, EncodedRecords):
             return records
@@ -142,7 +142,7 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
 
     # Slices are not needed.
     def __getitem__(self, index: int) -> tuple[bytes, Record]:  # type: ignore[override]
-        return self.flat[2 * index], decode_verified(self.flat[2 * index + 1])
+        return self.flat[2 * index], decode_without_verifying(self.flat[2 * index + 1])
 
 
 class UniformWriteResults(Sequence[WriteResult]):

@@ -32,7 +32,7 @@ import msgspec
 
 from kvnode.log import LogRateLimiter
 from kvnode.ports import Clock, Entropy
-from kvnode.recent import RecentCache
+from kvnode.recent import ApproximateLruCache
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import TraceSettings
 
@@ -51,7 +51,7 @@ SPANS_PER_TRACE_MAX: Final = 512
 #: exhaust memory.
 _SPAN_CONTEXT_CACHE_BYTES_MAX: Final = 48 * 1024
 #: Smaller offsets between the clocks are ignored, because the wall clock is read in milliseconds.
-_CLOCK_OFFSET_TOLERANCE_US: Final = 2000
+_WALL_CLOCK_DRIFT_TOLERANCE_US: Final = 2000
 
 #: The value of a span's attribute.
 AttributeValue = str | int | float | bool
@@ -172,7 +172,9 @@ class Tracer:
         self.entropy = entropy
         self.store = TraceStore()
         #: The context of the span that appended each outbox entry, by sequence number.
-        self.outbox_span_contexts: RecentCache[bytes] = RecentCache(_SPAN_CONTEXT_CACHE_BYTES_MAX)
+        self.outbox_span_contexts: ApproximateLruCache[bytes] = ApproximateLruCache(
+            _SPAN_CONTEXT_CACHE_BYTES_MAX
+        )
         #: Called with every finished span.
         self.export: Callable[[Span], None] | None = None
         self.slow_threshold_s = settings.slow_ms / 1000
@@ -209,14 +211,14 @@ class Tracer:
 
         The limit also applies to traces that a client requests.
         """
-        return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
+        return self._trace_limiter.try_admit_event(self.clock.monotonic_s()) is not None
 
     def may_record_slow_or_failed_span(self) -> bool:
         """Return whether the rate limit allows one more span for a request that was not sampled.
 
         Such a span is recorded afterwards if the request was slow or failed.
         """
-        return self._unsampled_span_limiter.admit(self.clock.monotonic_s()) is not None
+        return self._unsampled_span_limiter.try_admit_event(self.clock.monotonic_s()) is not None
 
     def begin_span(
         self,
@@ -237,7 +239,11 @@ class Tracer:
         trace_id = parent[:TRACE_ID_BYTES] or trace_id or self.entropy.random_bytes(TRACE_ID_BYTES)
         context = trace_id + self.entropy.random_bytes(SPAN_ID_BYTES)
         wall_clock_offset_us = self.clock.wall_ms() * 1000 - round(self.clock.monotonic_s() * 1e6)
-        if not 0 <= self._wall_clock_offset_us - wall_clock_offset_us <= _CLOCK_OFFSET_TOLERANCE_US:
+        if (
+            not 0
+            <= self._wall_clock_offset_us - wall_clock_offset_us
+            <= _WALL_CLOCK_DRIFT_TOLERANCE_US
+        ):
             # The wall clock is rounded down, so the largest offset is the most accurate.
             self._wall_clock_offset_us = wall_clock_offset_us
         began_s = self.clock.monotonic_s() if started_s is None else started_s

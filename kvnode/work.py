@@ -71,7 +71,7 @@ def start(
     return None
 
 
-async def await_callback(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
+async def await_callback_result(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
     """Call the callback-style function ``begin``, and wait for the result that it reports.
 
     If the result is an exception, it is raised.

@@ -35,7 +35,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_por
 _RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: A longer cluster id in a response is truncated for the error message.
 _SHOWN_CLUSTER_ID_CHARS_MAX: Final = 32
-_REJECTION_STATUSES: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
+_REQUEST_REJECTED_STATUSES: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
 _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
 #: The text of a 401 or 403 response is truncated to this length for the error message.
 _AUTH_ERROR_TEXT_CHARS_MAX: Final = 200
@@ -57,7 +57,7 @@ class _TLSContexts(NamedTuple):
     http_api_context: ssl.SSLContext
 
 
-class WrongNode(OSError):
+class NodeCertificateMismatch(OSError):
     """The server's certificate names a different node than the one expected at that address."""
 
 
@@ -151,7 +151,7 @@ class _NodeConnection(http.client.HTTPSConnection):
         ):
             self.close()
             peer = f"{subject.kind} {subject.name}" if subject else "an unidentified peer"
-            raise WrongNode(f"{peer} responded at the address of {self._node.id}")
+            raise NodeCertificateMismatch(f"{peer} responded at the address of {self._node.id}")
 
 
 class RequestRejected(CommandError):
@@ -211,14 +211,14 @@ def open_response(
         cluster_id = response.getheader(CLUSTER_ID_HEADER)
         if cluster_id and node.cluster_id and cluster_id != node.cluster_id:
             raise WrongCluster(node, cluster_id[:_SHOWN_CLUSTER_ID_CHARS_MAX])
-        if response.status in (*_AUTH_ERROR_STATUSES, *_REJECTION_STATUSES):
+        if response.status in (*_AUTH_ERROR_STATUSES, *_REQUEST_REJECTED_STATUSES):
             reason = response.read(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
             # Imported late, because the module imports asyncio.
             from kvnode.security.listener import TLS_REQUIRED_RESPONSE  # noqa: PLC0415
 
             if reason and TLS_REQUIRED_RESPONSE.endswith(f"{reason}\n".encode()):
                 raise AccessDenied(node, "it takes only TLS")
-            if response.status in _REJECTION_STATUSES:
+            if response.status in _REQUEST_REJECTED_STATUSES:
                 raise RequestRejected(reason)
             reason = reason[:_AUTH_ERROR_TEXT_CHARS_MAX].rstrip(".") or str(response.status)
             raise AccessDenied(node, f"it does not accept this operator: {reason}")

@@ -9,7 +9,7 @@ import socket
 from collections.abc import Mapping
 from typing import Final
 
-from cluster.admin.api import ResponseTimeout, WrongNode
+from cluster.admin.api import NodeCertificateMismatch, ResponseTimeout
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.catalog import FindingCode
 from kvnode.views.findings import Finding, make_finding
@@ -17,7 +17,7 @@ from kvnode.views.findings import Finding, make_finding
 #: The finding code for each type of request error. The first match counts.
 _FINDING_CODE_BY_ERROR_TYPE: Final[Mapping[type[Exception], FindingCode]] = {
     ConnectionRefusedError: "down",
-    WrongNode: "moved",
+    NodeCertificateMismatch: "moved",
     ResponseTimeout: "swallowed",
     TimeoutError: "unreachable",
     socket.gaierror: "unknown-host",

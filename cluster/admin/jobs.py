@@ -22,7 +22,7 @@ from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list
-from kvnode.views.layout import LayoutView, count_moved_replicas, describe_phase
+from kvnode.views.layout import LayoutView, count_moved_replicas, describe_layout_change_phase
 from kvnode.views.nodes import AdminJobProgress
 
 _POLL_INTERVAL_S: Final = 0.2
@@ -99,13 +99,17 @@ def follow_layout_change(
         if view.own_region_layout.is_stable and view.own_region_layout.epoch > after:
             return None
         total = max(view.moves_total for view in views)
-        return f"region {region}: {describe_phase(view)}", count_moved_replicas(views), total
+        return (
+            f"region {region}: {describe_layout_change_phase(view)}",
+            count_moved_replicas(views),
+            total,
+        )
 
     _show_progress(console, "`stele layout --watch` shows the progress", poll_progress)
     return fetch_current_layout(settings, region)
 
 
-def follow_jobs(
+def show_progress_until_jobs_end(
     nodes: Sequence[NodeSettings],
     jobs: dict[str, AdminJobProgress],
     console: Console,

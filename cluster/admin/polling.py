@@ -35,7 +35,7 @@ def poll_events(poller: Poller) -> tuple[dict[str, list[str]], dict[str, NoRespo
 
 
 def _poll_node(poller: Poller, polled: PolledNode) -> NodeStatusSnapshot | NoResponse:
-    response = try_request(polled.node, get(poller.request_path(polled), NodeStatusSnapshot))
+    response = try_request(polled.node, get(poller.next_poll_url_path(polled), NodeStatusSnapshot))
     if isinstance(response, NoResponse):
         polled.discard_snapshot(diagnose_connection_error(polled.node, response.__cause__))
     else:

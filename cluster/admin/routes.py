@@ -11,13 +11,13 @@ from kvnode.views.layout import LayoutView
 from kvnode.views.nodes import (
     DocumentReplicasView,
     HintedHandoffView,
+    IssuedToken,
     NodeStatus,
     Quota,
     Readiness,
     RecoveredDocumentView,
     RegionsView,
     RingView,
-    Token,
     TokensAndQuotasView,
 )
 from kvnode.views.traces import TracesView
@@ -77,10 +77,12 @@ def _tenant_path(tenant: str, *path: str) -> str:
     return "/".join(["/admin", *(("tenants", quote(tenant, safe="")) if tenant else ()), *path])
 
 
-def new_token_request(name: str, allow: Sequence[str], tenant: str, days: float) -> Request[Token]:
+def new_token_request(
+    name: str, allow: Sequence[str], tenant: str, days: float
+) -> Request[IssuedToken]:
     """Build the request that issues a token with the scopes in ``allow``."""
     body = {"name": name, "tenant": tenant, "allow": list(allow), "days": days}
-    return post("/admin/tokens", Token, body)
+    return post("/admin/tokens", IssuedToken, body)
 
 
 def revoke_token_request(name: str) -> Request[TokensAndQuotasView]:

@@ -75,7 +75,7 @@ from kvnode.views.backup import (
     MerkleTreeRange,
     MerkleTreesRequest,
     MerkleTreesResponse,
-    RecordsRequest,
+    RecordsByIdRequest,
 )
 
 _DIGEST_BYTES: Final = 8
@@ -166,7 +166,7 @@ class BackupComparison:
         await self._classify_records_missing_from_nodes()
         for node, rows in hinted.items():
             with self._catch_node_failure(node):
-                await self._fetch_merged_records(
+                await self._back_up_newest_records(
                     node, [row.id for row in rows if not self._is_in_backup(row)]
                 )
 
@@ -367,7 +367,7 @@ class BackupComparison:
                     for document_id, digest in on_node.items()
                     if in_backup.get(document_id) != digest
                 ]
-            await self._fetch_merged_records(node, differing_ids)
+            await self._back_up_newest_records(node, differing_ids)
 
     async def _classify_records_missing_from_nodes(self) -> None:
         """Find out why some backed-up records are on no node, and update the backup's index.
@@ -400,7 +400,7 @@ class BackupComparison:
         purged: set[bytes] = set()
         for (node, alive_ms), ids in queries.items():
             with self._catch_node_failure(node):
-                purged |= await self._fetch_merged_records(node, ids, alive_ms)
+                purged |= await self._back_up_newest_records(node, ids, alive_ms)
         for document_id, ranges in old_ranges_by_id.items():
             # A key may have been used again, for a document that has expired and has no line.
             is_replaced = (
@@ -438,7 +438,7 @@ class BackupComparison:
                 ranges[tree_range] = digest
         return ranges
 
-    async def _fetch_merged_records(
+    async def _back_up_newest_records(
         self, node: str, differing_ids: Sequence[bytes], alive_ms: int = 0
     ) -> set[bytes]:
         """Fetch the newest state of these documents through ``node``, and add it to the backup.
@@ -448,14 +448,14 @@ class BackupComparison:
 
         Args:
             alive_ms: A time at which the documents were certainly not deleted yet. The node uses it
-                to tell lost documents from purged ones (``RecordsRequest``).
+                to tell lost documents from purged ones (``RecordsByIdRequest``).
         """
         absent: set[bytes] = set()
         start = 0
         while start < len(differing_ids):
             ids = differing_ids[start : start + IDS_PER_REQUEST_MAX]
             response = await self.nodes.query(
-                node, RecordsRequest([*ids], alive_ms, NEWEST_RECORD_VERSION), BackupPage
+                node, RecordsByIdRequest([*ids], alive_ms, NEWEST_RECORD_VERSION), BackupPage
             )
             ids = ids[: len(ids) - response.skipped_id_count]
             start += len(ids)
@@ -570,7 +570,7 @@ def _index_range_of_erased_ids(bucket: MerkleTreeRange) -> MerkleTreeRange:
     return replace(bucket, family=ERASED_IDS_FAMILY)
 
 
-class Differences(msgspec.Struct):
+class BackupDifferences(msgspec.Struct):
     """The differences between a backup and the live cluster."""
 
     #: The number of documents that were created or deleted since the backup.
@@ -591,7 +591,7 @@ class Differences(msgspec.Struct):
 
 async def compare_with_cluster(
     nodes: NodeConnectionPool, backup: Backup, report: Callable[[int], None] = lambda _: None
-) -> Differences:
+) -> BackupDifferences:
     """Compare a backup with the live cluster, without changing either.
 
     A record that differs counts as ``changed`` if it was written after the backup was taken. An
@@ -600,7 +600,7 @@ async def compare_with_cluster(
     Args:
         report: The progress callback. It receives the number of partitions just compared.
     """
-    manifest, differences = backup.manifest, Differences()
+    manifest, differences = backup.manifest, BackupDifferences()
     if mismatch := describe_cluster_mismatch(backup.storage, manifest, nodes.cluster_info):
         raise BackupError(
             f"{mismatch}. Use --cluster to select the cluster that this backup was taken from."

@@ -50,7 +50,7 @@ from kvnode.services.backup.lines import line_to_record
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, BackupLine, MerkleTreeRange
 
 _FILE_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
-_NO_DIGESTS: Final[frozenset[int]] = frozenset()
+_KEEP_NO_VERSIONS: Final[frozenset[int]] = frozenset()
 
 
 def remove_obsolete_content(
@@ -116,19 +116,19 @@ class _ObsoleteContentRemover:
                     keep[document_id_of(line)] = digests
                     is_removal |= line.content is None
                 if line.purged:
-                    self._digests_to_keep_by_id[document_id_of(line)] = _NO_DIGESTS
+                    self._digests_to_keep_by_id[document_id_of(line)] = _KEEP_NO_VERSIONS
             # A superseded record has left its tree range, so a new layer changed that range. But a
             # replica that missed an erasure keeps the live record in its bucket.
             buckets = self._index.expiry_and_purge_buckets(
                 partition, None if is_removal else changed
             )
-            self._mark_outdated_index_files(partition, keep, buckets)
+            self._queue_outdated_index_rewrites(partition, keep, buckets)
         for part in (part for layer in self._layers for part in layer.parts):
             if part.review_at_ms is None or 0 < part.review_at_ms <= self._now_ms:
-                self._mark_expired_and_purged_documents(part)
-        self._mark_index_files_with_expired_records()
+                self._mark_expired_or_purged_obsolete(part)
+        self._queue_expired_index_rewrites()
 
-    def _mark_outdated_index_files(
+    def _queue_outdated_index_rewrites(
         self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[MerkleTreeRange]
     ) -> None:
         """Find the index files that list an outdated version of a document, to rewrite them later.
@@ -149,22 +149,22 @@ class _ObsoleteContentRemover:
                         self._digests_to_keep_by_id[document_id] = keep[document_id]
                         self._outdated_index_files.add(name)
 
-    def _mark_expired_and_purged_documents(self, part: LayerPart) -> None:
+    def _mark_expired_or_purged_obsolete(self, part: LayerPart) -> None:
         """Read one backup data file, and mark its expired and purged documents for removal."""
         bucket_ms, review_at_ms = self._manifest.bucket_ms, 0
         lines = read_lines(self._storage, part.data, self._manifest.partitions)
         for partition, rows in groupby(lines, key=itemgetter(0)):
             purged: set[bytes] = set()
             for _, line, _ in rows:
-                if not line.removable_at_ms:
+                if not line.purge_or_expire_at_ms:
                     continue
                 is_deleted, bucket = (
                     line.deleted_at_ms is not None,
-                    line.removable_at_ms // bucket_ms,
+                    line.purge_or_expire_at_ms // bucket_ms,
                 )
                 if not self._is_expired_or_purged(partition, line):
                     # Tombstones are purged by the bucket, so there is nothing to do before it ends.
-                    due_ms = (bucket + 1) * bucket_ms if is_deleted else line.removable_at_ms
+                    due_ms = (bucket + 1) * bucket_ms if is_deleted else line.purge_or_expire_at_ms
                     review_at_ms = earliest_nonzero_time(review_at_ms, due_ms)
                     continue
                 if line.content is not None:
@@ -174,10 +174,10 @@ class _ObsoleteContentRemover:
                 elif bucket == self._current_bucket:
                     self._expired_ids.add(document_id_of(line))
             if purged:
-                self._mark_versions_of_purged_documents(partition, purged)
+                self._mark_purged_versions_obsolete(partition, purged)
         self._next_expiry_check_ms_by_data_file[part.data.name] = review_at_ms
 
-    def _mark_versions_of_purged_documents(self, partition: int, purged: set[bytes]) -> None:
+    def _mark_purged_versions_obsolete(self, partition: int, purged: set[bytes]) -> None:
         """Mark for removal all backed-up versions of documents whose tombstones were purged."""
         buckets = self._index.expiry_and_purge_buckets(partition)
         leaves = {
@@ -187,9 +187,11 @@ class _ObsoleteContentRemover:
         for tree_range in [*leaves, *buckets]:
             # A document that is still in the index has a key that was reused.
             purged.difference_update(self._index.records(tree_range))
-        self._mark_outdated_index_files(partition, dict.fromkeys(purged, _NO_DIGESTS), buckets)
+        self._queue_outdated_index_rewrites(
+            partition, dict.fromkeys(purged, _KEEP_NO_VERSIONS), buckets
+        )
 
-    def _mark_index_files_with_expired_records(self) -> None:
+    def _queue_expired_index_rewrites(self) -> None:
         for partition in range(self._manifest.partitions):
             for tree_range in self._index.expiry_and_purge_buckets(partition):
                 if self._is_expired_or_purged_bucket(tree_range):
@@ -201,9 +203,9 @@ class _ObsoleteContentRemover:
 
     def _is_expired_or_purged(self, partition: int, line: BackupLine) -> bool:
         """Return whether a backed-up document has expired, or its tombstone was purged."""
-        if not 0 < line.removable_at_ms <= self._now_ms:
+        if not 0 < line.purge_or_expire_at_ms <= self._now_ms:
             return False
-        bucket = line.removable_at_ms // self._manifest.bucket_ms
+        bucket = line.purge_or_expire_at_ms // self._manifest.bucket_ms
         return line.deleted_at_ms is None or self._is_expired_or_purged_bucket(
             MerkleTreeRange(partition, DELETED, bucket)
         )
@@ -322,7 +324,7 @@ def _version_digests_to_keep(newest: BackupLine) -> frozenset[int] | None:
     erasure), because a deleted document must stay recoverable (see rule 1 in the module docstring).
     """
     if newest.purged:
-        return _NO_DIGESTS
+        return _KEEP_NO_VERSIONS
     if newest.content is None and not newest.erased:
         return None
     if newest.content is None or newest.deleted_at_ms is None:

@@ -51,7 +51,7 @@ class _TreeRangeEntry(NamedTuple):
     digest: int
     record_count: int
     index_file_name: str
-    offset: int
+    records_offset_bytes: int
     #: The entry that this one supersedes.
     superseded_entry: "_TreeRangeEntry | None" = None
 
@@ -198,7 +198,9 @@ def _read_records(storage: Storage, entry: _TreeRangeEntry) -> RecordDigests:
     if not entry.record_count:
         return {}
     packed = storage.read_at(
-        entry.index_file_name, entry.offset, entry.record_count * _ID_AND_DIGEST_STRUCT.size
+        entry.index_file_name,
+        entry.records_offset_bytes,
+        entry.record_count * _ID_AND_DIGEST_STRUCT.size,
     )
     records = dict(_ID_AND_DIGEST_STRUCT.iter_unpack(packed))
     if len(records) != entry.record_count or tree_range_digest(records) != entry.digest:

@@ -14,7 +14,7 @@ import msgspec
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import Storage
-from kvnode.views.backup import AccessEntry, BackupInfo
+from kvnode.views.backup import AccessEntry, BackupClusterInfo
 
 MANIFEST_FILE: Final = "manifest.json"
 #: The newest format version that this release reads. A backup is written with the lowest version
@@ -122,7 +122,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 def describe_cluster_mismatch(
-    storage: Storage, manifest: Manifest, cluster_info: BackupInfo
+    storage: Storage, manifest: Manifest, cluster_info: BackupClusterInfo
 ) -> str:
     """Return a message if a backup belongs to a different cluster, or "" if it matches."""
     ours = (manifest.cluster_id, manifest.partitions, manifest.bucket_ms, manifest.secret_id)

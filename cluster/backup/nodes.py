@@ -26,11 +26,11 @@ from cluster.admin.fanout import Responses
 from cluster.backup.restoring import RestoreError
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.backup import (
-    BackupInfo,
+    BackupClusterInfo,
     BackupRequest,
     RestoreBatch,
     RestoreResult,
-    merge_access_entries,
+    merge_token_and_quota_entries,
 )
 
 _BACKUP_API_PATH: Final = "/admin/backup"
@@ -56,15 +56,15 @@ class NodeConnectionPool(AbstractContextManager["NodeConnectionPool"]):
     def __init__(self, settings: ClusterSettings) -> None:
         self._nodes = {node.id: node for node in settings.node}
         responses = Responses(settings.node, fetch_backup_info)
-        access = merge_access_entries(
-            *(info.access_entries for info in responses.received.values())
+        access = merge_token_and_quota_entries(
+            *(info.token_and_quota_entries for info in responses.received.values())
         )
         reports = responses.received.values()
         #: The cluster's identity, limits and time. The time is the median of the nodes' clocks, so
         #: that one wrong clock cannot cause unexpired documents to be removed from the backup.
         self.cluster_info = replace(
             next(iter(reports)),
-            access_entries=access,
+            token_and_quota_entries=access,
             now_ms=median_low(info.now_ms for info in reports),
             record_version=max(info.record_version for info in reports),
         )
@@ -144,6 +144,8 @@ class NodeConnectionPool(AbstractContextManager["NodeConnectionPool"]):
             idle.append(connection)
 
 
-def fetch_backup_info(node: NodeSettings, timeout_s: float) -> BackupInfo:
+def fetch_backup_info(node: NodeSettings, timeout_s: float) -> BackupClusterInfo:
     """Fetch the cluster's identity, clock and limits from a node."""
-    return api.get(_BACKUP_API_PATH, BackupInfo)(node, min(timeout_s, _CLUSTER_INFO_TIMEOUT_S))
+    return api.get(_BACKUP_API_PATH, BackupClusterInfo)(
+        node, min(timeout_s, _CLUSTER_INFO_TIMEOUT_S)
+    )

@@ -132,7 +132,7 @@ class Restorer:
     #: Called with the number of documents in each delivered batch.
     report_progress: Callable[[int], None]
     #: The restore fails after this long without progress.
-    retry_for_s: float
+    no_progress_timeout_s: float
     #: The fraction of the time for which a node is kept busy (1 = no throttling).
     busy_time_fraction: float = 1.0
     #: The sum of the results of all delivered batches.
@@ -180,7 +180,7 @@ class Restorer:
                 return
             if response.is_disk_full:
                 raise RestoreError(f"{response.reason}: free some space, or add nodes")
-            if now_s - self._last_progress_at_s > self.retry_for_s:
+            if now_s - self._last_progress_at_s > self.no_progress_timeout_s:
                 raise RestoreError(response.reason)
             self._avoid_node_until_s[node] = now_s + _FAILED_NODE_COOLDOWN_S
             await asyncio.sleep(_RETRY_DELAY_S)

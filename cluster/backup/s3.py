@@ -124,7 +124,7 @@ class S3(RemoteStorage):
         )
         self._lock_renewed_at_s = self._put_lock(own_lock)
         try:
-            self._check_other_locks(own_lock)
+            self._raise_if_locked_by_other_writer(own_lock)
             renewing.start()
             yield
         finally:
@@ -163,7 +163,7 @@ class S3(RemoteStorage):
             self._client.put_object(**self._bucket_and_key_arguments(name), Body=b"")
         return started_s
 
-    def _check_other_locks(self, own_lock: str) -> None:
+    def _raise_if_locked_by_other_writer(self, own_lock: str) -> None:
         """Raise BackupLocked if another writer holds the lock. Delete expired lock objects."""
         written_s = dict(self._list_objects(_LOCK_PREFIX))
         if own_lock not in written_s:

@@ -211,7 +211,7 @@ class RemoteStorage(Storage):
 
 
 class TarStreamStorage(RemoteStorage):
-    """A new backup, written to a tar stream. ``finish`` appends the manifest."""
+    """A new backup, written to a tar stream. ``write_deferred_files`` appends the manifest."""
 
     def __init__(self, archive: tarfile.TarFile) -> None:
         super().__init__()
@@ -221,7 +221,7 @@ class TarStreamStorage(RemoteStorage):
     def __str__(self) -> str:
         return "the stream"
 
-    def finish(self) -> None:
+    def write_deferred_files(self) -> None:
         for name, content in self._files_to_write_at_finish.items():
             self._upload(name, BytesIO(content), len(content))
 

@@ -55,8 +55,8 @@ from cluster.backup.writing import LayerWriter, PartitionGroupBuffer, layers_to_
 from kvnode.views.backup import (
     MERKLE_TREES_PER_REQUEST_MAX,
     V1_CONTENT_BYTES_MAX,
-    BackupInfo,
-    merge_access_entries,
+    BackupClusterInfo,
+    merge_token_and_quota_entries,
 )
 
 #: The number of groups of consecutive partitions that are read concurrently.
@@ -106,7 +106,10 @@ async def take_backup(
     async with _backup_write_lock(storage):
         before = _read_or_create_manifest(storage, nodes.cluster_info)
         before = replace(
-            before, access=merge_access_entries(before.access, nodes.cluster_info.access_entries)
+            before,
+            access=merge_token_and_quota_entries(
+                before.access, nodes.cluster_info.token_and_quota_entries
+            ),
         )
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)
@@ -198,7 +201,7 @@ async def _read_partition_group(
     return group
 
 
-def _read_or_create_manifest(storage: Storage, cluster_info: BackupInfo) -> Manifest:
+def _read_or_create_manifest(storage: Storage, cluster_info: BackupClusterInfo) -> Manifest:
     """Return the manifest of a backup, or a new one for an empty location. Raises BackupError."""
     manifest = read_manifest(storage)
     if manifest is None:

@@ -93,9 +93,9 @@ class PartitionGroupBuffer:
             self._superseded_line_counts[partition][line.id] += 1
         self._document_ids.add(line.id)
         self.record_count = len(self._document_ids)
-        self.newest_record_version = max(self.newest_record_version, line.record_version)
+        self.newest_record_version = max(self.newest_record_version, line.required_record_version)
         self.earliest_expiry_or_purge_ms = earliest_nonzero_time(
-            self.earliest_expiry_or_purge_ms, line.removable_at_ms
+            self.earliest_expiry_or_purge_ms, line.purge_or_expire_at_ms
         )
         self._buffers[partition] += text + b"\n"
         self._buffered_bytes += len(text)

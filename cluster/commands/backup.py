@@ -119,7 +119,7 @@ def _back_up_to_stdout(
         ):
             stream = TarStreamStorage(archive)
             result = run_backup(settings, stream, console)
-            stream.finish()
+            stream.write_deferred_files()
             return stream, result
     except BrokenPipeError as error:
         raise CommandError(

@@ -21,7 +21,7 @@ from kvnode.views.formatting import format_count
 _PLACEHOLDER_CLUSTER_ID: Final = "0" * 32
 #: A settings file is validated by planning a dummy cluster with this many nodes, which is enough
 #: for the largest replication factor.
-_PLACEHOLDER_NODE_COUNT: Final = 9
+_DUMMY_CLUSTER_NODE_COUNT: Final = 9
 #: The statistics port if the cluster file sets none. Envoy's own examples use it.
 _DEFAULT_LOAD_BALANCER_STATS_PORT: Final = 9901
 
@@ -53,7 +53,7 @@ def check_config(
         if not {"cluster_id", "node"} & parse_toml(read_text(file), file).keys():
             plan_cluster(
                 cluster_id=_PLACEHOLDER_CLUSTER_ID,
-                nodes=_PLACEHOLDER_NODE_COUNT,
+                nodes=_DUMMY_CLUSTER_NODE_COUNT,
                 regions=1,
                 port_base=1,
                 config=file,

@@ -57,7 +57,7 @@ def get(
 
     With -o json, prints all of the document's fields.
     """
-    _check_id_or_key(document, key)
+    _require_either_id_or_key(document, key)
     with explain_client_errors():
         read = about("get", document, key)
         [(_, response)] = call.send_operations([read])
@@ -76,7 +76,7 @@ def take(
     Even with concurrent requests, at most one caller gets the document. With -o json, prints all of
     the document's fields.
     """
-    _check_id_or_key(document, key)
+    _require_either_id_or_key(document, key)
     with explain_client_errors():
         operation = about("take", document, key)
         [(_, response)] = call.send_operations([operation])
@@ -129,7 +129,7 @@ def rm(
     A deleted document's key cannot be reused for 30 days (by default). --key blocks the key for
     that time even if no document has it.
     """
-    _check_id_or_key(documents, key)
+    _require_either_id_or_key(documents, key)
     with explain_client_errors("it is safe to repeat the command"):
         deletes = {document_id: about("delete", document_id) for document_id in documents or []}
         if key:
@@ -153,7 +153,7 @@ def rm(
                 )
 
 
-def _check_id_or_key(document: object, key: str | None) -> None:
+def _require_either_id_or_key(document: object, key: str | None) -> None:
     if bool(key) == bool(document):
         raise UsageError("specify either a document id or --key KEY.")
 

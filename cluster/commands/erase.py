@@ -66,7 +66,7 @@ def erase(
     receipt = _erase_and_wait_for_receipt(call.settings.node, request, timeout_s)
     is_complete = all(node.state == "confirmed" for node in receipt.nodes)
     pending = [line for node in receipt.nodes for line in _describe_manual_cleanup_steps(node)]
-    pending.append(_describe_backup_retention(receipt))
+    pending.append(_backups_keep_document_warning(receipt))
     value = msgspec.to_builtins(receipt) | {"complete": is_complete, "pending": pending}
     call.print_final_result(value, *_format_receipt(receipt, pending), exit_code=not is_complete)
 
@@ -129,7 +129,7 @@ def _describe_manual_cleanup_steps(node: NodeErasureReceipt) -> list[str]:
     ]
 
 
-def _describe_backup_retention(receipt: ErasureReceipt) -> str:
+def _backups_keep_document_warning(receipt: ErasureReceipt) -> str:
     latest = receipt.last_backup_at
     known = (
         f"The latest backup is from {latest}."

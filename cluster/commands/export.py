@@ -111,7 +111,7 @@ def export(
     # Standard output may carry the documents, so messages go to standard error.
     call.console = create_console(stderr=True)
     with (
-        _open_or_take_backup(call, source) as backup,
+        _open_given_or_temporary_backup(call, source) as backup,
         open_export(target, export_format, at_ms, with_ids=with_ids, with_bom=excel) as write,
     ):
         counts = Counter(
@@ -146,7 +146,7 @@ def _export_format_from_file_extension(target: Path) -> ExportFormat:
 
 
 @contextmanager
-def _open_or_take_backup(call: Invocation, source: str | None) -> Iterator[Backup]:
+def _open_given_or_temporary_backup(call: Invocation, source: str | None) -> Iterator[Backup]:
     """Open the backup at ``source``, or take a temporary backup of the cluster if it is None."""
     if source is not None:
         with open_backup_source(source) as backup:

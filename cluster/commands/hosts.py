@@ -127,7 +127,7 @@ def new(
             "--same-ca works only together with --like. Add --like OLD, where OLD is the "
             "directory of the cluster whose CA you want to reuse."
         )
-    signing = ClusterFiles(ClusterDirectory(like)).signing_key() if same_ca and like else None
+    signing = ClusterFiles(ClusterDirectory(like)).read_ca_key_file() if same_ca and like else None
     if source is not None:
         if per_host != 1 or config is not None or like is not None:
             raise UsageError(
@@ -158,7 +158,7 @@ def new(
     ]
     lines = _describe_new_cluster(directory, files, hosts, None if specs else source)
     if like is not None:
-        restore = ClusterDirectory(directory).command_for_cluster("stele restore BACKUP").strip("`")
+        restore = ClusterDirectory(directory).rewrite_command("stele restore BACKUP").strip("`")
         lines.append(
             "\nThe old cluster's tokens are valid here too, even revoked ones until its backup "
             f"is restored.\nRestore that backup before you let clients in:\n\n  {restore}"
@@ -204,7 +204,7 @@ def _describe_new_cluster(
     lines = [f"\n{instructions}\n", *(f"  {line}" for line in steps)]
     lines += [f"\nand the same for {format_count(more, 'other host')}."] * bool(more)
     lines += [f"\n{_INSTALL_ADVICE}"] * (converted is None)
-    status = ClusterDirectory(directory).command_for_cluster("stele status").strip("`")
+    status = ClusterDirectory(directory).rewrite_command("stele status").strip("`")
     table = AutoFitTable(("file", "what it does"), entries, more=more)
     return [table, *lines, f"\nThen check the cluster:\n\n  {status}"]
 

@@ -35,7 +35,12 @@ from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import describe_finding, group_findings, make_finding
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list, format_time
+from kvnode.views.formatting import (
+    LARGE_CLUSTER_THRESHOLD,
+    format_count,
+    format_list,
+    format_time,
+)
 from kvnode.views.nodes import DocumentReplicasView, RegionRing, RingView
 from kvnode.views.poller import Poller
 from kvnode.views.traces import TracesView, merge_traces
@@ -285,7 +290,7 @@ def _print_trace_not_found_advice(call: Invocation, result: TracesView, wanted: 
         f"{reason}. Only a sample of requests is traced. To trace one, send a traceparent header:\n"
         f"  curl -H 'traceparent: 00-{trace_id}-{span_id}-01' "
         f"{http_api_url(responder)}/documents/{wanted if is_document else 'ID'}\n"
-        f"  {call.var.command_for_cluster(f'stele trace {trace_id}').strip('`')}"
+        f"  {call.var.rewrite_command(f'stele trace {trace_id}').strip('`')}"
     )
 
 

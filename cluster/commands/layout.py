@@ -35,9 +35,9 @@ from kvnode.views.layout import (
     MemberPartitionCounts,
     StagedChanges,
     count_moved_replicas,
-    describe_phase,
+    describe_layout_change_phase,
+    reduced_zone_redundancy_warning,
     uneven_load_note,
-    zone_loss_warning,
 )
 from kvnode.views.nodes import AdminJobProgress
 
@@ -180,7 +180,7 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
         "gains": lambda group: f"{sum(member.partitions_gained for member in group):,}",
         "loses": lambda group: f"{sum(member.partitions_lost for member in group):,}",
         "share": lambda group: (
-            f"{sum(member.partitions_after for member in group) / view.partitions:.0%}"
+            f"{sum(member.partitions_after_change for member in group) / view.partitions:.0%}"
         ),
     }
     table = _partition_share_table(view.nodes, view.region, extra_columns, show_all=False)
@@ -264,7 +264,7 @@ def forget(call: Invocation, nodes: NodesArgument) -> None:
 
 
 def _warn_about_zone_imbalance(call: Invocation, members: Sequence[MemberPartitionCounts]) -> None:
-    if warning := zone_loss_warning(members, call.settings.replication.copies):
+    if warning := reduced_zone_redundancy_warning(members, call.settings.replication.copies):
         print_stderr(warning)
 
 
@@ -313,7 +313,7 @@ def _require_single_region(nodes: list[NodeSettings]) -> str:
     return regions[0]
 
 
-def check_region(settings: ClusterSettings, region: str) -> str:
+def require_known_region(settings: ClusterSettings, region: str) -> str:
     """Return the region's name. Raises UsageError if the cluster has no such region."""
     if region not in settings.region_names:
         known = ", ".join(settings.region_names)
@@ -327,7 +327,7 @@ def _find_node_with_staged_layout(settings: ClusterSettings, region: str | None)
     If ``region`` is None, all regions are searched. Raises UsageError if more than one of them has
     a staged change.
     """
-    regions = [check_region(settings, region)] if region else settings.region_names
+    regions = [require_known_region(settings, region)] if region else settings.region_names
     first_members = [jobs.layout_change_initiator(settings, name) for name in regions]
     if len(first_members) == 1:
         return first_members[0]
@@ -363,13 +363,13 @@ def _print_layout(
     """
     own = view.own_region_layout
     call.console.print(_partition_share_table(own.members, view.region, {}, show_all=show_all))
-    call.report(f"\nregion {view.region}, epoch {own.epoch}: {describe_phase(view)}")
+    call.report(f"\nregion {view.region}, epoch {own.epoch}: {describe_layout_change_phase(view)}")
     if not own.is_stable:
         call.report(f"{count_moved_replicas(views)} of {view.moves_total} replicas have been moved")
     if view.data_left_to_hand_over:
         call.report(f"{view.node} has yet to hand over {', '.join(view.data_left_to_hand_over)}")
     if view.since_last_progress_s >= LAYOUT_STUCK_AFTER_S:
-        doctor = call.var.command_for_cluster("stele doctor")
+        doctor = call.var.rewrite_command("stele doctor")
         stalled_for = format_duration(view.since_last_progress_s)
         print_stderr(f"no progress for {stalled_for}; run {doctor} for the reason")
     for node_view in views:
@@ -387,7 +387,7 @@ def _partition_share_table(
     *,
     show_all: bool,
 ) -> AutoFitTable:
-    changing = any(member.partitions_now != member.partitions_after for member in members)
+    changing = any(member.partitions_now != member.partitions_after_change for member in members)
     return node_table(
         members,
         lambda member: (member.id, region, member.zone),
@@ -397,7 +397,7 @@ def _partition_share_table(
                 member.partitions_now for member in group
             ),
             "target": lambda group: (
-                format_min_max_range(member.partitions_after for member in group)
+                format_min_max_range(member.partitions_after_change for member in group)
                 if changing
                 else ""
             ),

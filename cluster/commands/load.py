@@ -31,7 +31,7 @@ from cluster.loading import sending
 from cluster.loading.documents import RejectedInputs
 from cluster.loading.files import find_input_files
 from cluster.loading.formats import InputFormat, InputOptions
-from cluster.loading.sending import InputScan
+from cluster.loading.sending import InputFileScanner
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.record import CONTENT_BYTES_MAX
 from kvnode.views.formatting import LISTED_NAMES_MAX, format_count
@@ -190,7 +190,7 @@ def load(
         sources = find_input_files(files, getattr(sys.stdin, "buffer", None))
         for source in sources:
             opened.callback(source.close)
-        scan = InputScan(sources, input_options, print_stderr)
+        scan = InputFileScanner(sources, input_options, print_stderr)
         if with_ids:
             code = load_exported_documents_with_ids(call, sources, retry_for_s=patience_s)
         elif dry_run:
@@ -203,7 +203,7 @@ def load(
                 nodes, options = find_usable_nodes(call.var, tenant, patience_s)
                 url = url or list(nodes)
             senders = sending.create_clients(url, options)
-            deque(scan.read_and_count(), maxlen=0)
+            deque(scan.read_and_count_documents(), maxlen=0)
             loader = sending.Loader(level, patience_s)
             code = _store_documents(call, scan, loader, senders, ids)
     raise typer.Exit(code)
@@ -221,10 +221,10 @@ def _check_ids_file_writable(ids: Path | None, *, dry_run: bool) -> None:
         raise UsageError(f"cannot write --ids {ids} ({error.strerror}).") from error
 
 
-def _dry_run(call: Invocation, scan: InputScan) -> int:
+def _dry_run(call: Invocation, scan: InputFileScanner) -> int:
     """Print the documents for ``--dry-run`` without storing them. Returns the exit code."""
     escape = sys.stdout.encoding.lower() != "utf-8"
-    for document in scan.read_and_count():
+    for document in scan.read_and_count_documents():
         if not call.is_json:
             sys.stdout.write(json.dumps(document.as_json(), ensure_ascii=escape) + "\n")
     if call.is_json:
@@ -242,7 +242,7 @@ def _dry_run(call: Invocation, scan: InputScan) -> int:
 
 def _store_documents(
     call: Invocation,
-    scan: InputScan,
+    scan: InputFileScanner,
     loader: sending.Loader,
     clients: sending.Clients,
     ids: Path | None,
@@ -279,7 +279,7 @@ def _store_documents(
     )
 
 
-def _report_failures_and_get_exit_code(scan: InputScan, stored: int, missing: int) -> int:
+def _report_failures_and_get_exit_code(scan: InputFileScanner, stored: int, missing: int) -> int:
     """Return the exit code, and print advice if any input was rejected."""
     if not scan.document_count and scan.rejections.count == scan.unreadable_file_count:
         print_stderr("stele: there is no document to store" + (", see above." if missing else "."))
@@ -308,7 +308,7 @@ def _print_rejected_input(
         print_line(f"{prefix} {more:,} more")
 
 
-def _stored_id_json_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
+def _stored_id_json_lines(scan: InputFileScanner, loader: sending.Loader) -> Iterator[str]:
     """Yield a JSON line with the id, position and key of each stored document."""
     for document in scan.reread_with_duplicates():
         if document_id := loader.id_for_key(document.idempotency_key):
@@ -318,7 +318,7 @@ def _stored_id_json_lines(scan: InputScan, loader: sending.Loader) -> Iterator[s
 
 
 def _print_result(
-    call: Invocation, scan: InputScan, loader: sending.Loader, seconds: float, failure: str
+    call: Invocation, scan: InputFileScanner, loader: sending.Loader, seconds: float, failure: str
 ) -> None:
     """Print how many documents were loaded.
 

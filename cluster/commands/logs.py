@@ -147,12 +147,12 @@ def show_logs(
     node_ids = [node.id for node in call.settings.node]
     names = resolve_process_names(call.var, nodes or ())
     if call.var.is_remote:
-        remote_command = call.var.command_for_cluster(
+        remote_command = call.var.rewrite_command(
             " ".join(("stele logs", *(nodes or node_ids[:1])))
         )
         raise UsageError(
             f"the nodes of {call.var.root} keep their logs on their own hosts. Use "
-            f"{remote_command}, or {call.var.command_for_cluster('stele events')} for the recent "
+            f"{remote_command}, or {call.var.rewrite_command('stele events')} for the recent "
             "events of all nodes."
         )
     files: dict[str, LogFile] = {}
@@ -165,7 +165,7 @@ def show_logs(
         )
 
         def print_new() -> None:
-            _print_lines({name: file.read_new() for name, file in files.items()}, call)
+            _print_lines({name: file.read_new_lines() for name, file in files.items()}, call)
 
         if follow:
             watch(print_new, _POLL_INTERVAL_S)

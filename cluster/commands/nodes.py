@@ -172,7 +172,7 @@ def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready
 def _local_process_names(call: Invocation, verb: str, nodes: Sequence[str]) -> list[str]:
     """Resolve NODE arguments. Raises UsageError for an unknown name or a remote cluster."""
     names = directory.resolve_process_names(call.var, nodes)
-    remote_command = call.var.command_for_cluster(f"stele {verb} {' '.join(nodes)}")
+    remote_command = call.var.rewrite_command(f"stele {verb} {' '.join(nodes)}")
     call.var.require_local_cluster(f"Instead, use {remote_command}.")
     return names
 

@@ -55,7 +55,7 @@ def content_limit_bytes(var: ClusterDirectory) -> int:
 
     The limit is fetched from a node, because the settings in an operator file may be out of date.
     """
-    from kvnode.views.backup import BackupInfo  # noqa: PLC0415 (most puts do not get here)
+    from kvnode.views.backup import BackupClusterInfo  # noqa: PLC0415 (most puts do not get here)
 
     limit = V1_CONTENT_BYTES_MAX
     # A dry run needs no cluster, and other commands report the failure with their next request.
@@ -63,7 +63,7 @@ def content_limit_bytes(var: ClusterDirectory) -> int:
         settings = var.settings()
         limit = settings.documents.content_bytes_max
         limit = first_response(
-            settings.node, api.get("/admin/backup", BackupInfo)
+            settings.node, api.get("/admin/backup", BackupClusterInfo)
         ).content_bytes_max
     return limit
 

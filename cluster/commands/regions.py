@@ -8,7 +8,7 @@ import typer
 
 from cluster.admin import api, routes
 from cluster.admin.fanout import Responses
-from cluster.commands.layout import check_region
+from cluster.commands.layout import require_known_region
 from cluster.commands.options import (
     Invocation,
 )
@@ -102,7 +102,7 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
 
 
 def _region_nodes(settings: ClusterSettings, region: str) -> Sequence[NodeSettings]:
-    nodes = settings.region_nodes(check_region(settings, region))
+    nodes = settings.region_nodes(require_known_region(settings, region))
     if len(nodes) == len(settings.node):
         raise UsageError(
             f"region {region} is the cluster's only region, so it cannot be declared gone "

@@ -9,7 +9,7 @@ import typer
 from cluster import directory
 from cluster.admin import api, routes
 from cluster.admin.fanout import Responses, first_response, send_admin_request, unreachable_error
-from cluster.admin.jobs import follow_jobs
+from cluster.admin.jobs import show_progress_until_jobs_end
 from cluster.commands import hosts
 from cluster.commands.nodes import report_readiness, stop_for_restart
 from cluster.commands.options import (
@@ -55,7 +55,7 @@ def replace(
     if in_place:
         for node in directory.nodes_by_name(call.var, nodes):
             job = {node.id: send_admin_request(node, f"nodes/{node.id}/replace", AdminJobProgress)}
-            if follow_jobs([node], job, call.console, lambda _: "(partitions)"):
+            if show_progress_until_jobs_end([node], job, call.console, lambda _: "(partitions)"):
                 raise unreachable_error([node])
             call.report(f"{node.id} was rebuilt from its peers: {job[node.id].total} partitions")
     elif call.var.is_remote:
@@ -86,7 +86,7 @@ def repair(
     if wait:
         _print_node_results(call, findings)
         started = [node for node in selected if node.id in jobs]
-        unreachable += follow_jobs(
+        unreachable += show_progress_until_jobs_end(
             started,
             jobs,
             call.console,
@@ -150,7 +150,7 @@ def drain(
             for node in selected
         }
         if wait:
-            follow_jobs(selected, jobs, call.console, _describe_drain_progress)
+            show_progress_until_jobs_end(selected, jobs, call.console, _describe_drain_progress)
         for name, job in jobs.items():
             if job.state == "cancelled":
                 call.report(f"{name} is back in service: another command cancelled the drain")

@@ -42,9 +42,9 @@ from cluster.terminal import print_stderr, progress_bars
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import (
-    ACCESS_ENTRIES_PER_REQUEST_MAX,
+    RESTORE_TOKEN_QUOTA_ENTRIES_MAX,
     AccessEntry,
-    BackupInfo,
+    BackupClusterInfo,
     RestoreResult,
 )
 
@@ -139,7 +139,7 @@ def load_exported_documents_with_ids(
     """Validate and then load the output of ``stele export --with-ids``. Returns the exit code."""
     started_s = time.monotonic()
     try:
-        versions = Counter(line.record_version for line in read_exported_lines(sources))
+        versions = Counter(line.required_record_version for line in read_exported_lines(sources))
     except UnreadableFileError as error:
         raise UsageError(f"{error}.") from error
     _check_record_version_supported(
@@ -182,7 +182,7 @@ def check_backup_intact(backup: Backup) -> None:
             )
 
 
-def _check_record_version_supported(cluster_info: BackupInfo, record_version: int) -> None:
+def _check_record_version_supported(cluster_info: BackupClusterInfo, record_version: int) -> None:
     """Raise CommandError if the cluster cannot store records of version ``record_version``.
 
     The command must check this before it sends any record. Nodes of older releases do not reject a
@@ -198,7 +198,7 @@ def _check_record_version_supported(cluster_info: BackupInfo, record_version: in
 
 
 def _check_cluster_identity(
-    cluster_info: BackupInfo, manifest: Manifest, *, secure: bool, accepted: bool
+    cluster_info: BackupClusterInfo, manifest: Manifest, *, secure: bool, accepted: bool
 ) -> None:
     """Warn if this cluster has a different id or secret than the backed-up cluster.
 
@@ -234,8 +234,8 @@ def _restore_revocations_and_quotas(
                 "quotas. Set them again with `stele token revoke` and `stele tenant limit`."
             )
         return True
-    for start in range(0, len(access), ACCESS_ENTRIES_PER_REQUEST_MAX):
-        entries = access[start : start + ACCESS_ENTRIES_PER_REQUEST_MAX]
+    for start in range(0, len(access), RESTORE_TOKEN_QUOTA_ENTRIES_MAX):
+        entries = access[start : start + RESTORE_TOKEN_QUOTA_ENTRIES_MAX]
         try:
             first_response(settings.node, routes.restore_tokens_and_quotas_request(entries))
         except (RequestRejected, ClusterUnreachable) as error:
@@ -275,7 +275,7 @@ def send_documents(
             owners,
             nodes.send_restore_batch,
             advance,
-            retry_for_s=retry_for_s,
+            no_progress_timeout_s=retry_for_s,
             busy_time_fraction=share,
         )
         try:

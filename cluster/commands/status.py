@@ -37,8 +37,8 @@ from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSe
 from kvnode.views import tables
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, region_replication_states
 from kvnode.views.doctor import (
-    ClusterState,
-    cluster_state,
+    ClusterHealth,
+    assess_cluster_health,
     diagnose_node_subset,
     settings_mismatch_findings,
     suspected_peers,
@@ -79,8 +79,8 @@ class HealthSnapshot(NamedTuple):
     configured_node_ids: Container[str] = ()
 
     @property
-    def state(self) -> ClusterState:
-        return cluster_state(self.node_statuses, self.load_balancer)
+    def state(self) -> ClusterHealth:
+        return assess_cluster_health(self.node_statuses, self.load_balancer)
 
 
 def show_status(
@@ -181,9 +181,9 @@ def print_start_or_stop_result(
 
 def _watch_status(
     call: Invocation, nodes: Sequence[NodeSettings] | None, *, show_all: bool
-) -> ClusterState:
+) -> ClusterHealth:
     # Render on a separate console, or the live display would be captured along with the page.
-    page, state = create_console(), ClusterState.OK
+    page, state = create_console(), ClusterHealth.OK
     with live_display() as draw:
 
         def refresh() -> None:
@@ -210,12 +210,12 @@ def format_status(
     if not var.is_remote and all(view.state is NodeState.DOWN for view in views):
         return [
             *output,
-            f"\nno node is running; start the cluster with {var.command_for_cluster('stele up')}",
+            f"\nno node is running; start the cluster with {var.rewrite_command('stele up')}",
         ]
     ready = sum(view.state is NodeState.READY for view in views)
     count = sum(view.state is not NodeState.NOT_MEMBER for view in views)
-    doctor = f"; run {var.command_for_cluster('stele doctor')} for advice" * (
-        snapshot.state is not ClusterState.OK
+    doctor = f"; run {var.rewrite_command('stele doctor')} for advice" * (
+        snapshot.state is not ClusterHealth.OK
     )
     output.append(f"\n{snapshot.state.name.lower()}: {ready} of {count} nodes are ready{doctor}")
     output += sorted({view.status.native_core_problem for view in views if view.status} - {""})
@@ -295,7 +295,9 @@ def _node_table(
             ),
             # In a large cluster, only a few nodes were queried for their healthy members.
             "members": single_node_cell(
-                lambda view: _format_peer_states(view, len(views) <= LARGE_CLUSTER_THRESHOLD)
+                lambda view: _format_suspected_or_alive_peers(
+                    view, len(views) <= LARGE_CLUSTER_THRESHOLD
+                )
             ),
         },
         show_all=show_all,
@@ -320,7 +322,7 @@ def _format_share_of_partitions(view: NodeView) -> str:
     )
 
 
-def _format_peer_states(view: NodeView, shows_alive: bool) -> str:
+def _format_suspected_or_alive_peers(view: NodeView, shows_alive: bool) -> str:
     if suspected := suspected_peers(view):
         return format_list([f"{peer} {state}" for peer, state in suspected.items()])
     is_known = shows_alive and view.status and view.state is not NodeState.NOT_MEMBER

@@ -41,7 +41,7 @@ _LEVEL_COLOURS: Final = {"error": "red", "warning": "yellow"}
 _LOG_LINE_PREFIX_FIELDS: Final = ("node", "event", "level", "timestamp")
 
 #: The width of the severity column in front of each finding.
-_INDENT: Final = " " * 9
+_FINDING_INDENT: Final = " " * 9
 _SEVERITY_COLOURS: Final = {
     Severity.CRITICAL: "red",
     Severity.WARNING: "yellow",
@@ -223,7 +223,8 @@ def print_findings(findings: Sequence[Finding], style: CommandRewriter, console:
         )
         print_text(
             console,
-            f"{summary.removeprefix(_INDENT)}\n{_indent_and_wrap(description.advice, console)}",
+            f"{summary.removeprefix(_FINDING_INDENT)}\n"
+            f"{_indent_and_wrap(description.advice, console)}",
         )
     problems = sum(finding.severity is not Severity.NOTE for finding in merged)
     verdict = f"{problems} problem{'s need' if problems > 1 else ' needs'} attention"
@@ -233,8 +234,8 @@ def print_findings(findings: Sequence[Finding], style: CommandRewriter, console:
 def _indent_and_wrap(text: str, console: Console) -> str:
     """Indent a text, and wrap it if the console is a terminal."""
     if not console.is_terminal:
-        return f"{_INDENT}{text}"
-    return wrap_text(text, console.width, _INDENT)
+        return f"{_FINDING_INDENT}{text}"
+    return wrap_text(text, console.width, _FINDING_INDENT)
 
 
 def findings_json(findings: Sequence[Finding], style: CommandRewriter) -> list[dict[str, object]]:

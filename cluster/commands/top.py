@@ -94,7 +94,7 @@ def _rates_table(poller: Poller, *, show_all: bool) -> AutoFitTable:
     columns = ("requests", "creates", "reads", "deletes", "errors", "p50", "p99", "docs", "hints")
 
     def cell(column: int) -> Callable[[Sequence[PolledNode]], str]:
-        return lambda group: _format_rate_cells(group)[column]
+        return lambda group: _format_traffic_table_cells(group)[column]
 
     return node_table(
         [*poller.nodes.values()],
@@ -106,7 +106,7 @@ def _rates_table(poller: Poller, *, show_all: bool) -> AutoFitTable:
     )
 
 
-def _format_rate_cells(group: Sequence[PolledNode]) -> list[str]:
+def _format_traffic_table_cells(group: Sequence[PolledNode]) -> list[str]:
     measured = [polled for polled in group if polled.traffic_between_responses]
     if not measured:
         return ["-"] * 9

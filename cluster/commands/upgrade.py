@@ -30,7 +30,9 @@ def status(call: Invocation) -> None:
     if view.finalized:
         summary = f"The cluster uses format {view.format}, the newest. Nothing is left to finalize."
     else:
-        step = _describe_blockers(view) or "Every node is ready: run `stele upgrade finalize`."
+        step = (
+            _describe_upgrade_blockers(view) or "Every node is ready: run `stele upgrade finalize`."
+        )
         summary = (
             f"The cluster uses format {view.format}, and this release supports "
             f"{view.newest_format}. Nodes can still be rolled back. {step}"
@@ -52,9 +54,8 @@ def finalize(call: Invocation) -> None:
     if view.finalized:
         summary = f"The upgrade is finalized: the cluster uses format {view.format}."
     else:
-        summary = (
-            f"Not finalized: the cluster stays at format {view.format}. {_describe_blockers(view)}"
-        )
+        blockers = _describe_upgrade_blockers(view)
+        summary = f"Not finalized: the cluster stays at format {view.format}. {blockers}"
     call.print_final_result(view, summary, exit_code=not view.finalized)
 
 
@@ -91,7 +92,7 @@ def _lacks_upgrade_endpoint(node: NodeSettings) -> bool:
     return fanout.try_request(node, responds_with_404) is True
 
 
-def _describe_blockers(view: UpgradeView) -> str:
+def _describe_upgrade_blockers(view: UpgradeView) -> str:
     """Return the steps that are needed before the upgrade can be finalized, or "" if none."""
     sentences = []
     if outdated := view.ids_in_state("outdated"):

@@ -40,8 +40,8 @@ _OUTLIER_DETECTION: Final[JsonObject] = {
     "enforcing_consecutive_5xx": 0,
     "enforcing_success_rate": 0,
     "interval": _format_duration(policy.HEALTH_CHECK_INTERVAL_S),
-    "base_ejection_time": _format_duration(policy.EJECTION_DURATION_S),
-    "max_ejection_time": _format_duration(policy.EJECTION_DURATION_S),
+    "base_ejection_time": _format_duration(policy.NODE_EJECTION_DURATION_S),
+    "max_ejection_time": _format_duration(policy.NODE_EJECTION_DURATION_S),
     "max_ejection_percent": policy.EJECTED_NODES_PERCENT_MAX,
     # A node whose connections fail stays ejected for the full time, even if its checks succeed.
     "successful_active_health_check_uneject_host": False,
@@ -72,7 +72,7 @@ def envoy_configuration(
                     # Twice the nodes' limit, because idle connections are cheap.
                     max_active_downstream_connections=2
                     * len(settings.node)
-                    * policy.connections_per_node(settings),
+                    * policy.connections_per_node_max(settings),
                 )
             ]
         },
@@ -83,7 +83,7 @@ def envoy_configuration(
             ],
             "clusters": [
                 _upstream_cluster(settings, region, secure)
-                | _discovery_config(settings, region, nodes_files)
+                | _service_discovery_settings(settings, region, nodes_files)
                 for region in settings.region_names
             ],
         },
@@ -248,7 +248,7 @@ def _upstream_cluster(
     settings: ClusterSettings, region: str, secure: LoadBalancerTlsFiles | None
 ) -> JsonObject:
     """Return the Envoy cluster for a region: its nodes, with all other nodes as a fallback."""
-    per_node = policy.connections_per_node(settings)
+    per_node = policy.connections_per_node_max(settings)
     limits = ("max_connections", "max_requests", "max_pending_requests")
     thresholds: JsonObject = dict.fromkeys(limits, len(settings.node) * per_node)
     thresholds["retry_budget"] = {
@@ -330,7 +330,7 @@ def _upstream_cluster(
     }
 
 
-def _discovery_config(
+def _service_discovery_settings(
     settings: ClusterSettings, region: str, nodes_files: Mapping[str, str] | None
 ) -> JsonObject:
     nodes = {"load_assignment": _cluster_endpoints_config(settings, region)}

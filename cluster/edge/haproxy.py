@@ -160,8 +160,8 @@ def _frontend_section(
         f"bind {host_and_port(settings.edge.host, listener.port)}{tls}",
         *_cors_rules(settings.http.cors_origins),
         f"monitor-uri {policy.READY_PATH}",
-        f"monitor fail if {_no_server_up_acl(here)}"
-        f" {_no_server_up_acl(_fallback_backend_name(listener.region))}",
+        f"monitor fail if {_all_servers_down_acl(here)}"
+        f" {_all_servers_down_acl(_fallback_backend_name(listener.region))}",
         # The outcome for a 503 response, which `http-error status 503` in the defaults reads.
         f"http-request set-var({_WRITE_OUTCOME_VARIABLE_NAME})"
         f" str({policy.UNAVAILABLE_ERROR['outcome']})",
@@ -173,11 +173,11 @@ def _frontend_section(
             for region in settings.region_names
             for ready in [policy.backend_name(region)]
             for backend, unless in (
-                (_fallback_backend_name(region), f" {_no_server_up_acl(ready)}"),
+                (_fallback_backend_name(region), f" {_all_servers_down_acl(ready)}"),
                 (ready, ""),
             )
         ),
-        f"use_backend {_fallback_backend_name(listener.region)} if {_no_server_up_acl(here)}",
+        f"use_backend {_fallback_backend_name(listener.region)} if {_all_servers_down_acl(here)}",
         f"default_backend {here}",
     ]
 
@@ -212,7 +212,7 @@ def _fallback_backend_name(region: str) -> str:
     return f"{policy.backend_name(region)}-unready"
 
 
-def _no_server_up_acl(backend: str) -> str:
+def _all_servers_down_acl(backend: str) -> str:
     return f"{{ nbsrv({backend}) lt 1 }}"
 
 
@@ -275,7 +275,7 @@ def _server_line(
     weight = min(_SERVER_WEIGHT_MAX, max(1, round(node.weight)))
     return (
         f"server {name} {host_and_port(node.host, node.http_port)} port {node.ops_port}"
-        f" weight {weight} maxconn {policy.connections_per_node(settings)}"
+        f" weight {weight} maxconn {policy.connections_per_node_max(settings)}"
         f"{resolution}{' backup' if node.region != region else ''}"
     )
 

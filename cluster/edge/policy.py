@@ -62,9 +62,9 @@ RETRY_BUDGET_PERCENT: Final = 25
 #: This many concurrent retries are always allowed, because a share of low traffic would round to
 #: zero.
 RETRY_BUDGET_CONCURRENCY_MIN: Final = 64
-#: A node is ejected after this many consecutive connection failures, for EJECTION_DURATION_S.
+#: A node is ejected after this many consecutive connection failures, for NODE_EJECTION_DURATION_S.
 FAILURES_BEFORE_EJECTION: Final = 5
-EJECTION_DURATION_S: Final = 3.0
+NODE_EJECTION_DURATION_S: Final = 3.0
 #: At most this share of nodes is ejected. If all are slow, ejecting most would make things worse.
 EJECTED_NODES_PERCENT_MAX: Final = 50
 #: The load balancer waits this much longer than a node's deadline.
@@ -196,7 +196,7 @@ def upstream_idle_timeout_s(settings: ClusterSettings) -> float:
     return settings.http.idle_timeout_s * 0.8
 
 
-def connections_per_node(settings: ClusterSettings) -> int:
+def connections_per_node_max(settings: ClusterSettings) -> int:
     """Return the load balancer's connection limit per node.
 
     It is 90 % of the node's own limit, which leaves connections for clients that connect directly.

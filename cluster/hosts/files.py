@@ -47,7 +47,7 @@ from kvnode.security.identity import (
 )
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.expiry import CertificateWarning, expiry_warning
+from kvnode.views.expiry import CertificateWarning, certificate_expiry_warning
 
 if TYPE_CHECKING:
     from kvnode.security.authority import CertificateAuthority
@@ -60,7 +60,7 @@ _DEFAULT_OPERATOR_NAME: Final = "operator"
 _CERTIFICATE_EXPIRY_WARNING_S: Final = 30 * 86_400
 
 
-class SigningKey(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class CaKeyFile(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of ``ca.key``. Anyone who has it can admit nodes and operators to the cluster."""
 
     certificate: str
@@ -97,7 +97,7 @@ def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
     """Return the id and secret of an existing cluster, so that a new one can reuse them."""
     settings = read_cluster_file(var.cluster_file)
     secret = (
-        ClusterFiles(var).signing_key().secret
+        ClusterFiles(var).read_ca_key_file().secret
         if settings.secure
         else read_secret(var.secret_file).hex()
     )
@@ -110,7 +110,7 @@ def create_cluster_directory(
     hosts: Sequence[Host],
     secret: str,
     names: Sequence[str] = (),
-    signing: SigningKey | None = None,
+    signing: CaKeyFile | None = None,
 ) -> list[Path]:
     """Create the directory of a new cluster, and return the files of its hosts.
 
@@ -127,7 +127,7 @@ def create_cluster_directory(
             from kvnode.security.authority import new_certificate_authority  # noqa: PLC0415 (as above)
 
             authority = new_certificate_authority(settings.cluster_id, root.name, now_s=time.time())
-            signing = SigningKey(authority.certificate, authority.key, secret)
+            signing = CaKeyFile(authority.certificate, authority.key, secret)
         text = (
             "# The cluster's CA key. Anyone who has it can admit nodes and operators.\n"
             "# Keep it secret. It is needed only to add and renew, so it may be kept offline.\n"
@@ -150,7 +150,7 @@ def create_cluster_directory(
 
 
 def _write_node_file(
-    root: Path, settings: ClusterSettings, signing: SigningKey, host: Host, names: Iterable[str]
+    root: Path, settings: ClusterSettings, signing: CaKeyFile, host: Host, names: Iterable[str]
 ) -> Path:
     host_credentials = tuple(
         signing.issue_node_credentials(settings, node, host.listen_address, names)
@@ -186,12 +186,12 @@ class ClusterFiles:
         bundle = read_trust_bundle(self._directory.cluster_file)
         assert bundle is not None
         left_s = expires_at_s(bundle.credentials[0].certificate) - now_s
-        expiring = expiry_warning(
+        expiring = certificate_expiry_warning(
             _DEFAULT_OPERATOR_NAME, "has a certificate", left_s, _CERTIFICATE_EXPIRY_WARNING_S
         )
         return [] if expiring is None else [expiring]
 
-    def signing_key(self) -> SigningKey:
+    def read_ca_key_file(self) -> CaKeyFile:
         """Read ``ca.key``. Raises UsageError if it is missing or corrupt."""
         path = self.root / CA_KEY_FILE
         if not path.exists():
@@ -200,16 +200,16 @@ class ClusterFiles:
                 "path, or run this command on the machine that has it."
             )
         try:
-            return msgspec.convert(parse_toml(read_text(path), path), SigningKey)
+            return msgspec.convert(parse_toml(read_text(path), path), CaKeyFile)
         except msgspec.ValidationError as error:
             raise UsageError(f"{path} is corrupt ({error}). Restore it from a copy.") from error
 
     def node_files(self) -> list[tuple[Path, TrustBundle]]:
         """Return the path and credentials of each node file in the directory."""
-        files = self._read_files()
+        files = self._read_credentials_files()
         return [(path, bundle) for path, _, bundle in files if bundle.credentials[0].kind == "node"]
 
-    def _read_files(self) -> Iterator[tuple[Path, Mapping[str, object], TrustBundle]]:
+    def _read_credentials_files(self) -> Iterator[tuple[Path, Mapping[str, object], TrustBundle]]:
         """Yield (path, settings, credentials) for each node or operator file of this cluster."""
         cluster_id = read_raw_settings_and_credentials(self._directory.cluster_file)[0].get(
             "cluster_id"
@@ -240,7 +240,7 @@ class ClusterFiles:
         own_file = self._directory.cluster_file
         # Write the operator's own file last, so that an interrupted command can be repeated.
         for path, own_tables, bundle in sorted(
-            self._read_files(), key=lambda entry: entry[0] == own_file
+            self._read_credentials_files(), key=lambda entry: entry[0] == own_file
         ):
             remaining = [
                 credentials
@@ -258,7 +258,7 @@ class ClusterFiles:
     def write_node_file(self, settings: ClusterSettings, host: Host) -> Path:
         """Write the node file for a new or replaced host, and return its path."""
         return _write_node_file(
-            self.root, settings, self.signing_key(), host, self.shared_certificate_host_names()
+            self.root, settings, self.read_ca_key_file(), host, self.shared_certificate_host_names()
         )
 
     def shared_certificate_host_names(self) -> set[str]:
@@ -281,7 +281,7 @@ class ClusterFiles:
 
         ``names`` are the extra host names for the certificates. None keeps the current ones.
         """
-        signing, settings = self.signing_key(), self._directory.settings()
+        signing, settings = self.read_ca_key_file(), self._directory.settings()
         names = self.shared_certificate_host_names() if names is None else names
         files = self.node_files()
         listen_addresses = {
@@ -312,7 +312,7 @@ class ClusterFiles:
         write_credentials_file(
             path,
             settings,
-            self.signing_key().issue_operator_bundle(settings, bundle.credentials[0].name),
+            self.read_ca_key_file().issue_operator_bundle(settings, bundle.credentials[0].name),
         )
 
     def create_operator_credentials(self, name: str) -> Path:
@@ -324,6 +324,6 @@ class ClusterFiles:
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")
         settings = read_cluster_file(self._directory.cluster_file)
         write_credentials_file(
-            path, settings, self.signing_key().issue_operator_bundle(settings, name)
+            path, settings, self.read_ca_key_file().issue_operator_bundle(settings, name)
         )
         return path

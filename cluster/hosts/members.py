@@ -126,11 +126,11 @@ def add_host(
             f"run `stele replace {spec.name}=HOST`."
         )
     # Fail on a missing CA key before the change is staged.
-    files.signing_key()
+    files.read_ca_key_file()
     first = find_node(settings, layout.change_initiator_node)
     send_admin_request(first, "layout/stage", StagedChanges, StagedChanges(add=host.nodes))
     # A node with this name may have had another address, which the other hosts' files still have.
-    _announce_addresses([first], host.nodes)
+    _announce_moved_node_addresses([first], host.nodes)
     added = tuple(node for node in host.nodes if node not in settings.node)
     path = files.root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
     if added:
@@ -183,14 +183,16 @@ def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tup
         )
     path = files.write_node_file(updated, host)
     moved = [node for node in host.nodes if node not in settings.node]
-    _announce_addresses([node for node in settings.node if node.id not in names], moved)
+    _announce_moved_node_addresses([node for node in settings.node if node.id not in names], moved)
     for node in moved:
         print_text(console, f"the other nodes now expect {node.id} at {node.host}")
     files.write_settings_to_all_files(updated)
     return path, names
 
 
-def _announce_addresses(others: Sequence[NodeSettings], moved: Sequence[NodeSettings]) -> None:
+def _announce_moved_node_addresses(
+    others: Sequence[NodeSettings], moved: Sequence[NodeSettings]
+) -> None:
     """Send the addresses of moved nodes to one running node, which gossips them to the rest."""
     for node in moved:
         address = NodeAddress(node.host, *node.ports)

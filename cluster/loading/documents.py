@@ -27,7 +27,7 @@ DOCUMENT_FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
 FIELD_ALIASES: Final = {"key": "idempotency_key", "ttl": "ttl_seconds"}
 #: A "ttl" value this large is probably a Unix timestamp, because some databases store the expiry
 #: time under that name. As a duration, the value would be more than 31 years.
-_TTL_AS_UNIX_TIME_THRESHOLD: Final = 10**9
+_TTL_LOOKS_LIKE_TIMESTAMP_MIN: Final = 10**9
 #: An integer with an optional fraction of zeros, such as 60.0. Exactly three zeros do not match,
 #: because 60.000 may mean sixty thousand.
 _WHOLE_NUMBER_PATTERN: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
@@ -211,7 +211,7 @@ class KeyAndTtlColumns(NamedTuple):
         """Build a document from a row's content, key and TTL, or a rejection if any is invalid."""
         if (
             self.ttl_column in FIELD_ALIASES
-            and (parse_ttl(ttl) or 0) >= _TTL_AS_UNIX_TIME_THRESHOLD
+            and (parse_ttl(ttl) or 0) >= _TTL_LOOKS_LIKE_TIMESTAMP_MIN
         ):
             return RejectedInput(
                 position,

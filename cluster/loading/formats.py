@@ -90,14 +90,14 @@ _JSON_ARRAY_START_PATTERN: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 def parse_file(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[ParsedItem]:
     """Yield the documents of one file, in any encoding and format. Raises UnreadableFileError."""
     limit = options.content_bytes_max
-    for item in _read_any_format(name, blocks, options):
+    for item in _detect_format_and_parse(name, blocks, options):
         if isinstance(item, Document) and (size := len(item.content_as_bytes)) > limit:
             yield RejectedInput(item.position, f"{size:,} bytes, more than the limit of {limit:,}")
         else:
             yield item
 
 
-def _read_any_format(
+def _detect_format_and_parse(
     name: str, blocks: Iterator[bytes], options: InputOptions
 ) -> Iterator[ParsedItem]:
     if options.file_format is InputFormat.BINARY:

@@ -85,7 +85,7 @@ def create_clients(urls: Sequence[str], options: Options) -> Clients:
 
 
 @dataclass
-class InputScan:
+class InputFileScanner:
     """Scans the input files, and counts their documents, duplicates and rejections."""
 
     input_files: Sequence[InputFile]
@@ -99,7 +99,7 @@ class InputScan:
     #: The number of rejections that concern a whole file, or the rest of one.
     unreadable_file_count: int = 0
 
-    def read_and_count(self) -> Iterator[Document]:
+    def read_and_count_documents(self) -> Iterator[Document]:
         """Yield each document, count duplicates and rejections, and report skipped input."""
         for item in read_deduplicated_documents(
             self.input_files, self.options, self._first_occurrence_by_key

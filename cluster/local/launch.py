@@ -106,7 +106,7 @@ def run_cluster_in_foreground(var: ClusterDirectory, console: Console) -> int:
         if processes.file_lock_holder_pid(var.supervisor_lock_file):
             raise CommandError(
                 f"the nodes of {var.root} are already running. Stop them with "
-                f"{var.command_for_cluster('stele down')}."
+                f"{var.rewrite_command('stele down')}."
             )
         names = process_names_to_run(settings, console)
         stopped = [name for name in names if not processes.find(var, name)]
@@ -223,7 +223,7 @@ def stop_and_delete_cluster(var: ClusterDirectory, console: Console) -> None:
         return
     var.require_local_cluster_for_command("clean")
     with var.lock_local_cluster():
-        var.check_not_mounted()
+        var.require_no_mount_points()
         with translate_keyboard_interrupt("nothing was removed"):
             stopped = _stop_processes(
                 var,

@@ -19,7 +19,7 @@ from typing import Final
 _TAIL_READ_BLOCK_BYTES: Final = 65_536
 #: To detect truncation (rule 4), this many bytes before the read position are read again and
 #: compared. In a typical log they include a timestamp, so new content never matches them.
-_TRUNCATION_CHECK_BYTES: Final = 4_096
+_TAIL_FINGERPRINT_BYTES: Final = 4_096
 
 
 class _OpenFile:
@@ -54,17 +54,17 @@ class _OpenFile:
             os.pread(self._file.fileno(), len(self._last_read_bytes), start)
             != self._last_read_bytes
         ):
-            lines = self.take_partial_line()
+            lines = self.pop_partial_line()
             self._file.seek(0)
             self._last_read_bytes = b""
         added = self._file.readall()
-        self._last_read_bytes = (self._last_read_bytes + added[-_TRUNCATION_CHECK_BYTES:])[
-            -_TRUNCATION_CHECK_BYTES:
+        self._last_read_bytes = (self._last_read_bytes + added[-_TAIL_FINGERPRINT_BYTES:])[
+            -_TAIL_FINGERPRINT_BYTES:
         ]
         *complete, self._partial_line = (self._partial_line + added).split(b"\n")
         return lines + [_decode_line(line) for line in complete]
 
-    def take_partial_line(self) -> list[str]:
+    def pop_partial_line(self) -> list[str]:
         line, self._partial_line = self._partial_line, b""
         return [_decode_line(line)] if line else []
 
@@ -86,7 +86,7 @@ class LogFile:
             self._rotated_file.close()
 
     def tail(self, count: int, *, partial: bool = False, start_min: int = 0) -> list[str]:
-        """Return the last ``count`` lines. Call it once, before ``read_new``.
+        """Return the last ``count`` lines. Call it once, before ``read_new_lines``.
 
         Args:
             partial: Include a last line without a line break, as a killed process may leave.
@@ -95,10 +95,10 @@ class LogFile:
         self._current_file.seek_last_lines(count, start_min)
         lines = self._current_file.read()
         if partial:
-            lines += self._current_file.take_partial_line()
+            lines += self._current_file.pop_partial_line()
         return lines[max(0, len(lines) - count) :]
 
-    def read_new(self) -> list[str]:
+    def read_new_lines(self) -> list[str]:
         """Return the lines that were written since the last call, oldest first."""
         lines = []
         replacement = self._open_new_file_if_rotated()
@@ -106,7 +106,7 @@ class LogFile:
             is_finished = replacement is not None or self._rotated_file.stat().st_nlink == 0
             lines += self._rotated_file.read()
             if is_finished:
-                lines += self._rotated_file.take_partial_line()
+                lines += self._rotated_file.pop_partial_line()
                 self._rotated_file.close()
                 self._rotated_file = None
         if replacement is not None:

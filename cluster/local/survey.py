@@ -61,7 +61,9 @@ def query_nodes(
     if brief:
         # One node per region provides the full member list.
         with suppress(ClusterUnreachable):
-            full_statuses = Responses(_nodes_with_newest_ring(views), fetch_node_status).received
+            full_statuses = Responses(
+                _most_up_to_date_node_per_region(views), fetch_node_status
+            ).received
             views = [
                 replace(view, status=full_statuses.get(view.node.id, view.status)) for view in views
             ]
@@ -69,7 +71,7 @@ def query_nodes(
     return [_infer_unresponsive_node_state(view, views, ids, gone) for view in views]
 
 
-def _nodes_with_newest_ring(views: Sequence[NodeView]) -> list[NodeSettings]:
+def _most_up_to_date_node_per_region(views: Sequence[NodeView]) -> list[NodeSettings]:
     """For each region, return one node that knows the region's newest layout (ring)."""
     responding = [(view.status.ring.epoch, view.node) for view in views[::-1] if view.status]
     newest_last = sorted(responding, key=itemgetter(0))
@@ -198,7 +200,9 @@ def _replicas_by_region(
     settings: ClusterSettings, views: Sequence[NodeView]
 ) -> dict[str, ReplicasByPartition]:
     try:
-        rings = list(Responses(_nodes_with_newest_ring(views), routes.fetch_ring).received.values())
+        rings = list(
+            Responses(_most_up_to_date_node_per_region(views), routes.fetch_ring).received.values()
+        )
     except ClusterUnreachable:
         return {}
     return {region: newest_ring(region, rings).owners for region in settings.region_names}

@@ -76,8 +76,8 @@ class TokenSource(ABC):
         if self._header is not None:
             return self._header
         with STATE_LOCK:
-            if self._header is None and not self._is_token_call_running():
-                self._start_token_call()
+            if self._header is None and not self._is_fetching_token():
+                self._start_fetching_token()
         return await self._await_new_auth_header(within_s)
 
     async def replace(self, refused: str, within_s: float) -> Bearer | None:
@@ -90,11 +90,11 @@ class TokenSource(ABC):
             self._reload_token_file(self._token_path)
         elif self._token_function is not None:
             with STATE_LOCK:
-                if self._header == refused and not self._is_token_call_running():
+                if self._header == refused and not self._is_fetching_token():
                     if self._now() < self._next_refresh_s:
                         return None
                     self._next_refresh_s = self._now() + RENEW_S
-                    self._start_token_call()
+                    self._start_fetching_token()
                 is_pending = self._header == refused
             if is_pending:
                 await self._await_new_auth_header(within_s)
@@ -106,7 +106,7 @@ class TokenSource(ABC):
             self._header = _read_token_file(path)
 
     async def _await_new_auth_header(self, within_s: float) -> Bearer:
-        header = await self._wait_for_token_call(within_s)
+        header = await self._wait_for_fetched_token(within_s)
         if header is None:
             raise NoAnswer(
                 f"the function passed as the 'token' argument took longer than {within_s:.3g} s",
@@ -120,18 +120,18 @@ class TokenSource(ABC):
         return self._header
 
     @abstractmethod
-    def _is_token_call_running(self) -> bool:
+    def _is_fetching_token(self) -> bool:
         """Whether the user's token function is currently running."""
 
     @abstractmethod
-    def _start_token_call(self) -> None:
+    def _start_fetching_token(self) -> None:
         """Run the user's token function in the background.
 
         Pass the token that it returns to ``_validate_and_cache_token``.
         """
 
     @abstractmethod
-    async def _wait_for_token_call(self, within_s: float) -> Bearer | None:
+    async def _wait_for_fetched_token(self, within_s: float) -> Bearer | None:
         """Wait for the user's token function. Return the new header, or None on a timeout."""
 
 

@@ -305,7 +305,7 @@ class ClientCore(ABC):
             self._update_session(found[1:], response)
         # A taken document exists nowhere else, so it is returned even if the session considers it
         # stale.
-        result = found[0] if operation["op"] == "take" else self._reject_if_stale(*found)
+        result = found[0] if operation["op"] == "take" else self._reject_stale_read(*found)
         if isinstance(result, SteleError):
             raise result
         return result
@@ -421,7 +421,7 @@ class ClientCore(ABC):
             try:
                 response = await self._send_with_retries(wire.bulk_request(sent, how), deadline_s)
                 found = [
-                    (self._reject_if_stale(result, name), name)
+                    (self._reject_stale_read(result, name), name)
                     for result, name in wire.results_in(response, sent)
                 ]
             except SteleError as error:
@@ -604,7 +604,7 @@ class ClientCore(ABC):
             return response
         error = wire.error_in(response, request)
         if isinstance(error, NotFound) and len(request.document_ids) == 1:
-            error = self._reject_if_stale(error, *request.document_ids)
+            error = self._reject_stale_read(error, *request.document_ids)
         if wire.shows(error):
             self._update_session(request.document_ids, response)
         self._endpoints.rests(endpoint, self._now() + error.retry_after_s)
@@ -648,7 +648,7 @@ class ClientCore(ABC):
             session.note_recent(exists_by_id, self._now())
         self._update_session(latest, response)
 
-    def _reject_if_stale(self, result: R, document_id: str) -> R | SteleError:
+    def _reject_stale_read(self, result: R, document_id: str) -> R | SteleError:
         """Return a read's result, or an error if the result is stale.
 
         A result is stale if the session has already seen a newer state of the document.

@@ -279,10 +279,10 @@ class SteleError(Exception):
         By default, unpickling calls ``__init__`` with the message. That would fail, and a process
         pool would then wait for the result forever.
         """
-        return _new_without_init, (type(self), self.args), self.__dict__
+        return _new_error_without_init, (type(self), self.args), self.__dict__
 
 
-def _new_without_init(kind: type[SteleError], args: tuple[object, ...]) -> SteleError:
+def _new_error_without_init(kind: type[SteleError], args: tuple[object, ...]) -> SteleError:
     return kind.__new__(kind, *args)
 
 

@@ -42,7 +42,7 @@ class _Reader:
     def read_exactly(self, size: int) -> bytes:
         data = self.buffer
         if len(data) < size:
-            _check_size(size)
+            _check_body_size(size)
             parts, missing = [data], size - len(data)
             while missing > 0:
                 parts.append(self._receive_more())
@@ -59,7 +59,7 @@ class _Reader:
                 raise MalformedResponse("the response has an invalid chunk size")
             if not (size := int(found[1], 16)):
                 break
-            _check_size(len(body) + size)
+            _check_body_size(len(body) + size)
             body += self.read_exactly(size)
             if self.read_exactly(2) != b"\r\n":
                 raise MalformedResponse("a chunk of the response is longer than its declared size")
@@ -71,7 +71,7 @@ class _Reader:
         body = bytearray(self.buffer)
         while data := self._receive():
             body += data
-            _check_size(len(body))
+            _check_body_size(len(body))
         return bytes(body)
 
     def _receive_more(self) -> bytes:
@@ -114,6 +114,6 @@ def read_response(receive: ReceiveBytes) -> tuple[Answer, bool]:
     return Answer(status, headers, body), keeps_alive and not reader.buffer
 
 
-def _check_size(size: int) -> None:
+def _check_body_size(size: int) -> None:
     if size > BODY_BYTES_MAX:
         raise MalformedResponse(f"the response body exceeds {BODY_BYTES_MAX:,} bytes")

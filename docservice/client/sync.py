@@ -129,7 +129,7 @@ class _BlockingTokenSource(TokenSource):
     The user's token function runs in a thread, so that a request can time out even if it hangs.
     """
 
-    _token_call: BackgroundCall[Bearer] | None = None
+    _token_fetch_task: BackgroundCall[Bearer] | None = None
     #: The event loop for an async token function, with the id of the process that created the loop.
     #: Every call uses the same loop, because the function may keep connections open on it.
     _loop: "tuple[int, AbstractEventLoop] | None" = None
@@ -138,15 +138,15 @@ class _BlockingTokenSource(TokenSource):
         if self._loop is not None and not self._loop[1].is_running():
             self._loop[1].close()
 
-    def _is_token_call_running(self) -> bool:
-        return self._token_call is not None and self._token_call.is_running
+    def _is_fetching_token(self) -> bool:
+        return self._token_fetch_task is not None and self._token_fetch_task.is_running
 
-    def _start_token_call(self) -> None:
-        self._token_call = BackgroundCall(self._fetch_token)
-        self._token_call.start()
+    def _start_fetching_token(self) -> None:
+        self._token_fetch_task = BackgroundCall(self._fetch_token)
+        self._token_fetch_task.start()
 
-    async def _wait_for_token_call(self, within_s: float) -> Bearer | None:
-        call = self._token_call
+    async def _wait_for_fetched_token(self, within_s: float) -> Bearer | None:
+        call = self._token_fetch_task
         assert call is not None
         return call.result() if call.wait(within_s) else None
 

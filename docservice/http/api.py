@@ -23,10 +23,10 @@ from docservice.consistency import Quorums
 from docservice.documents import DocumentService
 from docservice.http.bodies import (
     BULK_BYTES_MAX,
-    BodyReader,
+    JsonBodyDecoder,
 )
 from docservice.http.bulk import (
-    BulkRequest,
+    BulkRequestState,
     BulkRunner,
     estimate_bulk_memory_bytes,
     require_document_id,
@@ -74,7 +74,7 @@ from kvnode.security.tokens import Scope
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
-from kvnode.work import await_callback
+from kvnode.work import await_callback_result
 
 _ID_OFFSET_IN_PATH: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
@@ -107,7 +107,7 @@ class DocumentApi:
         self._service = service
         self._now_s = clock.monotonic_s
         self.timeout_ms_max = http.request_timeout_ms
-        self._body_reader = BodyReader()
+        self._body_reader = JsonBodyDecoder()
         self._routing_hints = RoutingHints(
             service.local_replica, service.settings, clock.monotonic_s
         )
@@ -149,7 +149,9 @@ class DocumentApi:
         method, headers, session, cors = request.method, request.headers, None, replies.cors
         if route is DOCUMENTS_ROUTE and method == "POST" and isinstance(caller, Caller):
             # Only a traced create takes this path, because its span needs a coroutine.
-            return await await_callback(partial(self.create_api.respond, exchange, caller, query))
+            return await await_callback_result(
+                partial(self.create_api.respond, exchange, caller, query)
+            )
         try:
             if isinstance(caller, Caller):
                 session_tokens = self._service.session_tokens
@@ -179,7 +181,7 @@ class DocumentApi:
         except Exception as error:  # noqa: BLE001 (see rule 2)
             reply = replies.error_response(error, headers, session)
         account = caller.quota_account if isinstance(caller, Caller) else None
-        return replies.finalize(reply, route, request, account)
+        return replies.add_cors_and_charge_quota(reply, route, request, account)
 
     async def _serve_read_or_delete(
         self,
@@ -203,7 +205,7 @@ class DocumentApi:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH:])
         if method == "DELETE":
             reply = await self._serve_delete(documents, document_id, query, session, headers)
-            reply.head += self._routing_hints.header_line(document_id, documents.tenant)
+            reply.head += self._routing_hints.routing_header_line(document_id, documents.tenant)
             return replies.add_content_location(reply, document_id) if by_key else reply
         if fast_path_miss is None:
             options = self.parse_quorums(query).read
@@ -222,7 +224,7 @@ class DocumentApi:
         else:
             reply = replies.document_response(document_id, found, session, by_key=by_key)
         reply.used_native_core = is_local
-        reply.head += self._routing_hints.header_line(document_id, documents.tenant)
+        reply.head += self._routing_hints.routing_header_line(document_id, documents.tenant)
         return replies.add_content_location(reply, document_id) if by_key else reply
 
     async def _serve_delete(
@@ -304,7 +306,7 @@ class DocumentApi:
             )
         quorums = self.parse_quorums(query)
         effective_timeout_ms = parse_timeout_ms(headers, self.timeout_ms_max)
-        body: bytes = await await_callback(
+        body: bytes = await await_callback_result(
             partial(exchange.read_body, BULK_BYTES_MAX, cost=estimate_bulk_memory_bytes)
         )
         operations = self._body_reader.decode_bulk(body)
@@ -314,7 +316,7 @@ class DocumentApi:
             self._now_s() + effective_timeout_ms / 1000,
             partial(request_log_fields, headers, None),
         )
-        bulk = BulkRequest(
+        bulk = BulkRequestState(
             caller, session, quorums, deadline_s, headers, get_log_fields, exchange.reserve_memory
         )
         reply = self.replies.bulk_response(await self._bulk_runner.run(operations, bulk), session)

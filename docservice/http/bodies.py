@@ -262,7 +262,7 @@ def create_result_json(document_id: bytes, create: Create) -> bytes:
     return encode_json(BulkResult(status=201, **metadata_fields(document_id, create)))
 
 
-class BodyWriter:
+class JsonBodyEncoder:
     """Encodes documents and create results as JSON, with the native core if it is available."""
 
     def __init__(self) -> None:
@@ -280,7 +280,7 @@ class BodyWriter:
         )
 
 
-def create_body_bytes_max(content_bytes_max: int) -> int:
+def create_request_bytes_max(content_bytes_max: int) -> int:
     """Return the size limit of the JSON body of a create request.
 
     The limit is large enough even if every byte of the content is written as a JSON escape.
@@ -324,15 +324,15 @@ def metadata_fields(document_id: bytes, create: Create) -> dict[str, Any]:
 
 def _format_time(wall_ms: int) -> str:
     """Format a time as in RFC 3339, with milliseconds."""
-    return f"{_format_time_to_seconds(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
+    return f"{_format_time_without_ms(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
 
 
 @lru_cache(_TIMESTAMP_CACHE_SIZE)
-def _format_time_to_seconds(second: int) -> str:
+def _format_time_without_ms(second: int) -> str:
     return datetime.fromtimestamp(second, UTC).replace(tzinfo=None).isoformat()
 
 
-class BodyReader:
+class JsonBodyDecoder:
     """Decodes and validates the JSON bodies of creates and bulk requests."""
 
     def __init__(self) -> None:

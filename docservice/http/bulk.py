@@ -75,7 +75,7 @@ _OperationResult = BulkResult | bytes | Exception
 _PENDING_RESULT: Final = b"pending"
 
 
-class BulkRequest(msgspec.Struct):
+class BulkRequestState(msgspec.Struct):
     """The state that all operations of one bulk request share."""
 
     caller: Caller
@@ -106,7 +106,7 @@ class BulkRunner:
         self._concurrent_operations_max = min(CONCURRENT_OPERATIONS_MAX, by_size)
 
     async def run(
-        self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
+        self, operations: Sequence[Operation | RequestRefused], request: BulkRequestState
     ) -> bytes:
         """Execute the operations of a bulk request, and return the JSON response body.
 
@@ -145,7 +145,7 @@ class BulkRunner:
         return b'{"errors":%b,"results":[%b]}' % (has_errors, b",".join(results))
 
     async def _execute_and_encode_group(
-        self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
+        self, operations: Sequence[Operation | RequestRefused], request: BulkRequestState
     ) -> list[bytes]:
         """Execute consecutive operations of the same type, and return each result as JSON."""
         results: Sequence[_OperationResult]
@@ -156,7 +156,7 @@ class BulkRunner:
         return [self._encode_result(result, request) for result in results]
 
     async def _execute_group(
-        self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
+        self, operations: Sequence[Operation | RequestRefused], request: BulkRequestState
     ) -> Sequence[_OperationResult]:
         first = operations[0]
         if isinstance(first, RequestRefused):
@@ -180,7 +180,7 @@ class BulkRunner:
         return [BulkResult(status=204, id=format_document_id(document_id) if first.key else UNSET)]
 
     async def _execute_gets(
-        self, operations: Sequence[Any], request: BulkRequest
+        self, operations: Sequence[Any], request: BulkRequestState
     ) -> Sequence[_OperationResult]:
         documents, session, options = (
             request.caller.document_service,
@@ -230,7 +230,7 @@ class BulkRunner:
         return [next(remote_results) if result is _PENDING_RESULT else result for result in results]
 
     async def _execute_creates(
-        self, operations: Sequence[Any], request: BulkRequest
+        self, operations: Sequence[Any], request: BulkRequestState
     ) -> Sequence[_OperationResult]:
         wanted, invalid = [], []
         for at, operation in enumerate(operations):
@@ -258,7 +258,7 @@ class BulkRunner:
             results.insert(at, rejected)
         return results
 
-    def _encode_result(self, result: _OperationResult, request: BulkRequest) -> bytes:
+    def _encode_result(self, result: _OperationResult, request: BulkRequestState) -> bytes:
         """Encode one operation's result or error as JSON."""
         if isinstance(result, BulkResult | bytes):
             result_json = encode_json(result) if isinstance(result, BulkResult) else result
@@ -272,7 +272,7 @@ class BulkRunner:
         return encode_json(BulkResult(status=problem.status, problem=problem))
 
 
-def _raise_if_response_full(request: BulkRequest) -> None:
+def _raise_if_response_full(request: BulkRequestState) -> None:
     if request.returned_document_bytes > RESPONSE_BYTES_MAX:
         raise RequestRefused("response-full")
 

@@ -13,8 +13,8 @@ from docservice.consistency import Quorums
 from docservice.documents import CreateSuccess
 from docservice.http.bodies import (
     SMALL_CREATE_BODY_BYTES_MAX,
-    BodyReader,
-    create_body_bytes_max,
+    JsonBodyDecoder,
+    create_request_bytes_max,
     to_new_document,
 )
 from docservice.http.headers import (
@@ -31,7 +31,7 @@ from docservice.http.headers import (
     require_json_body,
     wants_content_in_response,
 )
-from docservice.http.objects import CONTENT_COPIES_IN_MEMORY
+from docservice.http.objects import MEMORY_BYTES_PER_BODY_BYTE
 from docservice.http.replies import DOCUMENTS_ROUTE, Reply, ReplyWriter
 from docservice.http.routing import RoutingHints
 from docservice.http.server.messages import ClientGone, HttpExchange, Request, RequestRefused
@@ -56,7 +56,7 @@ class CreateApi:
         service: Service,
         replies: ReplyWriter,
         routing_hints: RoutingHints,
-        body_reader: BodyReader,
+        body_reader: JsonBodyDecoder,
         parse_quorums: Callable[[str], Quorums],
         timeout_ms_max: int,
         clock: Clock,
@@ -69,7 +69,7 @@ class CreateApi:
         self._parse_quorums = parse_quorums
         self._default_write_options = parse_quorums("").write
         self._timeout_ms_max = timeout_ms_max
-        self._body_bytes_max = create_body_bytes_max(service.documents.content_bytes_max)
+        self._body_bytes_max = create_request_bytes_max(service.documents.content_bytes_max)
 
     def respond(self, exchange: HttpExchange, caller: Caller, query: str, done: _OnReply) -> None:
         """Serve a POST /documents request, and pass the response to the callback ``done``."""
@@ -99,7 +99,11 @@ class CreateApi:
             )
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
             reply = replies.error_response(error, headers, session)
-            done(replies.finalize(reply, DOCUMENTS_ROUTE, request, caller.quota_account))
+            done(
+                replies.add_cors_and_charge_quota(
+                    reply, DOCUMENTS_ROUTE, request, caller.quota_account
+                )
+            )
             return
         if type(body) is bytes and len(body) <= SMALL_CREATE_BODY_BYTES_MAX:
             call.on_body(body)
@@ -157,7 +161,9 @@ class _CreateRequestState(msgspec.Struct):
                 )
                 if self.idempotency_key_in_header is not None:
                     tenant = self.caller.document_service.tenant
-                    reply.head += self.api.routing_hints.header_line(result.document_id, tenant)
+                    reply.head += self.api.routing_hints.routing_header_line(
+                        result.document_id, tenant
+                    )
             except Exception as error:  # noqa: BLE001 (every exception becomes a response)
                 reply = replies.error_response(error, headers, self.session)
         elif isinstance(result, ClientGone):
@@ -165,7 +171,11 @@ class _CreateRequestState(msgspec.Struct):
             return
         else:
             reply = replies.error_response(result, headers, self.session)
-        self.on_reply(replies.finalize(reply, DOCUMENTS_ROUTE, request, self.caller.quota_account))
+        self.on_reply(
+            replies.add_cors_and_charge_quota(
+                reply, DOCUMENTS_ROUTE, request, self.caller.quota_account
+            )
+        )
 
     def log_fields(self) -> dict[str, str | None]:
         """Return the fields that identify this request in the log."""
@@ -187,4 +197,4 @@ def _estimate_create_memory_bytes(length: int) -> int:
 
     This covers the body, its content, the record and the RPC messages. Small creates reserve none.
     """
-    return CONTENT_COPIES_IN_MEMORY * length if length > SMALL_CREATE_BODY_BYTES_MAX else 0
+    return MEMORY_BYTES_PER_BODY_BYTE * length if length > SMALL_CREATE_BODY_BYTES_MAX else 0

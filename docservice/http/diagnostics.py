@@ -25,7 +25,7 @@ from kvnode.attributes import Attributes
 _FieldCheck = Callable[[bytes], str]
 
 #: The size limit of a JSON object whose fields are examined to explain a rejection.
-_DIAGNOSED_BODY_BYTES_MAX: Final = 16 * 1024
+_JSON_TO_INSPECT_BYTES_MAX: Final = 16 * 1024
 _QUOTED_VALUE_BYTES_MAX: Final = 40
 _JSON_NULL: Final = b"null"
 #: JSON types by the first byte of a value. All other values are numbers.
@@ -62,7 +62,7 @@ def explain_encoding_error(body: bytes) -> str:
 
 def explain_duplicate_field(part: bytes) -> str:
     """Return a message that names a duplicate field in a JSON object, or "" if none is found."""
-    names = _FIELD_NAME_PATTERN.findall(part[:_DIAGNOSED_BODY_BYTES_MAX])
+    names = _FIELD_NAME_PATTERN.findall(part[:_JSON_TO_INSPECT_BYTES_MAX])
     name = next((name for name in dict.fromkeys(names) if names.count(name) > 1), None)
     return f"The field {name.decode()} appears twice" if name else ""
 
@@ -118,7 +118,7 @@ def _split_into_raw_fields(part: bytes) -> dict[str, bytes] | None:
 
     Returns None if ``part`` is not an object, or is too large to examine.
     """
-    if len(part) > _DIAGNOSED_BODY_BYTES_MAX:
+    if len(part) > _JSON_TO_INSPECT_BYTES_MAX:
         return None
     try:
         fields = msgspec.json.decode(part, type=dict[str, msgspec.Raw])

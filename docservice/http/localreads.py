@@ -161,11 +161,13 @@ class LocalReadFastPath:
             if found is not None and local_replica.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + effective_timeout_ms / 1000
-                return partial(self._confirm_with_peer, read, found, options, started_s, deadline_s)
+                return partial(
+                    self._confirm_read_with_peer, read, found, options, started_s, deadline_s
+                )
         fast_path_miss = LocalReadMiss(options, started_s + effective_timeout_ms / 1000)
         return self._api.respond(exchange, route, path, query, caller, fast_path_miss)
 
-    def _confirm_with_peer(
+    def _confirm_read_with_peer(
         self,
         read: tuple[HttpExchange, str, str, str, Caller],
         prepared: tuple[Any, ...],
@@ -189,7 +191,11 @@ class LocalReadFastPath:
             if self._read_histograms is not None:
                 self._read_histograms[_QUORUM_OF_TWO].add(self._now_s() - started_s)
             reply = Reply(200, head, body, True)
-            done(self._api.replies.finalize(reply, route, exchange.request, caller.quota_account))
+            done(
+                self._api.replies.add_cors_and_charge_quota(
+                    reply, route, exchange.request, caller.quota_account
+                )
+            )
 
         self._local_replica.confirm_with_peer(
             partition, stored_id, header, options, deadline_s, on_peer_response

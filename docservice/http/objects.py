@@ -49,11 +49,11 @@ from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.ports import Clock
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import DocumentId
-from kvnode.work import await_callback
+from kvnode.work import await_callback_result
 
 #: How many copies of its content a create holds at once: the buffer, the body, the record, and the
 #: messages to two other replicas.
-CONTENT_COPIES_IN_MEMORY: Final = 5
+MEMORY_BYTES_PER_BODY_BYTE: Final = 5
 _ALLOWED_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
 
 
@@ -113,7 +113,7 @@ class ObjectApi:
         options: ReadOptions,
     ) -> Reply:
         headers = request.headers
-        deadline_s = self._now_s() + self._timeout_s(headers)
+        deadline_s = self._now_s() + self._request_timeout_s(headers)
         local = documents.read_local(document_id, options, session)
         found = local or await documents.read(document_id, options, deadline_s, session)
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
@@ -137,7 +137,10 @@ class ObjectApi:
             _attributes_from_headers(headers),
             _has_if_none_match_wildcard(headers),
         )
-        ttl_seconds, timeout_s = parse_ttl_s(headers, self._default_ttl_s), self._timeout_s(headers)
+        ttl_seconds, timeout_s = (
+            parse_ttl_s(headers, self._default_ttl_s),
+            self._request_timeout_s(headers),
+        )
         content = await _read_content(exchange, documents.content_bytes_max)
         if caller.quota_account is not None:
             caller.quota_account.charge(len(content))
@@ -150,7 +153,7 @@ class ObjectApi:
             partial(request_log_fields, headers, request_id),
         )
         try:
-            result: CreateSuccess | UnchangedPutResult = await await_callback(
+            result: CreateSuccess | UnchangedPutResult = await await_callback_result(
                 partial(put, documents, new, quorums, deadline_s, session, get_log_fields)
             )
         except IdempotencyKeyReused:
@@ -164,7 +167,7 @@ class ObjectApi:
         except IdempotencyKeyDeleted as deleted:
             raise RequestRefused("object-conflict", str(deleted)) from None
         if isinstance(result, UnchangedPutResult):
-            return replies.unchanged_put_response(
+            return replies.duplicate_put_response(
                 result.document_id, result.stored_document, session
             )
         return replies.created_response(result, session, request_id, False)
@@ -180,7 +183,7 @@ class ObjectApi:
     ) -> Reply:
         headers, request_id = request.headers, self._replies.new_request_id()
         condition = parse_delete_condition(headers)
-        deadline_s = self._now_s() + self._timeout_s(headers)
+        deadline_s = self._now_s() + self._request_timeout_s(headers)
         try:
             # The tombstone of an absent key would block that key.
             await documents.read(document_id, quorums.read, deadline_s, session)
@@ -194,15 +197,17 @@ class ObjectApi:
         )
         return self._replies.deleted_response(stored, session, request_id)
 
-    def _timeout_s(self, headers: Headers) -> float:
+    def _request_timeout_s(self, headers: Headers) -> float:
         return parse_timeout_ms(headers, self._timeout_ms_max) / 1000
 
 
 async def _read_content(exchange: HttpExchange, bytes_max: int) -> bytes:
     try:
-        content: bytes = await await_callback(
+        content: bytes = await await_callback_result(
             partial(
-                exchange.read_body, bytes_max, cost=lambda length: CONTENT_COPIES_IN_MEMORY * length
+                exchange.read_body,
+                bytes_max,
+                cost=lambda length: MEMORY_BYTES_PER_BODY_BYTE * length,
             )
         )
     except RequestRefused as error:

@@ -47,8 +47,8 @@ _READ_ERROR_CODES: Final = (
     "precondition-failed",
 )
 
-_COMMON_HEADERS: Final = ("Stele-Session", "Stele-Region", "X-Request-Id", "traceparent")
-_DOCUMENT_HEADERS: Final = (*_COMMON_HEADERS, "Stele-Acks")
+_COMMON_RESPONSE_HEADERS: Final = ("Stele-Session", "Stele-Region", "X-Request-Id", "traceparent")
+_DOCUMENT_RESPONSE_HEADERS: Final = (*_COMMON_RESPONSE_HEADERS, "Stele-Acks")
 
 
 def openapi_json(*, secure: bool) -> bytes:
@@ -114,7 +114,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
         {
             "201": _build_response(
                 "Created. A repeated key gets the original response again.",
-                ("Location", "ETag", "Idempotency-Replayed", *_DOCUMENT_HEADERS),
+                ("Location", "ETag", "Idempotency-Replayed", *_DOCUMENT_RESPONSE_HEADERS),
                 CreatedDocument,
             )
         },
@@ -125,7 +125,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
         ],
         body=CreateRequest,
     )
-    headers = ("ETag", "Cache-Control", *_DOCUMENT_HEADERS)
+    headers = ("ETag", "Cache-Control", *_DOCUMENT_RESPONSE_HEADERS)
     read = _build_operation(
         "readDocument",
         "Read a document",
@@ -163,7 +163,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
             _header_parameter("If-None-Match", "The document must have none of these ETags."),
             _ERASE_PARAMETER,
         ],
-        {"204": _build_response("Deleted.", _DOCUMENT_HEADERS)},
+        {"204": _build_response("Deleted.", _DOCUMENT_RESPONSE_HEADERS)},
         [*common_codes, *_READ_ERROR_CODES, "write-timeout", "disk-low", "upgrade-not-finalized"],
         description="Succeeds even if the document is unknown or already deleted, so it is safe to "
         "retry. With a condition, a majority of replicas is read first; if it fails, nothing is "
@@ -174,7 +174,11 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
         "bulk",
         "Create, read and delete many documents",
         [],
-        {"200": _build_response("One result per operation.", _COMMON_HEADERS, BulkResponse)},
+        {
+            "200": _build_response(
+                "One result per operation.", _COMMON_RESPONSE_HEADERS, BulkResponse
+            )
+        },
         [*common_codes, *_BODY_ERROR_CODES, "short-of-memory"],
         body=BulkRequest,
         description="Operations run concurrently and succeed or fail independently; results are in "
@@ -202,7 +206,7 @@ def _build_take_endpoint_paths(common_codes: Sequence[str]) -> _JsonObject:
         [],
         {
             "200": _build_response(
-                "The document. No other take gets it.", _DOCUMENT_HEADERS, Document
+                "The document. No other take gets it.", _DOCUMENT_RESPONSE_HEADERS, Document
             )
         },
         [
@@ -238,10 +242,10 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
         ],
         {
             "201": _build_response(
-                "Created.", ("Location", "ETag", *_DOCUMENT_HEADERS), CreatedDocument
+                "Created.", ("Location", "ETag", *_DOCUMENT_RESPONSE_HEADERS), CreatedDocument
             ),
             "200": _build_response(
-                "The key has the same bytes.", ("ETag", *_COMMON_HEADERS), CreatedDocument
+                "The key has the same bytes.", ("ETag", *_COMMON_RESPONSE_HEADERS), CreatedDocument
             ),
         },
         [
@@ -257,7 +261,7 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
         "content": {_BINARY_MEDIA_TYPE: content["content"]["*/*"]},
     }
     headers, missing = (
-        ("ETag", *_DOCUMENT_HEADERS),
+        ("ETag", *_DOCUMENT_RESPONSE_HEADERS),
         [*common_codes, *_READ_ERROR_CODES, "not-found"],
     )
     get = _build_operation(
@@ -280,7 +284,7 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
         "deleteObject",
         "Delete the document under a key",
         [_ERASE_PARAMETER],
-        {"204": _build_response("Deleted.", _DOCUMENT_HEADERS)},
+        {"204": _build_response("Deleted.", _DOCUMENT_RESPONSE_HEADERS)},
         [*missing, "write-timeout", "disk-low", "upgrade-not-finalized"],
         description="An absent key is 404, and is not blocked.",
     )

@@ -161,9 +161,9 @@ class _KeyRefresher:
             count = self.provider.load_key_set(published)
         except (aiohttp.ClientError, TimeoutError, OSError, UnusableKeySet) as error:
             self.provider.fetch_error = reason = _failure_reason(error)
-            self._log_if_changed("provider.keys_missing", self._log.warning, reason=reason)
+            self._log_unless_repeated("provider.keys_missing", self._log.warning, reason=reason)
         else:
-            self._log_if_changed("provider.keys_read", self._log.info, count=count)
+            self._log_unless_repeated("provider.keys_read", self._log.info, count=count)
             self._save_keys_to_cache(published)
 
     def load_cached_keys(self) -> None:
@@ -196,7 +196,9 @@ class _KeyRefresher:
             self._log.warning("provider.keys_not_kept", reason=str(error))
         self._saved_key_set = published
 
-    def _log_if_changed(self, event: str, log: Callable[..., object], **fields: object) -> None:
+    def _log_unless_repeated(
+        self, event: str, log: Callable[..., object], **fields: object
+    ) -> None:
         if (event, fields) != self._last_logged_event:
             self._last_logged_event = event, fields
             log(event, source=self._settings.jwks, **fields)

@@ -16,7 +16,7 @@ from typing import Final
 
 from docservice.client.errors import PROBLEM_TYPE_PREFIX
 from docservice.documents import CreateSuccess, FoundDocument
-from docservice.http.bodies import BodyWriter, created_document_json, encode_json
+from docservice.http.bodies import JsonBodyEncoder, created_document_json, encode_json
 from docservice.http.cors import Cors
 from docservice.http.credentials import www_authenticate_header
 from docservice.http.headers import trace_id
@@ -122,13 +122,13 @@ class ReplyWriter:
         log: Log,
         cors: Cors | None = None,
     ) -> None:
-        #: Builds CORS headers. ``error_response`` adds them to errors, and ``finalize`` to all
-        #: other responses.
+        #: Builds CORS headers. ``error_response`` adds them to errors, and
+        #: ``add_cors_and_charge_quota`` to all other responses.
         self.cors = cors
         self._session_token_codec = tokens
         self._entropy = entropy
         self._log = log
-        self.body_writer = BodyWriter()
+        self.body_writer = JsonBodyEncoder()
         # An id is a random prefix and a count, which makes it unique across processes and restarts.
         self._request_id_prefix = self._new_request_id_prefix()
         self._request_id_counter = 0
@@ -181,7 +181,7 @@ class ReplyWriter:
         )
         return self.ok(create.content, media_type, lines)
 
-    def unchanged_put_response(self, document_id: bytes, create: Create, session: Session) -> Reply:
+    def duplicate_put_response(self, document_id: bytes, create: Create, session: Session) -> Reply:
         """Build the 200 response to a PUT whose key already holds the same content."""
         lines = (
             f'ETag: "{create.checksum.hex()}"\r\n'
@@ -325,7 +325,7 @@ class ReplyWriter:
             problem.status, head.encode(), body, error_code=problem.code, trace_id=problem.trace_id
         )
 
-    def finalize(
+    def add_cors_and_charge_quota(
         self, reply: Reply, route: str, request: Request, account: QuotaAccount | None
     ) -> Reply:
         """Finish a response: set its route for the metrics, add CORS headers, charge the quota."""

@@ -44,7 +44,7 @@ class RoutingHints:
         self._now_s = now_s
         self._partition_bitmap, self._cached_until_s = "", -inf
 
-    def header_line(self, document_id: bytes, tenant: str) -> bytes:
+    def routing_header_line(self, document_id: bytes, tenant: str) -> bytes:
         """Return the Stele-Routing header line, or b"" if this node stores the document itself."""
         local_replica, partitions = self._local_replica, self._partitions
         if local_replica is None or local_replica.can_read_locally(

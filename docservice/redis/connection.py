@@ -182,7 +182,7 @@ class Connection(ClientSocket):
         super().resume_writing()
         self._write_blocked_since_s = None
         self._output_memory.resize(0)
-        self._schedule_processing()
+        self._schedule_command_processing()
 
     # Methods that the listener calls.
 
@@ -268,7 +268,7 @@ class Connection(ClientSocket):
                 break
         self._is_processing = False
         if not budget:
-            self._schedule_processing()
+            self._schedule_command_processing()
         buffered_bytes = self._parser.memory_bytes
         if (
             buffered_bytes
@@ -279,12 +279,12 @@ class Connection(ClientSocket):
         ):
             self._update_flow_control(transport, buffered_bytes, needs_input)
 
-    def _schedule_processing(self) -> None:
+    def _schedule_command_processing(self) -> None:
         if not self._is_processing_scheduled:
             self._is_processing_scheduled = True
-            self.loop.call_soon(self._run_scheduled_processing)
+            self.loop.call_soon(self._resume_command_processing)
 
-    def _run_scheduled_processing(self) -> None:
+    def _resume_command_processing(self) -> None:
         self._is_processing_scheduled = False
         self._process_commands()
 

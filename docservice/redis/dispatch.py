@@ -31,7 +31,7 @@ from kvnode.security.tokens import Scope
 from kvnode.topology.settings import ClusterSettings
 
 #: The maximum arity of a variadic command, which only the parser's limit restricts.
-_UNLIMITED_ARGUMENTS: Final = ARGUMENTS_MAX
+_VARIADIC_ARITY_MAX: Final = ARGUMENTS_MAX
 _ALLOWED_BEFORE_AUTH: Final = frozenset({"auth", "hello", "quit"})
 _ALLOWED_IN_TRANSACTION: Final = frozenset({"exec", "discard", "quit"})
 #: For each token scope, the request counter that a command with that scope counts towards.
@@ -95,7 +95,7 @@ class Dispatcher:
         self._commands = {command.name.upper().encode(): command for command in commands}
         self._unknown_command = ClientCommand(
             UNKNOWN_COMMAND_LABEL,
-            range(_UNLIMITED_ARGUMENTS + 1),
+            range(_VARIADIC_ARITY_MAX + 1),
             metrics.create_histogram(UNKNOWN_COMMAND_LABEL),
             _reject_unknown_command,
         )
@@ -179,16 +179,16 @@ def _validate_command(client: Client, command: Command, arguments: list[bytes]) 
 
 def _client_commands(commands: ClientCommands, metrics: RedisMetrics) -> list[Command]:
     table = [
-        ("auth", 2, _UNLIMITED_ARGUMENTS, commands.auth),
-        ("client", 2, _UNLIMITED_ARGUMENTS, commands.run_client_subcommand),
+        ("auth", 2, _VARIADIC_ARITY_MAX, commands.auth),
+        ("client", 2, _VARIADIC_ARITY_MAX, commands.run_client_subcommand),
         ("discard", 1, 1, commands.discard),
         ("echo", 2, 2, commands.echo),
         ("exec", 1, 1, commands.exec),
-        ("hello", 1, _UNLIMITED_ARGUMENTS, commands.hello),
-        ("info", 1, _UNLIMITED_ARGUMENTS, commands.info),
+        ("hello", 1, _VARIADIC_ARITY_MAX, commands.hello),
+        ("info", 1, _VARIADIC_ARITY_MAX, commands.info),
         ("multi", 1, 1, commands.multi),
         ("ping", 1, 2, commands.ping),
-        ("quit", 1, _UNLIMITED_ARGUMENTS, commands.quit),
+        ("quit", 1, _VARIADIC_ARITY_MAX, commands.quit),
         ("select", 2, 2, commands.select),
     ]
     return [
@@ -213,23 +213,21 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
 
     return [
         command("get", 2, 2, commands.get, Scope.READ),
-        command("mget", 2, _UNLIMITED_ARGUMENTS, commands.mget, Scope.READ, takes_many_keys=True),
+        command("mget", 2, _VARIADIC_ARITY_MAX, commands.mget, Scope.READ, takes_many_keys=True),
         command(
-            "exists", 2, _UNLIMITED_ARGUMENTS, commands.exists, Scope.READ, takes_many_keys=True
+            "exists", 2, _VARIADIC_ARITY_MAX, commands.exists, Scope.READ, takes_many_keys=True
         ),
         command("strlen", 2, 2, commands.strlen, Scope.READ),
         command("ttl", 2, 2, commands.ttl, Scope.READ),
         command("pttl", 2, 2, commands.pttl, Scope.READ),
-        command("set", 3, _UNLIMITED_ARGUMENTS, commands.set, Scope.CREATE),
+        command("set", 3, _VARIADIC_ARITY_MAX, commands.set, Scope.CREATE),
         command("setnx", 3, 3, commands.setnx, Scope.CREATE),
         command("setex", 4, 4, commands.setex, Scope.CREATE),
         command("psetex", 4, 4, commands.psetex, Scope.CREATE),
         command("getdel", 2, 2, commands.getdel, Scope.DELETE, Scope.READ),
+        command("del", 2, _VARIADIC_ARITY_MAX, commands.delete, Scope.DELETE, takes_many_keys=True),
         command(
-            "del", 2, _UNLIMITED_ARGUMENTS, commands.delete, Scope.DELETE, takes_many_keys=True
-        ),
-        command(
-            "unlink", 2, _UNLIMITED_ARGUMENTS, commands.delete, Scope.DELETE, takes_many_keys=True
+            "unlink", 2, _VARIADIC_ARITY_MAX, commands.delete, Scope.DELETE, takes_many_keys=True
         ),
     ]
 

@@ -40,7 +40,7 @@ from kvnode.record import NEVER_EXPIRES_MS, Create
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
-from kvnode.work import await_callback, run_concurrently
+from kvnode.work import await_callback_result, run_concurrently
 
 #: The reply, or a coroutine that returns it.
 ReplyOrCoroutine = bytes | Coroutine[Any, Any, bytes]
@@ -49,7 +49,7 @@ _DocumentFetcher = Callable[[DocumentService, DocumentId, float], Awaitable[Crea
 
 MGET_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The maximum number of keys that one connection processes concurrently.
-_CONCURRENCY_MAX: Final = 64
+_CONCURRENT_KEYS_MAX: Final = 64
 #: Concurrency is reduced so that the values in flight fit into this size, even at their largest.
 _VALUE_BYTES_IN_FLIGHT_MAX: Final = 8 * 1024 * 1024
 #: The first pause of a SET that waits for a concurrent one. Each further pause is twice as long.
@@ -65,7 +65,7 @@ class KeyCommands:
         self._timeout_s = settings.http.request_timeout_ms / 1000
         #: How many keys one connection may process concurrently.
         self.concurrency = min(
-            _CONCURRENCY_MAX, _VALUE_BYTES_IN_FLIGHT_MAX // settings.documents.content_bytes_max
+            _CONCURRENT_KEYS_MAX, _VALUE_BYTES_IN_FLIGHT_MAX // settings.documents.content_bytes_max
         )
         self._majority_read_options = self._read_options = ReadOptions(majority, sloppy=False)
         if redis.read_consistency == "one":
@@ -232,7 +232,7 @@ class KeyCommands:
         quorums = self._set_nx_quorums if new.fail_if_key_exists else self._write_quorums
         deadline_s = self._new_deadline_s()
         try:
-            await await_callback(
+            await await_callback_result(
                 partial(
                     objects.put,
                     documents,
@@ -298,7 +298,7 @@ class KeyCommands:
             async for batch in batches:
                 count += sum(isinstance(result, Create) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
-                    raise _choose_delete_error(errors, count)
+                    raise _error_for_multi_key_delete(errors, count)
         return integer_reply(count)
 
     # Shared steps.
@@ -350,7 +350,7 @@ async def _read_and_erase(
         return None
 
 
-def _choose_delete_error(errors: list[Exception], deleted: int) -> Exception:
+def _error_for_multi_key_delete(errors: list[Exception], deleted: int) -> Exception:
     """Choose the error to report for a DEL in which some keys failed.
 
     If any key may have been deleted, the chosen error never claims that nothing was changed.

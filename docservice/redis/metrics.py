@@ -8,7 +8,7 @@ from prometheus_client.registry import Collector
 
 from kvnode.admin.metrics.families import counter, gauge, histogram
 from kvnode.admin.metrics.requests import (
-    REQUEST_BUCKET_BOUNDS_S,
+    REQUEST_DURATION_BUCKET_BOUNDS_S,
     DurationHistogram,
     merge_histograms,
 )
@@ -52,7 +52,9 @@ class RedisMetrics(Collector):
         ``kind`` selects the request counter that the command counts towards: "creates", "reads" or
         "deletes". It is empty for a command without keys.
         """
-        count = self._histogram_by_command[command] = DurationHistogram(REQUEST_BUCKET_BOUNDS_S)
+        count = self._histogram_by_command[command] = DurationHistogram(
+            REQUEST_DURATION_BUCKET_BOUNDS_S
+        )
         if kind:
             self._histograms_by_kind[kind].append(count)
         return count

@@ -17,13 +17,13 @@ from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.node import Node
 from kvnode.replica.access import RegistryEntry
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
-from kvnode.security.tokens import CLOCK_SKEW_S, TOKEN_LIFETIME_MAX_S, Grant, Scope
+from kvnode.security.tokens import ISSUER_CLOCK_SKEW_MAX_S, TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.views.nodes import (
+    IssuedToken,
     IssuedTokensSummary,
     NodeAddress,
     Quota,
-    Revocation,
-    Token,
+    TokenRevocation,
     TokensAndQuotasView,
 )
 
@@ -98,7 +98,7 @@ def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any
     return {"ends_s": node.certificates.expiry_times_s}
 
 
-def issue_token(node: Node, request: _TokenRequest) -> Token:
+def issue_token(node: Node, request: _TokenRequest) -> IssuedToken:
     """Sign a new bearer token, and record that it was issued.
 
     Raises MalformedAdminRequest or AdminRequestRefused.
@@ -112,7 +112,7 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
         )
     issued_s = node.access.next_token_issue_time_s(request.name, now_s)
     expires_s = now_s + request.lifetime_days * _DAY_S
-    if issued_s > now_s + CLOCK_SKEW_S:
+    if issued_s > now_s + ISSUER_CLOCK_SKEW_MAX_S:
         raise AdminRequestRefused(
             f"a new token named {request.name} would not be valid until {_iso_time(issued_s)}, "
             "because that name was revoked by a node whose clock is ahead; use another name, or "
@@ -129,9 +129,9 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
         name=grant.name,
         tenant=grant.tenant,
         allow=sorted(grant.scopes),
-        expires_at=_iso_time(grant.expires_s),
+        expires_at=_iso_time(grant.expires_at_s),
     )
-    return Token(token, grant.name, _iso_time(grant.expires_s))
+    return IssuedToken(token, grant.name, _iso_time(grant.expires_at_s))
 
 
 async def revoke_tokens(node: Node, name: str) -> TokensAndQuotasView:
@@ -142,7 +142,7 @@ async def revoke_tokens(node: Node, name: str) -> TokensAndQuotasView:
     """
     _require_secure_cluster(node)
     try:
-        node.access_sync.revoke(name)
+        node.access_sync.revoke_credential(name)
     except ValueError as error:
         raise MalformedAdminRequest(str(error)) from error
     return await _commit_and_log_access_change(node, "token.revoked", name=name)
@@ -224,14 +224,14 @@ def report_tokens_and_quotas(node: Node) -> TokensAndQuotasView:
                 name,
                 grant.tenant,
                 [scope for scope in Scope if scope in grant.scopes],
-                _iso_time(grant.issued_s),
-                _iso_time(grant.expires_s),
+                _iso_time(grant.issued_at_s),
+                _iso_time(grant.expires_at_s),
             )
             for (name, _), grant in sorted(registry.issued_grants.items())
-            if grant.issued_s > registry.revocation_cutoffs_s.get(name, -1)
+            if grant.issued_at_s > registry.revocation_cutoffs_s.get(name, -1)
         ],
         [
-            Revocation(name, _iso_time(until_s))
+            TokenRevocation(name, _iso_time(until_s))
             for name, until_s in sorted(registry.revocation_cutoffs_s.items())
         ],
         {name or DEFAULT_TENANT_ALIAS: quota for name, quota in sorted(registry.quotas.items())},

@@ -70,7 +70,7 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
         Route("POST", "repair", background.antientropy.repair_now),
         Route("POST", "trust", background.ledger.unfence_all),
         Route("GET", "upgrade", node.upgrade.collect_upgrade_status),
-        Route("POST", "upgrade/finalize", node.upgrade.finalize),
+        Route("POST", "upgrade/finalize", node.upgrade.enable_newest_format),
         Route("GET", "clock", node.clocks.clock_status),
         Route("POST", "clock/confirm", node.clocks.accept_current_time),
         Route("POST", "nodes/{node}/drain", partial(drain_or_resume_node, node)),

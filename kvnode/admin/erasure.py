@@ -72,7 +72,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
             node.log.info("erasure.requested", document=id_text, by=by, **tenant_field)
     except StoreError as error:
         raise AdminRequestRefused(f"{id_text} could not be erased: {error}") from error
-    outcomes = await _send_erase_to_all(node, stored_id, tombstone)
+    outcomes = await _send_erase_to_all_nodes(node, stored_id, tombstone)
     backed_up_s = node.access.backup_complete_until_s
     return ErasureReceipt(
         cluster_id=node.settings.cluster_id,
@@ -113,7 +113,7 @@ def _requested_document_id(node: Node, request: EraseRequest) -> DocumentId:
     return document_id
 
 
-async def _send_erase_to_all(
+async def _send_erase_to_all_nodes(
     node: Node, stored_id: bytes, tombstone: Tombstone
 ) -> dict[NodeId, ResponseOrFailure]:
     fields = [stored_id, encode(stored_id, Record(tombstone=tombstone))]
@@ -145,7 +145,7 @@ def _build_node_erasure_receipt(
         )
     try:
         progress = msgspec.convert(outcome, EraseProgress)
-        completed_at = None if progress.ended_ms is None else _iso_time(progress.ended_ms)
+        completed_at = None if progress.ended_at_ms is None else _iso_time(progress.ended_at_ms)
     except (ValueError, OverflowError, OSError) as error:
         return NodeErasureReceipt(
             name, region, "failed", reason=f"its response is malformed: {error}"

@@ -46,7 +46,7 @@ _PEER_STILL_ALIVE_MARGIN_S: Final = 1.0
 #: reported only if the downtime was longer than this.
 _DOWNTIME_REPORT_THRESHOLD_S: Final = 3_600.0
 #: The text of the warning about a cluster that runs with ``insecure = true``.
-INSECURE_WARNING: Final = describe_finding(make_finding("openness", "")).symptom
+INSECURE_MODE_WARNING: Final = describe_finding(make_finding("openness", "")).symptom
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
 _NON_FATAL_READINESS_CHECKS: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
@@ -100,7 +100,7 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
         MEMBERSHIP_CHECK_NAME: membership_problem(node),
         "time": node.replica.clock_guard.wrong_clock_message,
         "quorum": _quorum_problem(node),
-        "peers": _waiting_for_peers_problem(node),
+        "peers": _startup_peer_wait_problem(node),
         "joining": f"a peer must confirm this disk for {format_count(joining, 'partition')}"
         if joining
         else "",
@@ -302,7 +302,7 @@ def _unreachable_peers_problem(node: Node) -> str:
     return f"cannot reach {', '.join(apart)}, although other nodes can" if apart else ""
 
 
-def _waiting_for_peers_problem(node: Node) -> str:
+def _startup_peer_wait_problem(node: Node) -> str:
     if (
         not node.layouts.is_member
         or node.has_reached_all_peers
@@ -348,7 +348,7 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
     guard, most_s = node.replica.clock_guard, node.settings.lifecycle.clock_skew_max_s
     far = guard.skewed_peers
     if 2 * len(far) > len(guard.skews):
-        apart_s = max(skew.min_offset_s for skew in far.values())
+        apart_s = max(skew.min_absolute_offset_s for skew in far.values())
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
         values = FindingValues(apart_s=apart_s, others=sorted(far), most_s=most_s)
         yield make_finding("clock", node.own_settings.id, severity=severity, **values)

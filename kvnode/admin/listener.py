@@ -143,7 +143,7 @@ class AdminListenerConfig(msgspec.Struct):
 
 
 class AdminListener:
-    """The HTTP server on a process's operations port. It runs from ``start`` to ``cleanup``."""
+    """The HTTP server on a process's operations port. It runs from ``start`` to ``stop``."""
 
     def __init__(self, config: AdminListenerConfig) -> None:
         self._config = config
@@ -214,7 +214,7 @@ class AdminListener:
         assert self._server is not None
         return int(self._server.sockets[0].getsockname()[1])
 
-    async def cleanup(self) -> None:
+    async def stop(self) -> None:
         """Stop listening, and close all connections."""
         if self._server is not None:
             self._server.close()

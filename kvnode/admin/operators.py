@@ -166,7 +166,7 @@ class OperatorAuthenticator:
             ) from error
         except TooManyInvalidTokens:
             raise AuthError(_TOO_MANY_INVALID_TOKENS_MESSAGE, 429) from None
-        if self._is_revoked(grant.name, grant.issued_s):
+        if self._is_revoked(grant.name, grant.issued_at_s):
             raise AuthError("The token was revoked.")
         if Scope.OPERATE in grant.scopes:
             return grant
@@ -206,9 +206,9 @@ class OperatorAuthenticator:
 
         Returns the token and its actual lifetime in seconds.
         """
-        expiry_s = min(grant.expires_s, self._now_s + lifetime_max_s)
+        expiry_s = min(grant.expires_at_s, self._now_s + lifetime_max_s)
         return self._signer.sign_without_validating_grant(
-            replace(grant, expires_s=expiry_s)
+            replace(grant, expires_at_s=expiry_s)
         ), expiry_s - self._now_s
 
     @property

@@ -20,7 +20,7 @@ from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
 from kvnode.services.backup.lines import line_to_record
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import DocumentId, format_document_id, id_from_idempotency_key
-from kvnode.views.backup import BackupLine, BackupPage, RecordsRequest
+from kvnode.views.backup import BackupLine, BackupPage, RecordsByIdRequest
 from kvnode.views.nodes import (
     RecoveredDocumentView,
 )
@@ -87,7 +87,9 @@ async def _fetch_deleted_content(
     node: Node, stored_id: DocumentId, id_text: str, now_ms: int
 ) -> Create:
     """Fetch a deleted document's content from any replica, or raise AdminRequestRefused."""
-    rows = await node.background.backup_reader.handle_decoded_request(RecordsRequest([stored_id]))
+    rows = await node.background.backup_reader.handle_decoded_request(
+        RecordsByIdRequest([stored_id])
+    )
     assert isinstance(rows, BackupPage)
     if not rows.rows:
         never_existed_or_unknown = (

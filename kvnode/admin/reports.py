@@ -33,7 +33,7 @@ from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document
 from kvnode.topology.membership import Member
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import nodes
-from kvnode.views.backup import BackupInfo
+from kvnode.views.backup import BackupClusterInfo
 from kvnode.views.layout import LayoutView, to_region_layout
 
 #: The limit on entries in a list in a response.
@@ -94,7 +94,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         },
         gone_regions=region_view.gone_regions,
         nodes_unaware_of_gone_regions=region_view.nodes_unaware_of_gone_regions,
-        background_speed_factor=round(node.background.budget.speed_factor, 3),
+        background_work_speed_ratio=round(node.background.budget.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
         copied_files_detected_at_ms=node.replica.incarnations.copy_detected_ms,
         backup_age_s=(
@@ -206,11 +206,11 @@ def report_quarantine(node: Node) -> nodes.QuarantineView:
     )
 
 
-def report_backup_info(node: Node) -> BackupInfo:
+def report_backup_info(node: Node) -> BackupClusterInfo:
     """Report the cluster parameters that a backup needs."""
     is_gone = node.replica.region_states.is_gone
     copies = len(node.placement.ring.primaries(PartitionId(0)))
-    return BackupInfo(
+    return BackupClusterInfo(
         node=node.own_settings.id,
         region=node.region,
         cluster_id=node.settings.cluster_id,
@@ -227,7 +227,7 @@ def report_backup_info(node: Node) -> BackupInfo:
         },
         secret_id=node.cluster_secret_fingerprint,
         now_ms=node.clock.wall_ms(),
-        access_entries=node.access.token_and_quota_entries(),
+        token_and_quota_entries=node.access.token_and_quota_entries(),
         record_version=2 if node.replica.format.allows_v2 else 1,
         content_bytes_max=node.settings.documents.content_bytes_max,
     )
@@ -242,7 +242,7 @@ def report_key_conflicts(node: Node) -> dict[str, Any]:
     recorded = node.replica.conflicts
     return {
         "held": len(recorded),
-        "conflicts": list(map(conflict_to_dict, recorded.newest(_LIST_ENTRIES_MAX))),
+        "conflicts": list(map(conflict_to_dict, recorded.newest_conflicts(_LIST_ENTRIES_MAX))),
     }
 
 
@@ -401,7 +401,7 @@ def report_regions(node: Node) -> nodes.RegionsView:
         region=node.region,
         regions={region: _region_link_view(node, region) for region in others},
         gone_regions=region_states.gone_regions,
-        gone_status_version_by_region=dict(sorted(region_states.state_counters.items())),
+        state_version_by_region=dict(sorted(region_states.state_counters.items())),
         nodes_unaware_of_gone_regions=[*node.region_links.nodes_with_outdated_region_states],
     )
 
@@ -439,7 +439,7 @@ def report_layout(node: Node, *, brief: bool = False) -> LayoutView:
         node=node.own_settings.id,
         region=node.region,
         change_initiator_node=layouts.own_region_layout.ids[0],
-        membership_problem=health.membership_problem(node),
+        not_active_member_reason=health.membership_problem(node),
         regions=regions,
         moves_total=layout_changes.moves_total,
         phase_elapsed_s=round(layouts.phase_age_s, 3),

@@ -20,7 +20,7 @@ from math import inf
 from typing import Final
 
 from kvnode.topology.settings import HttpSettings
-from kvnode.views.nodes import CapacityView
+from kvnode.views.nodes import ClientCapacityView
 
 #: This many connections are accepted however low memory is, so that reads remain possible.
 LOW_MEMORY_CONNECTIONS_MAX: Final = 128
@@ -29,7 +29,7 @@ OVERFLOW_CONNECTIONS_MIN: Final = 64
 #: The memory reserve for untracked uses, such as the database's write buffers and the allocator.
 MEMORY_HEADROOM_BYTES: Final = 64 * 1024 * 1024
 #: Requests up to this size are accepted however low memory is. Rejecting one would cost as much.
-ALWAYS_ACCEPTED_REQUEST_BYTES: Final = 64 * 1024
+LOW_MEMORY_REQUEST_BYTES_MAX: Final = 64 * 1024
 #: How long a rejection keeps its warning active.
 SHORTAGE_WARNING_DURATION_S: Final = 30.0
 _MIB: Final = 1024 * 1024
@@ -89,7 +89,7 @@ class Capacity:
         A failure is counted as a rejection for lack of memory.
         """
         if self.reserved_bytes + size > self.reserved_bytes_max or (
-            size > ALWAYS_ACCEPTED_REQUEST_BYTES and not self._has_available_memory(size)
+            size > LOW_MEMORY_REQUEST_BYTES_MAX and not self._has_available_memory(size)
         ):
             self.count_rejection(Resource.MEMORY)
             return False
@@ -131,9 +131,9 @@ class Capacity:
     def shortage_warning_text(self) -> str:
         return ", and ".join(self.shortage_warnings.values())
 
-    def usage_report(self) -> CapacityView:
+    def usage_report(self) -> ClientCapacityView:
         troubles = self.shortage_warnings
-        return CapacityView(
+        return ClientCapacityView(
             connections=self.connection_count(),
             connections_max=self.connections_max,
             buffered_bytes=self.reserved_bytes,

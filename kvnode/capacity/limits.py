@@ -38,7 +38,7 @@ _CGROUP_V1_USED_MEMORY_KEYS: Final = ("total_rss",)
 #: In cgroup v1, a limit of at least this size means unlimited.
 _CGROUP_UNLIMITED_BYTES: Final = 1 << 60
 #: LevelDB may use a fifth of the process's limit on open files for its table files.
-_LEVELDB_FILE_LIMIT_DIVISOR: Final = 5
+_LEVELDB_OPEN_FILES_SHARE_DIVISOR: Final = 5
 #: The descriptors reserved for logs, the manifest, a compaction, operators, document services, and
 #: OVERFLOW_CONNECTIONS_MIN rejected clients.
 _RESERVED_FILE_DESCRIPTORS: Final = 192
@@ -126,7 +126,7 @@ def _read_lines(path: Path) -> list[str]:
         return []
 
 
-def raise_file_limit() -> int:
+def raise_open_file_limit() -> int:
     """Raise the soft limit on open files to the hard limit, and return it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
@@ -143,7 +143,7 @@ def connections_within_file_limit(limit: int, peers: int, *, tables: bool) -> in
     """
     return (
         limit
-        - (limit // _LEVELDB_FILE_LIMIT_DIVISOR if tables else 0)
+        - (limit // _LEVELDB_OPEN_FILES_SHARE_DIVISOR if tables else 0)
         - peers
         - _RESERVED_FILE_DESCRIPTORS
     )
@@ -187,8 +187,8 @@ def cap_connections_to_file_limit(
             limit
             + -(
                 -(wanted - available)
-                * _LEVELDB_FILE_LIMIT_DIVISOR
-                // (_LEVELDB_FILE_LIMIT_DIVISOR - 1)
+                * _LEVELDB_OPEN_FILES_SHARE_DIVISOR
+                // (_LEVELDB_OPEN_FILES_SHARE_DIVISOR - 1)
             )
             + 1
         )

@@ -229,14 +229,14 @@ class ClientListener:
 
     def log_failed_handshake(self, address: str, reason: str) -> None:
         """Log a client's failed TLS handshake, at a limited rate."""
-        unlogged = self._handshake_log_sampler.admit(self.now_s)
+        unlogged = self._handshake_log_sampler.try_admit_event(self.now_s)
         if unlogged is not None:
             extra = {"unlogged": unlogged} if unlogged else {}
             self._log.info("client.refused", client=address, reason=reason, **extra)
 
     # Shedding clients
 
-    def shed_clients_while(self, is_leaving: Callable[[], bool]) -> None:
+    def disconnect_clients_while(self, is_leaving: Callable[[], bool]) -> None:
         """Make clients reconnect elsewhere for as long as ``is_leaving()`` returns True.
 
         During that time, each connection is closed after its next response.

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from kvnode.ports import Clock
-from kvnode.recent import RecentCache
+from kvnode.recent import ApproximateLruCache
 from kvnode.security.tokens import Grant, TokenRejected, TokenRejectionReason, TokenVerifier
 
 #: The limits on invalid tokens verified per second, in total and per address. A verification takes
@@ -48,8 +48,10 @@ class TokenCache:
     def __init__(self, verifier: TokenVerifier, clock: Clock) -> None:
         self._verifier = verifier
         self._clock = clock
-        self._valid_tokens: RecentCache[Grant] = RecentCache(_VALID_TOKEN_CACHE_BYTES_MAX)
-        self._invalid_tokens: RecentCache[_InvalidToken] = RecentCache(
+        self._valid_tokens: ApproximateLruCache[Grant] = ApproximateLruCache(
+            _VALID_TOKEN_CACHE_BYTES_MAX
+        )
+        self._invalid_tokens: ApproximateLruCache[_InvalidToken] = ApproximateLruCache(
             _INVALID_TOKEN_CACHE_BYTES_MAX
         )
         #: The counts of invalid tokens in the current one-second window.
@@ -70,7 +72,7 @@ class TokenCache:
         """
         wall_s = self._clock.wall_ms() / 1000
         grant = self._valid_tokens.get(token)
-        if grant is not None and wall_s < grant.expires_s:
+        if grant is not None and wall_s < grant.expires_at_s:
             return grant
         now_s = self._clock.monotonic_s()
         invalid = self._invalid_tokens.get(token)
@@ -95,8 +97,8 @@ class TokenCache:
 
     def clear(self) -> None:
         """Clear the cache."""
-        self._valid_tokens = RecentCache(_VALID_TOKEN_CACHE_BYTES_MAX)
-        self._invalid_tokens = RecentCache(_INVALID_TOKEN_CACHE_BYTES_MAX)
+        self._valid_tokens = ApproximateLruCache(_VALID_TOKEN_CACHE_BYTES_MAX)
+        self._invalid_tokens = ApproximateLruCache(_INVALID_TOKEN_CACHE_BYTES_MAX)
 
     def _is_rate_limited(self, address: str, now_s: float) -> bool:
         if now_s - self._rate_limit_window_start_s >= 1.0:

@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 
 from kvnode.clocks.jumps import ClockJump
-from kvnode.clocks.skew import ClockSkews, ProbeReply, Skew
+from kvnode.clocks.skew import ClockProbeReply, ClockSkewBounds, ClockSkewsByPeer
 from kvnode.ports import Clock
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
@@ -75,11 +75,11 @@ class ClockGuard:
             round(clock.monotonic_with_suspend_s() * 1000),
         )
         self._jump = ClockJump()
-        self.skews = ClockSkews()
+        self.skews = ClockSkewsByPeer()
         #: When each peer's skew was last measured, as elapsed time; oldest first.
         self._skew_measured_at_ms: dict[NodeId, int] = {}
         #: The peers whose skew is large enough for a warning.
-        self.skewed_peers: dict[NodeId, Skew] = {}
+        self.skewed_peers: dict[NodeId, ClockSkewBounds] = {}
         #: The elapsed time at which this clock first agreed with its peers'.
         self._first_agreed_with_peers_ms: int | None = None
         #: Whether this node knows how far its clock has jumped. A node that starts without a
@@ -140,12 +140,12 @@ class ClockGuard:
         return self._jump.ms_until_confirmed(self._jump_wait_max_ms) / 1000
 
     @property
-    def disagreeing_peers(self) -> dict[NodeId, Skew]:
+    def disagreeing_peers(self) -> dict[NodeId, ClockSkewBounds]:
         """The peers whose clocks differ from this one by more than the tolerance."""
         return {
             peer: skew
             for peer, skew in self.skewed_peers.items()
-            if skew.min_offset_s > self._tolerance_s
+            if skew.min_absolute_offset_s > self._tolerance_s
         }
 
     @property
@@ -197,7 +197,7 @@ class ClockGuard:
             self._update_skew_warning(peer)
             self._update_clock_status()
 
-    def record_clock_probe_reply(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
+    def record_clock_probe_reply(self, peer: NodeId, sent_ms: int, reply: ClockProbeReply) -> None:
         """Record a peer's reply to a clock probe that was sent at local time ``sent_ms``.
 
         The reply includes how far the peer's wall clock has jumped. If the two clocks agree, this
@@ -283,7 +283,7 @@ class ClockGuard:
 
     def _update_skew_warning(self, peer: NodeId) -> None:
         skew = self.skews[peer]
-        if skew.min_offset_s > self._skew_warning_s:
+        if skew.min_absolute_offset_s > self._skew_warning_s:
             self.skewed_peers[peer] = skew
         else:
             self.skewed_peers.pop(peer, None)

@@ -23,7 +23,7 @@ CLOCK_PROBE_PAYLOAD: Final = b"clock"
 _CLOCK_RESOLUTION_MS: Final = 1
 
 
-class ProbeReply(msgspec.Struct, frozen=True, array_like=True):
+class ClockProbeReply(msgspec.Struct, frozen=True, array_like=True):
     """A peer's response to a clock probe."""
 
     #: The hash of the peer's membership state, which every response to SUMMARY contains.
@@ -34,7 +34,7 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True):
     unconfirmed_clock_jump_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
-class Skew(NamedTuple):
+class ClockSkewBounds(NamedTuple):
     """Lower and upper bounds on a peer's clock offset, which is positive if the peer is ahead."""
 
     peer_ahead_min_ms: int
@@ -51,12 +51,12 @@ class Skew(NamedTuple):
         return (self.peer_ahead_max_ms - self.peer_ahead_min_ms) / 2000
 
     @property
-    def min_offset_s(self) -> float:
+    def min_absolute_offset_s(self) -> float:
         """The minimum distance between the two clocks, in seconds; 0 if they may be equal."""
         return max(self.peer_ahead_min_ms, -self.peer_ahead_max_ms, 0) / 1000
 
 
-class ClockSkews(dict[NodeId, Skew]):
+class ClockSkewsByPeer(dict[NodeId, ClockSkewBounds]):
     """Bounds on how far peers' clocks are from this node's.
 
     1. The peer's clock was read after the request left and before the response arrived. So the
@@ -77,7 +77,7 @@ class ClockSkews(dict[NodeId, Skew]):
         if received_ms < sent_ms:
             # This node's own clock was set meanwhile.
             return
-        measured = Skew(
+        measured = ClockSkewBounds(
             theirs_ms - received_ms - _CLOCK_RESOLUTION_MS,
             theirs_ms - sent_ms + _CLOCK_RESOLUTION_MS,
         )
@@ -86,9 +86,15 @@ class ClockSkews(dict[NodeId, Skew]):
             max(measured.peer_ahead_min_ms, previous.peer_ahead_min_ms),
             min(measured.peer_ahead_max_ms, previous.peer_ahead_max_ms),
         )
-        self[peer] = Skew(ahead_min_ms, ahead_max_ms) if ahead_min_ms <= ahead_max_ms else measured
+        self[peer] = (
+            ClockSkewBounds(ahead_min_ms, ahead_max_ms)
+            if ahead_min_ms <= ahead_max_ms
+            else measured
+        )
 
     def adjust_for_local_jump(self, step_ms: int) -> None:
         """Adjust all bounds after this node's own clock has stepped forward by ``step_ms``."""
         for peer, skew in self.items():
-            self[peer] = Skew(skew.peer_ahead_min_ms - step_ms, skew.peer_ahead_max_ms - step_ms)
+            self[peer] = ClockSkewBounds(
+                skew.peer_ahead_min_ms - step_ms, skew.peer_ahead_max_ms - step_ms
+            )

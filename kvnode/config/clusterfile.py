@@ -22,7 +22,7 @@ from kvnode.config.tomlfile import (
     parse_toml,
     read_text,
 )
-from kvnode.config.validation import find_problems
+from kvnode.config.validation import find_settings_problems
 from kvnode.errors import ConfigError
 from kvnode.topology.settings import (
     ClusterSettings,
@@ -104,7 +104,7 @@ def _convert_and_validate(raw: dict[str, object], source: str, text: str = "") -
         raise ConfigError(
             f"{source}: {explain_validation_error(error, raw, ClusterSettings, text)}"
         ) from error
-    for problem in find_problems(settings):
+    for problem in find_settings_problems(settings):
         key_match = _SETTING_KEY_IN_ERROR_PATTERN.match(problem)
         line = line_number_prefix_for_key(text, key_match["key"].split(".")) if key_match else ""
         raise ConfigError(f"{source}: {line}{problem}")

@@ -15,7 +15,7 @@ class LocalCommandRewriter:
     def __init__(self, root: Path) -> None:
         self._cluster_directory = root
 
-    def command_for_cluster(self, words: str) -> str:
+    def rewrite_command(self, words: str) -> str:
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
         command = f"{stele_executable_command()} {words.partition(' ')[2]}"
         if self._cluster_directory != DEFAULT_CLUSTER_DIRECTORY:

@@ -23,7 +23,7 @@ _BYTE_ORDER_MARKS: Final = {
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
 #: The magic numbers of binary formats, each with a description and advice.
-_MAGIC_NUMBERS: Final = {
+_ADVICE_BY_MAGIC_NUMBER: Final = {
     b"PK\x03\x04": "a ZIP archive or a spreadsheet; save the sheet as CSV, or unpack the archive",
     b"\xd0\xcf\x11\xe0": "a Microsoft Office document or spreadsheet; save it as CSV",
     b"BZh": "compressed with bzip2; decompress it first: bunzip2 -c FILE | stele load -",
@@ -59,7 +59,7 @@ def detect_encoding(head: bytes, requested: str | None = None) -> tuple[str, int
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if head.startswith(mark):
             return encoding, len(mark)
-    for signature, file_type_and_fix in _MAGIC_NUMBERS.items():
+    for signature, file_type_and_fix in _ADVICE_BY_MAGIC_NUMBER.items():
         if head.startswith(signature):
             raise UnreadableFileError(f"the file is {file_type_and_fix}")
     # The names utf-16 and utf-32 leave the byte order open.

@@ -30,7 +30,7 @@ from kvnode.errors import ConfigError
 _SHOWN_VALUE_LENGTH_MAX: Final = 60
 _TABLE_HEADER_PATTERN: Final = re.compile(r"\s*(?P<kind>\[\[?)\s*(?P<name>[\w-]+)\s*\]")
 _KEY_PATTERN: Final = re.compile(r"\s*([\w.-]+)\s*=")
-_ERROR_PATH_PATTERN: Final = re.compile(r" - at `\$\.?(?P<path>.*)`$")
+_KEY_PATH_IN_ERROR_PATTERN: Final = re.compile(r" - at `\$\.?(?P<path>.*)`$")
 _PATH_SEGMENT_PATTERN: Final = re.compile(r"([^.\[\]]+)(?=[.\[]|$)|\[(\d+)\]")
 _FIELD_ERROR_PATTERN: Final = re.compile(
     r"Object (contains unknown|missing required) field `(.*?)`"
@@ -125,7 +125,10 @@ def explain_validation_error(
         root: A struct type.
         text: The file's text, for finding the line number.
     """
-    location, field = _ERROR_PATH_PATTERN.search(str(error)), _FIELD_ERROR_PATTERN.match(str(error))
+    location, field = (
+        _KEY_PATH_IN_ERROR_PATTERN.search(str(error)),
+        _FIELD_ERROR_PATTERN.match(str(error)),
+    )
     name = location["path"] if location else ""
     path = [int(index) if index else key for key, index in _PATH_SEGMENT_PATTERN.findall(name)]
     if field is None:

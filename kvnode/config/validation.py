@@ -22,7 +22,7 @@ from kvnode.topology.settings import (
 )
 
 
-def find_problems(settings: ClusterSettings) -> Iterator[str]:
+def find_settings_problems(settings: ClusterSettings) -> Iterator[str]:
     """Yield an error message for each problem in the settings that type checks cannot detect."""
     yield from _setting_value_problems(settings)
     if not settings.node:

@@ -1,4 +1,4 @@
-"""``Batcher`` combines creates or deletes that arrive together into one write.
+"""``WriteBatcher`` combines creates or deletes that arrive together into one write.
 
 A write costs about as much for sixty documents as for one. The batching happens inside the
 ``kvnode.store.DocumentStore`` implementation, so all client protocols benefit from it. An *item* is
@@ -75,7 +75,7 @@ class _BatchQueue:
         self.timer: asyncio.Handle | None = None
 
 
-class Batcher:
+class WriteBatcher:
     """Queues the writes of one coordinator, and starts them in batches."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:

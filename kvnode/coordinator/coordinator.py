@@ -12,7 +12,7 @@ from functools import partial
 from typing import TypeVar
 
 from kvnode.codec import verify, version_of
-from kvnode.coordinator.batching import Batcher
+from kvnode.coordinator.batching import WriteBatcher
 from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.fast_election import allows_one_round_election
@@ -47,7 +47,7 @@ from kvnode.store import (
 )
 from kvnode.topology.ids import PartitionId, partition_of
 from kvnode.tracing import CURRENT_SPAN
-from kvnode.work import await_callback
+from kvnode.work import await_callback_result
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -82,7 +82,7 @@ class Coordinator:
         )
         self._cluster_format = context.replica.format
         self._partition_count = context.placement.ring.partitions
-        self._batcher = Batcher(context.loop, self.clock)
+        self._batcher = WriteBatcher(context.loop, self.clock)
         self._strict_majority_options = WriteOptions(context.copies // 2 + 1, sloppy=False)
 
     def partition_for_new_id(self) -> int | None:
@@ -136,7 +136,7 @@ class Coordinator:
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
     ) -> Sequence[WriteResultOrError]:
         """Store new documents, as ``kvnode.store.DocumentStore`` describes."""
-        context, records = self.context, EncodedRecords.of(records)
+        context, records = self.context, EncodedRecords.from_pairs(records)
         guard = context.clock_guard
         if guard.is_wrong or context.replica.disk_low:
             return [wrong_clock_error(guard) if guard.is_wrong else self._disk_low_error()] * len(
@@ -162,9 +162,9 @@ class Coordinator:
         ``stele upgrade finalize`` enables that format. The error is returned instead of raised, so
         that the other documents in the batch still succeed.
         """
-        records = EncodedRecords.of([(document_id, record)])
+        records = EncodedRecords.from_pairs([(document_id, record)])
         try:
-            self._cluster_format.require_supported(records.flat[1])
+            self._cluster_format.require_record_version_allowed(records.flat[1])
         except UpgradeNotFinalized as error:
             return error
         return (await self.create(records, options, deadline_s))[0]
@@ -199,7 +199,7 @@ class Coordinator:
             )
         fetched = await self.read_in_this_region(document_id, options, deadline_s)
         if fetched.record is None and other_regions is not None:
-            regions = other_regions.regions_that_may_have_created(document_id)
+            regions = other_regions.regions_that_may_have_document(document_id)
             if regions:
                 found = await other_regions.read(regions, document_id, options.quorum, deadline_s)
                 return found or fetched
@@ -241,7 +241,9 @@ class Coordinator:
             read.start()
         fetched = await read.result
         if required > 1 and context.placement.ring.extra_write_acks_during_move(partition):
-            await self._write_back_to_quorum(document_id, fetched.record, required, deadline_s)
+            await self._write_read_result_to_quorum(
+                document_id, fetched.record, required, deadline_s
+            )
         return fetched
 
     def _look_up_locally(self, document_id: bytes) -> tuple[bool, tuple[Record, bytes] | None]:
@@ -257,7 +259,7 @@ class Coordinator:
                 pass
         return False, None
 
-    async def _write_back_to_quorum(
+    async def _write_read_result_to_quorum(
         self, document_id: bytes, record: Record | None, required: int, deadline_s: float
     ) -> None:
         """Write a read's result to a quorum, because its partition is moving between nodes.
@@ -286,8 +288,8 @@ class Coordinator:
         if options.quorum_in_each_region:
             return await self.writes.put(document_id, record, options, deadline_s)
         deletion = document_id, record
-        # ``await_callback`` raises a result that is a StoreError.
-        stored: WriteResult = await await_callback(
+        # ``await_callback_result`` raises a result that is a StoreError.
+        stored: WriteResult = await await_callback_result(
             partial(
                 self.batch, self._write_tombstone_batch, deletion, document_id, options, deadline_s
             )
@@ -298,7 +300,7 @@ class Coordinator:
         self, deletions: list[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
     ) -> Awaitable[Sequence[WriteResultOrError]]:
         # The replicas may have changed while the deletes waited for their batch.
-        records = EncodedRecords.of(deletions)
+        records = EncodedRecords.from_pairs(deletions)
         return self.writes.write_per_replica_set(self.writes.start, records, options, deadline_s)
 
     async def take(self, document_id: bytes, record: Record, deadline_s: float) -> TakeResult:
@@ -340,7 +342,7 @@ class Coordinator:
         """
         try:
             verify(document_id, encoded)
-            self._cluster_format.require_supported(encoded)
+            self._cluster_format.require_record_version_allowed(encoded)
         except (CorruptRecord, UnsupportedFormat, UpgradeNotFinalized) as error:
             return self.writes.future_with_failed_results(1, error)
         records = EncodedRecords([document_id, encoded])

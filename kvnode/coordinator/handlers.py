@@ -14,7 +14,7 @@ from kvnode.codec import decode, verify
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.record import VersionSeenByClient
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.batches import RECORDS_MAX, check_id, parse_record_pairs, unpack
+from kvnode.rpc.batches import RECORDS_MAX, check_raw_document_id, parse_record_pairs, unpack_batch
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.dispatch import RequestTasks, ResponseWithSize
 from kvnode.rpc.operations import (
@@ -171,7 +171,7 @@ class CoordinatorHandlers:
         timeout_s: float,
         fields: Fields,
     ) -> None:
-        check_id(fields[0] if fields else None)
+        check_raw_document_id(fields[0] if fields else None)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
         pending = operation(self._coordinator, fields, deadline_s)
         size_bytes = sum(len(field) for field in fields if isinstance(field, bytes))
@@ -182,7 +182,7 @@ class CoordinatorHandlers:
     ) -> None:
         """Store records from another region, and respond once each is on a majority of replicas."""
         codec, batch = fields
-        pairs = parse_record_pairs(unpack(codec, batch), RECORDS_MAX)
+        pairs = parse_record_pairs(unpack_batch(codec, batch), RECORDS_MAX)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
         size_bytes = sum(len(encoded) for _, encoded in pairs)
         storing = self._store_cross_region_batch(pairs, deadline_s)
@@ -207,5 +207,5 @@ class CoordinatorHandlers:
                 "a peer's replication progress (watermark) must be an integer timestamp, not "
                 f"{type(watermark_ms).__name__}"
             )
-        self._watermarks.update_node(NodeId(peer), watermark_ms)
+        self._watermarks.update_node_watermark(NodeId(peer), watermark_ms)
         connection.reply(request_id, [self._coordinator.clock.wall_ms()], 9)

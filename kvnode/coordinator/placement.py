@@ -92,7 +92,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     replica_set_key: Hashable = None
 
     @property
-    def quorum_target_count(self) -> int:
+    def quorum_eligible_node_count(self) -> int:
         """The number of nodes in this plan whose acknowledgements count toward the write quorum."""
         if not self.bootstrapping_nodes:
             return len(self.targets)
@@ -146,7 +146,7 @@ class Placement:
         self._fallbacks_by_partition: dict[int, tuple[NodeId, ...]] = {}
         self._set_live_nodes(self._find_live_nodes())
 
-    def refresh_cached_plans(self) -> None:
+    def drop_stale_routing_plans(self) -> None:
         """Clear the cached read plans, so that reads use the latest latencies.
 
         The cached write plans are cleared too if a peer has gone up or down.

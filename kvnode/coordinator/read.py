@@ -97,7 +97,7 @@ class Read:
 
     def start(self) -> None:
         """Query the first replicas."""
-        self._take_next_step()
+        self._query_repair_or_finish()
 
     def start_reusing_peer_request(self, confirmation: PeerRecordCheck) -> None:
         """Start the read, and reuse the request that ``confirmation`` has sent to one peer."""
@@ -114,7 +114,7 @@ class Read:
                 partial(self._on_fetch_response, confirmation.target, 0.0)
             )
         else:
-            self._take_next_step()
+            self._query_repair_or_finish()
         if is_slow and self._queried_count < len(self._targets):
             # The time for the first hedge has already passed.
             self._stop_timer()
@@ -133,11 +133,11 @@ class Read:
             self._query_next_replica()
         elif self._has_only_absent_responses:
             self._tally.straggler_wait_expired = True
-            self._take_next_step()
+            self._query_repair_or_finish()
             return
         self._start_timer()
 
-    def _take_next_step(self) -> None:
+    def _query_repair_or_finish(self) -> None:
         """Take the next step after a response: query more replicas, repair, or finish."""
         if self._record_being_repaired is not None and not self.result.done():
             self._repair_stale_replicas(self._record_being_repaired, self._deadline_s, awaited=1)
@@ -327,7 +327,7 @@ class Read:
         if isinstance(outcome, RpcFailure):
             self._has_request_timed_out = self._has_request_timed_out or outcome.code == "timeout"
             self._tally.fail()
-            self._take_next_step()
+            self._query_repair_or_finish()
             return
         result, encoded = outcome[0], outcome[1]
         if result == FetchResult.SAME:
@@ -341,7 +341,7 @@ class Read:
                 self._tally.fail()
         else:
             self._tally.fail()
-        self._take_next_step()
+        self._query_repair_or_finish()
 
     def _add_response(
         self, target: ReplicaTarget, record: Record | None, encoded: bytes | None

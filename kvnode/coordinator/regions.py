@@ -164,7 +164,7 @@ class CrossRegionReader:
         """The other regions, except those that an operator has declared permanently lost."""
         return self.context.replica.region_states.other_active_regions
 
-    def regions_that_may_have_created(self, document_id: bytes) -> list[str]:
+    def regions_that_may_have_document(self, document_id: bytes) -> list[str]:
         """Return the regions whose replication lag could explain why a document is missing here."""
         at_ms = creation_time_ms(document_id)
         if not at_ms:

@@ -168,7 +168,7 @@ class _TakeAttempt:
             record: The tombstone to store.
         """
         try:
-            await self._reserve(reserve_until_s)
+            await self._reserve_document_on_replicas(reserve_until_s)
             found = self._merged_record
             is_live = found is not None and found.status(self._now_ms()) is Status.ACTIVE
             if is_live and self._is_majority(self._nodes_that_granted_reservation):
@@ -193,7 +193,7 @@ class _TakeAttempt:
 
     # The first phase ----------------------------------------------------------------------------
 
-    async def _reserve(self, until_s: float) -> None:
+    async def _reserve_document_on_replicas(self, until_s: float) -> None:
         straggler_deadline_s = partial(self._context.straggler_deadline_s, until_s)
         owners = iter(
             [
@@ -203,14 +203,14 @@ class _TakeAttempt:
             ]
         )
         for node, epoch in owners:
-            self._send_reserve(node, epoch)
+            self._request_reservation(node, epoch)
             await self._wait_until(partial(self._has_responded, node), straggler_deadline_s())
-            if self._is_reserved_by_other_take or self._is_deleted():
+            if self._is_reserved_by_other_take or self._is_document_deleted():
                 return
             if self._nodes_that_granted_reservation:
                 break
         for node, epoch in owners:
-            self._send_reserve(node, epoch)
+            self._request_reservation(node, epoch)
         await self._wait_until(self._is_reservation_decided, straggler_deadline_s())
         await self._wait_until(
             lambda: (
@@ -223,16 +223,16 @@ class _TakeAttempt:
     def _has_responded(self, node: NodeId) -> bool:
         return node not in self._nodes_yet_to_respond
 
-    def _is_deleted(self) -> bool:
+    def _is_document_deleted(self) -> bool:
         return self._merged_record is not None and self._merged_record.tombstone is not None
 
     def _is_reservation_decided(self) -> bool:
         is_ready = self._merged_record is not None and self._is_majority(
             self._nodes_that_granted_reservation
         )
-        return is_ready or self._is_deleted() or not self._nodes_yet_to_respond
+        return is_ready or self._is_document_deleted() or not self._nodes_yet_to_respond
 
-    def _send_reserve(self, node: NodeId, epoch: int) -> None:
+    def _request_reservation(self, node: NodeId, epoch: int) -> None:
         context, on_outcome = self._context, partial(self._on_reserve_response, node)
         self._possible_reservation_holders.append(node)
         self._nodes_yet_to_respond.append(node)

@@ -266,9 +266,9 @@ class Write:
                 for position, result in enumerate(results):
                     if position not in self._document_writes:
                         self.set_result(position, result)
-        self.release_if_finished()
+        self.clean_up_if_all_responded()
 
-    def release_if_finished(self) -> None:
+    def clean_up_if_all_responded(self) -> None:
         """Cancel the write's timeout and free its state if all replicas have responded."""
         individual = self._document_writes
         has_all = not self._tally.pending_count or len(individual) == len(self.records)
@@ -490,7 +490,7 @@ class DocumentWrite:
             elif verdict is QuorumState.LOST:
                 self._fail("too few replicas could store it")
         if tally.pending_count == 0:
-            write.release_if_finished()
+            write.clean_up_if_all_responded()
 
     def _fail(self, why: str) -> None:
         tally = self.tally

@@ -56,7 +56,7 @@ class WriteStarter:
         count_quarantined: bool = False,
     ) -> "asyncio.Future[Sequence[WriteResultOrError]]":
         """Start writing records in this region. All records must have the same replicas."""
-        context, records = self._context, EncodedRecords.of(records)
+        context, records = self._context, EncodedRecords.from_pairs(records)
         plan = self.plan_for_document(records.flat[0], sloppy=options.sloppy)
         rejection = self.admission_error(plan, options.quorum + plan.extra_acks_while_rebalancing)
         if rejection is not None:
@@ -127,8 +127,9 @@ class WriteStarter:
         elif not self.may_coordinate:
             detail = "this node is joining or leaving its region: use another node"
             return NotActiveMember(detail, required=required)
-        elif plan.quorum_target_count < required:
-            detail = f"{plan.quorum_target_count} replicas can be reached, {required} are required"
+        elif plan.quorum_eligible_node_count < required:
+            reachable = plan.quorum_eligible_node_count
+            detail = f"{reachable} replicas can be reached, {required} are required"
         else:
             return None
         return Unavailable(detail, required=required)

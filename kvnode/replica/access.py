@@ -38,10 +38,10 @@ from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX, scan_prefix
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.backup import ACCESS_ENTRIES_PER_REQUEST_MAX, LAST_BACKUP_TIME_KEY
+from kvnode.views.backup import LAST_BACKUP_TIME_KEY, RESTORE_TOKEN_QUOTA_ENTRIES_MAX
 from kvnode.views.nodes import HOST_LENGTH_MAX, NodeAddress, Quota
 
 #: The limit on a token or tenant name, in UTF-8 bytes.
@@ -53,7 +53,7 @@ NODE_ADDRESS_OVERRIDES_MAX: Final = 1_000
 #: The limit on names whose issued tokens are tracked. Untracked tokens are still valid.
 TRACKED_TOKEN_NAMES_MAX: Final = 10_000
 #: The number of entries per message, which is then at most 400 KB.
-ENTRIES_PER_PAGE: Final = ACCESS_ENTRIES_PER_REQUEST_MAX
+ENTRIES_PER_PAGE: Final = RESTORE_TOKEN_QUOTA_ENTRIES_MAX
 
 #: The first byte of a key is the entry's kind, and the name follows.
 _REVOCATION_KEY_PREFIX: Final = b"t"
@@ -61,17 +61,17 @@ _QUOTA_KEY_PREFIX: Final = b"q"
 _NODE_ADDRESS_KEY_PREFIX: Final = b"n"
 _ISSUED_TOKENS_KEY_PREFIX: Final = b"i"
 #: The revocation cutoff: tokens with the entry's name that were issued up to this time are revoked.
-_REVOCATION_ROW: Final = RowFormat(">Q")
+_REVOCATION_ROW: Final = FixedSizeRowStruct(">Q")
 #: The timestamp, requests per second and bytes per second. Positive floats sort by their bytes in
 #: numeric order.
-_QUOTA_ROW: Final = RowFormat(">Qdd")
+_QUOTA_ROW: Final = FixedSizeRowStruct(">Qdd")
 #: The timestamp and the three ports. The host follows as text.
-_NODE_ADDRESS_ROW: Final = RowFormat(">QHHH")
+_NODE_ADDRESS_ROW: Final = FixedSizeRowStruct(">QHHH")
 #: The newest token's issue time, the latest expiry, and a bit for each scope. The key is
 #: "name/tenant"; neither part can contain a slash.
-_ISSUED_TOKENS_ROW: Final = RowFormat(">QQB")
+_ISSUED_TOKENS_ROW: Final = FixedSizeRowStruct(">QQB")
 #: The time up to which the latest complete backup covers all writes.
-_LAST_BACKUP_TIME_ROW: Final = RowFormat(">Q")
+_LAST_BACKUP_TIME_ROW: Final = FixedSizeRowStruct(">Q")
 _ROW_FORMAT_BY_KEY_PREFIX: Final = {
     _REVOCATION_KEY_PREFIX: _REVOCATION_ROW,
     _QUOTA_KEY_PREFIX: _QUOTA_ROW,
@@ -172,11 +172,11 @@ class AccessRegistry:
 
     def revoke(self, name: str, now_s: int, skew_s: int) -> list[RegistryEntry]:
         """Revoke all existing tokens with a name. Returns the entries to send to other nodes."""
-        key = self._check_limits_and_build_key(
+        key = self._make_entry_key_within_limits(
             _REVOCATION_KEY_PREFIX, name, now_s, REVOKED_TOKEN_NAMES_MAX, "revoked tokens"
         )
         return self.merge(
-            [(key, _REVOCATION_ROW.pack(self._next_timestamp_s(key, now_s + skew_s)))], now_s
+            [(key, _REVOCATION_ROW.pack(self._next_entry_timestamp_s(key, now_s + skew_s)))], now_s
         )
 
     def record_issued_token(self, grant: Grant, now_s: int) -> list[RegistryEntry]:
@@ -186,37 +186,41 @@ class AccessRegistry:
         count = sum(known.startswith(_ISSUED_TOKENS_KEY_PREFIX) for known in self._entries)
         if before is None and count >= TRACKED_TOKEN_NAMES_MAX:
             return []
-        expires_s, scopes = grant.expires_s, grant.scopes
-        if before is not None and before.issued_s > self.revocation_cutoffs_s.get(grant.name, -1):
-            expires_s, scopes = max(expires_s, before.expires_s), scopes | before.scopes
+        expires_s, scopes = grant.expires_at_s, grant.scopes
+        if before is not None and before.issued_at_s > self.revocation_cutoffs_s.get(
+            grant.name, -1
+        ):
+            expires_s, scopes = max(expires_s, before.expires_at_s), scopes | before.scopes
         bits = sum(1 << bit for bit, scope in enumerate(_SCOPES_IN_BIT_ORDER) if scope in scopes)
-        row = _ISSUED_TOKENS_ROW.pack(self._next_timestamp_s(key, grant.issued_s), expires_s, bits)
+        row = _ISSUED_TOKENS_ROW.pack(
+            self._next_entry_timestamp_s(key, grant.issued_at_s), expires_s, bits
+        )
         return self.merge([(key, row)], now_s)
 
     def set_quota(self, tenant: str, quota: Quota, now_s: int) -> list[RegistryEntry]:
         """Set or remove a tenant's quota. Returns the entries to send to other nodes."""
-        key = self._check_limits_and_build_key(
+        key = self._make_entry_key_within_limits(
             _QUOTA_KEY_PREFIX, tenant, now_s, QUOTAS_MAX, "tenant quotas"
         )
         # ``abs`` only normalises -0.0.
         numbers = abs(quota.requests_per_s), abs(quota.bytes_per_s)
         return self.merge(
-            [(key, _QUOTA_ROW.pack(self._next_timestamp_s(key, now_s), *numbers))], now_s
+            [(key, _QUOTA_ROW.pack(self._next_entry_timestamp_s(key, now_s), *numbers))], now_s
         )
 
     def set_address(self, node: str, address: NodeAddress, now_s: int) -> list[RegistryEntry]:
         """Set a node's new address. Returns the entries to send to other nodes."""
-        key = self._check_limits_and_build_key(
+        key = self._make_entry_key_within_limits(
             _NODE_ADDRESS_KEY_PREFIX, node, now_s, NODE_ADDRESS_OVERRIDES_MAX, "node addresses"
         )
         ports = address.http_port, address.rpc_port, address.ops_port
         row = (
-            _NODE_ADDRESS_ROW.pack(self._next_timestamp_s(key, now_s), *ports)
+            _NODE_ADDRESS_ROW.pack(self._next_entry_timestamp_s(key, now_s), *ports)
             + address.host.encode()
         )
         return self.merge([(key, row)], now_s)
 
-    def _check_limits_and_build_key(
+    def _make_entry_key_within_limits(
         self, kind: bytes, name: str, now_s: int, limit: int, plural_noun: str
     ) -> bytes:
         self.drop_expired(now_s)
@@ -234,7 +238,7 @@ class AccessRegistry:
             )
         return key
 
-    def _next_timestamp_s(self, key: bytes, now_s: int) -> int:
+    def _next_entry_timestamp_s(self, key: bytes, now_s: int) -> int:
         before = self._entries.get(key)
         return now_s if before is None else max(now_s, int.from_bytes(before[:8], "big") + 1)
 

@@ -62,7 +62,7 @@ from kvnode.storage.keys import (
     scan_prefix,
 )
 from kvnode.storage.notes import DiskFullNote
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.formats import RECORD_V2_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
@@ -70,8 +70,8 @@ from kvnode.topology.rings import Rings
 INCARNATION_ID_BYTES: Final = 8
 #: The start of the row at ``FILE_IDENTITY_KEY``: ``Incarnations.copy_detected_ms`` and
 #: ``Incarnations._incarnation_at_copy_detection``.
-_COPIED_DISK_STATE_ROW: Final = RowFormat(">QQ")
-_INCARNATION_ROW: Final = RowFormat(f">Q{INCARNATION_ID_BYTES}s")
+_COPIED_DISK_STATE_ROW: Final = FixedSizeRowStruct(">QQ")
+_INCARNATION_ROW: Final = FixedSizeRowStruct(f">Q{INCARNATION_ID_BYTES}s")
 #: The kind of note that records a peer's newest incarnation on a full disk: a ``_INCARNATION_ROW``
 #: and the peer's name.
 _PEER_START_NOTE_KIND: Final = "peer"
@@ -274,7 +274,7 @@ def decode_incarnations(row: bytes) -> list[Incarnation]:
 #: The limit on a region's state counter, which grows each time the region is declared gone or
 #: returns.
 REGION_STATE_COUNTER_MAX: Final = (1 << 32) - 1
-_REGION_STATE_ROW: Final = RowFormat(">Q")
+_REGION_STATE_ROW: Final = FixedSizeRowStruct(">Q")
 
 
 def is_region_declared_gone(declared: int) -> bool:
@@ -354,7 +354,7 @@ class ClusterFormat:
                 f"{self.number}: upgrade every node, then run `stele upgrade finalize`"
             )
 
-    def require_supported(self, encoded: bytes) -> None:
+    def require_record_version_allowed(self, encoded: bytes) -> None:
         """Raise UpgradeNotFinalized if an encoded record needs a newer cluster format."""
         if not self.allows_v2 and version_of(encoded) > 1:
             self.require_record_v2_allowed(
@@ -377,7 +377,7 @@ def load_layouts_from_disk(engine: Engine, rings: Rings) -> None:
     """
     for _, encoded in scan_prefix(engine, LAYOUT_PREFIX):
         try:
-            if layout := rings.decode_if_newer(encoded):
+            if layout := rings.decode_layout_if_newer(encoded):
                 rings.install_layout(layout)
         except ValueError as error:
             raise CorruptBlock(f"a stored layout is corrupt: {error}") from error

@@ -25,15 +25,15 @@ from kvnode.storage.keys import (
     number_after_key_prefix,
     scan_prefix_skipping_corruption,
 )
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import DocumentId, format_document_id
 
 STORED_CONFLICTS_MAX: Final = 1000
 _FINGERPRINT_PREFIX_BYTES: Final = 8
-_CONFLICT_ROW: Final = RowFormat(">16sQQ8sQ8s")
+_CONFLICT_ROW: Final = FixedSizeRowStruct(">16sQQ8sQ8s")
 
 
-class Conflict(msgspec.Struct, frozen=True):
+class IdempotencyConflict(msgspec.Struct, frozen=True):
     """Two different bodies that were sent with the same idempotency key.
 
     The fingerprints of the bodies are truncated, and are empty once they have been erased.
@@ -52,7 +52,7 @@ class Conflict(msgspec.Struct, frozen=True):
         return self.document_id, self.kept_created_at_ms, self.lost_created_at_ms
 
 
-def conflict_to_dict(conflict: Conflict) -> dict[str, str | int]:
+def conflict_to_dict(conflict: IdempotencyConflict) -> dict[str, str | int]:
     """Return a conflict as a dict for JSON and the log, with the id and the hashes as text."""
     fields = msgspec.structs.asdict(conflict)
     document = format_document_id(fields.pop("document_id"))
@@ -62,7 +62,7 @@ def conflict_to_dict(conflict: Conflict) -> dict[str, str | int]:
     return {"document": document} | formatted
 
 
-def without_fingerprints(conflict: Conflict) -> Conflict:
+def without_fingerprints(conflict: IdempotencyConflict) -> IdempotencyConflict:
     return msgspec.structs.replace(conflict, kept_fingerprint=b"", lost_fingerprint=b"")
 
 
@@ -81,7 +81,7 @@ class IdempotencyConflictLog:
         self._clock = clock
         self._rows_max = rows_max
         #: The conflicts by row number, oldest first.
-        self._conflicts_by_row_number: dict[int, Conflict] = {}
+        self._conflicts_by_row_number: dict[int, IdempotencyConflict] = {}
         self._deduplication_keys: dict[tuple[bytes, int, int], None] = {}
         self._next_row_number = 0
         self.detected_count = 0
@@ -91,17 +91,20 @@ class IdempotencyConflictLog:
         for key, value in scan_prefix_skipping_corruption(
             self._engine, IDEMPOTENCY_CONFLICT_PREFIX
         ):
-            number, conflict = number_after_key_prefix(key), Conflict(*_CONFLICT_ROW.unpack(value))
+            number, conflict = (
+                number_after_key_prefix(key),
+                IdempotencyConflict(*_CONFLICT_ROW.unpack(value)),
+            )
             is_erased = value == _encode_conflict_row(number, without_fingerprints(conflict))
             self._add(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next_row_number = number + 1
 
-    def record(self, document_id: bytes, kept: Create, lost: Create) -> Conflict | None:
+    def record(self, document_id: bytes, kept: Create, lost: Create) -> IdempotencyConflict | None:
         """Record a conflict between two creates of one document, of which ``kept`` has won.
 
         Returns the new conflict, or None if it was already recorded.
         """
-        conflict = Conflict(
+        conflict = IdempotencyConflict(
             DocumentId(document_id),
             self._clock.wall_ms(),
             kept.created_at_ms,
@@ -127,7 +130,7 @@ class IdempotencyConflictLog:
             self._residue.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX)
         return conflict
 
-    def erase_fingerprints(self, is_due: Callable[[Conflict], bool]) -> int:
+    def erase_fingerprints(self, is_due: Callable[[IdempotencyConflict], bool]) -> int:
         """Erase the body hashes of the conflicts that ``is_due`` selects, and return the count."""
         due = {
             number: without_fingerprints(conflict)
@@ -142,18 +145,18 @@ class IdempotencyConflictLog:
             self._residue.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms)
         return len(due)
 
-    def newest(self, limit: int) -> list[Conflict]:
+    def newest_conflicts(self, limit: int) -> list[IdempotencyConflict]:
         return list(self._conflicts_by_row_number.values())[: -limit - 1 : -1]
 
     def __len__(self) -> int:
         return len(self._conflicts_by_row_number)
 
-    def _add(self, number: int, conflict: Conflict) -> None:
+    def _add(self, number: int, conflict: IdempotencyConflict) -> None:
         self._conflicts_by_row_number[number] = conflict
         self._deduplication_keys[conflict.deduplication_key] = None
 
 
-def _encode_conflict_row(number: int, conflict: Conflict) -> bytes:
+def _encode_conflict_row(number: int, conflict: IdempotencyConflict) -> bytes:
     # Earlier releases need the rows of one document to differ in their fingerprints.
     lost = conflict.lost_fingerprint or number.to_bytes(_FINGERPRINT_PREFIX_BYTES, "big")
     stored = msgspec.structs.replace(conflict, lost_fingerprint=lost)

@@ -14,7 +14,7 @@ from kvnode.codec import decode, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Record
 from kvnode.replica.replica import MergeDiscrepancies, Replica
-from kvnode.rpc.batches import check_id, parse_record_pairs
+from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
 from kvnode.topology.ids import NodeId, partition_of
@@ -78,7 +78,7 @@ class ReplicaHandlers:
         for index, (document_id, encoded) in enumerate(pairs):
             try:
                 verify(document_id, encoded)
-                self._replica.format.require_supported(encoded)
+                self._replica.format.require_record_version_allowed(encoded)
                 self._replica.hints.store_hint(
                     target, document_id, encoded, partial(on_hint_stored, index)
                 )
@@ -93,7 +93,7 @@ class ReplicaHandlers:
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         document_id, known_header = fields
-        check_id(document_id)
+        check_raw_document_id(document_id)
         result, encoded = self._replica.fetch(document_id, known_header)
         connection.reply(request_id, [result, encoded], len(encoded) if encoded else 0)
 
@@ -101,7 +101,7 @@ class ReplicaHandlers:
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         document_id, fingerprint = fields
-        check_id(document_id)
+        check_raw_document_id(document_id)
         if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
             raise TypeError(
                 "invalid request to vote on an idempotency key (VOTE request): the hash of the "
@@ -128,7 +128,7 @@ class ReplicaHandlers:
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (document_id,) = fields
-        check_id(document_id)
+        check_raw_document_id(document_id)
         partition = partition_of(document_id, self._replica.records.forest.partitions)
         connection.reply(
             request_id,

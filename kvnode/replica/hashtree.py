@@ -53,7 +53,7 @@ from kvnode.storage.keys import (
     merkle_leaf_change_key,
     merkle_leaf_snapshot_key,
 )
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 
 #: The number of children of an inner node.
 FANOUT: Final = 16
@@ -322,9 +322,9 @@ def digests_from_bytes(packed: bytes) -> list[int]:
 LEAF_CHANGE_LOG_SLOTS: Final = 4096
 #: The number of leaves in each row of a snapshot.
 _LEAVES_PER_SNAPSHOT_CHUNK: Final = 4096
-_BATCH_NUMBER_ROW: Final = RowFormat(">Q")
-_SNAPSHOT_CHUNK_ROW: Final = RowFormat(f">{1 + _LEAVES_PER_SNAPSHOT_CHUNK}Q")
-_LEAF_CHANGE_ROW: Final = RowFormat(">HQ")
+_BATCH_NUMBER_ROW: Final = FixedSizeRowStruct(">Q")
+_SNAPSHOT_CHUNK_ROW: Final = FixedSizeRowStruct(f">{1 + _LEAVES_PER_SNAPSHOT_CHUNK}Q")
+_LEAF_CHANGE_ROW: Final = FixedSizeRowStruct(">HQ")
 
 
 class MerkleLeafStore:

@@ -51,7 +51,7 @@ from kvnode.storage.keys import (
     hint_target_of,
     id_tails_in_hint_key_range,
     parse_pending_repair_key,
-    partition_range,
+    partition_key_range,
     pending_repair_key,
     prefix_end_key,
     scan_prefix_skipping_corruption,
@@ -331,7 +331,7 @@ class Hints:
         return ids
 
     def _hint_key_range(self, target: NodeId, partition: int) -> tuple[bytes, bytes]:
-        start, stop = partition_range(partition, self._partitions)
+        start, stop = partition_key_range(partition, self._partitions)
         prefix = hint_prefix(target)
         last = stop == prefix_end_key(RECORD_PREFIX)
         return prefix + start[1:], prefix_end_key(prefix) if last else prefix + stop[1:]

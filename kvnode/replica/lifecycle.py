@@ -59,10 +59,10 @@ import msgspec
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.settings import LifecycleSettings
 
-_PURGE_STATE_ROW: Final = RowFormat(">QQQB")
+_PURGE_STATE_ROW: Final = FixedSizeRowStruct(">QQQB")
 
 
 class PurgeState(msgspec.Struct, frozen=True):

@@ -42,7 +42,7 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     OUTBOX_CURSOR_PREFIX,
     OUTBOX_PREFIX,
-    REGION_REPAIR_PREFIX,
+    PENDING_REGION_REPAIR_PREFIX,
     number_after_key_prefix,
     outbox_cursor_key,
     outbox_key,
@@ -51,17 +51,17 @@ from kvnode.storage.keys import (
     prefix_end_key,
     scan_prefix,
 )
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: An entry: cumulative_bytes, appended_at_ms, document_id. A whole record may follow.
-ENTRY_ROW: Final = RowFormat(">QQ16s")
+ENTRY_ROW: Final = FixedSizeRowStruct(">QQ16s")
 #: A cursor: sequence, cumulative_bytes, sent_watermark_ms.
-CURSOR_ROW: Final = RowFormat(">QQQ")
+CURSOR_ROW: Final = FixedSizeRowStruct(">QQQ")
 #: A pending repair: since_ms.
-_PENDING_REPAIR_ROW: Final = RowFormat(">Q")
+_PENDING_REPAIR_ROW: Final = FixedSizeRowStruct(">Q")
 _ENTRY_KEY_BYTES: Final = 9
-#: The limit on entries that one call of ``Outbox.trim`` deletes.
+#: The limit on entries that one call of ``Outbox.delete_acknowledged_entries`` deletes.
 _DELETES_PER_TRIM_MAX: Final = 4096
 #: The limit on entries that one call of ``Outbox.read`` returns.
 _ENTRIES_PER_READ_MAX: Final = 1024
@@ -81,7 +81,7 @@ class OutboxEntry(msgspec.Struct, frozen=True):
     record: bytes | None
 
 
-class Cursor(msgspec.Struct):
+class RegionCursor(msgspec.Struct):
     """How far one region has acknowledged the outbox."""
 
     #: The last entry that the region has acknowledged, and that entry's ``cumulative_bytes``.
@@ -141,7 +141,7 @@ class Outbox:
         self._bytes_max = bytes_max
         #: The active regions.
         self.regions = tuple(regions)
-        self.cursors = {region: Cursor() for region in regions}
+        self.cursors = {region: RegionCursor() for region in regions}
         self._pending_repairs: dict[str, dict[int, PendingRegionRepair]] = {
             region: {} for region in regions
         }
@@ -222,9 +222,9 @@ class Outbox:
         if upto.sequence > cursor.sequence:
             cursor.sequence, cursor.cumulative_bytes = upto.sequence, upto.cumulative_bytes
             self._put_cursor(region)
-            self.trim()
+            self.delete_acknowledged_entries()
 
-    def trim(self) -> None:
+    def delete_acknowledged_entries(self) -> None:
         """Delete a batch of the entries that all active regions have acknowledged."""
         waiting = (self.cursors[region].sequence for region in self.regions)
         last = min(
@@ -278,7 +278,7 @@ class Outbox:
         self._pending_repairs[region][partition] = repair
         if before is None or since_ms != before.writes_missing_since_ms:
             self._engine.put(
-                pending_repair_key(region, partition, REGION_REPAIR_PREFIX),
+                pending_repair_key(region, partition, PENDING_REGION_REPAIR_PREFIX),
                 _PENDING_REPAIR_ROW.pack(since_ms),
             )
 
@@ -296,7 +296,7 @@ class Outbox:
         self.schedule_full_repair()
         for region in self.regions:
             self._move_cursor_to_end(region)
-        self.trim()
+        self.delete_acknowledged_entries()
 
     def pending_repairs(self, region: str) -> list[PendingRegionRepair]:
         return list(self._pending_repairs[region].values())
@@ -306,14 +306,14 @@ class Outbox:
         if self._pending_repairs[repair.region].get(repair.partition) == repair:
             del self._pending_repairs[repair.region][repair.partition]
             self._engine.delete(
-                pending_repair_key(repair.region, repair.partition, REGION_REPAIR_PREFIX)
+                pending_repair_key(repair.region, repair.partition, PENDING_REGION_REPAIR_PREFIX)
             )
             self.completed_repair_count += 1
 
     def remove_region(self, region: str) -> None:
         """Stop keeping entries for a region that has been declared gone (module rule 7)."""
         self.regions = tuple(name for name in self.regions if name != region)
-        self.trim()
+        self.delete_acknowledged_entries()
 
     def resume_region(self, region: str) -> None:
         """Resume shipping to a region that has returned, and schedule a full repair with it."""
@@ -321,7 +321,7 @@ class Outbox:
             name for name in self.cursors if name == region or name in self.regions
         )
         self._move_cursor_to_end(region)
-        self.trim()
+        self.delete_acknowledged_entries()
         self._schedule_repair_of_all_partitions(region, self.cursors[region].sent_watermark_ms)
 
     def _move_cursor_to_end(self, region: str) -> None:
@@ -409,7 +409,7 @@ class Outbox:
                 self._last_timestamp_ms = max(self._last_timestamp_ms, cursor.sent_watermark_ms)
         known = [region for region in self.regions if outbox_cursor_key(region) in rows]
         self._find_sequence_bounds([self.cursors[region] for region in known])
-        for key, value in scan_prefix(self._engine, REGION_REPAIR_PREFIX):
+        for key, value in scan_prefix(self._engine, PENDING_REGION_REPAIR_PREFIX):
             region, partition = parse_pending_repair_key(key)
             if region in self._pending_repairs:
                 self.schedule_repair(region, partition, *_PENDING_REPAIR_ROW.unpack(value))
@@ -419,13 +419,13 @@ class Outbox:
                 if not is_new:
                     self._schedule_repair_of_all_partitions(region, 0)
 
-    def _find_sequence_bounds(self, known: Sequence[Cursor]) -> None:
+    def _find_sequence_bounds(self, known: Sequence[RegionCursor]) -> None:
         """Find the sequence numbers of the first and last stored entries.
 
         The log has no gaps, so a binary search finds the last one. ``known`` holds each region's
         stored position (cursor) in the log.
         """
-        newest = max(known, key=lambda cursor: cursor.sequence, default=Cursor())
+        newest = max(known, key=lambda cursor: cursor.sequence, default=RegionCursor())
         # Invariant: low <= the last sequence number < high.
         low, high = newest.sequence, _SEQUENCE_MAX
         while high - low > 1:

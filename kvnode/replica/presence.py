@@ -43,7 +43,7 @@ _TIMESTAMP_BYTES: Final = 6
 #: The suffix of the last possible id of a millisecond.
 _MAX_ID_SUFFIX: Final = b"\xff" * 10
 #: This gives a full filter a false positive rate of 1 in 200.
-_BITS_PER_ID: Final = 16
+_BLOOM_FILTER_BITS_PER_ID: Final = 16
 _WORD_BITS: Final = 64
 _BLOOM_BITS_SET_PER_ID: Final = 5
 #: The precomputed bit patterns that an id can set in its word. Part of the id selects one.
@@ -190,7 +190,7 @@ class _BloomFilter:
     def __init__(self, capacity: int) -> None:
         assert capacity & (capacity - 1) == 0, "a power of two"
         self.capacity = self.free_capacity = capacity
-        size = max(1, capacity * _BITS_PER_ID // _WORD_BITS)
+        size = max(1, capacity * _BLOOM_FILTER_BITS_PER_ID // _WORD_BITS)
         self._words = array("Q", bytes(8 * size))
         self._word_index_mask = size - 1
 

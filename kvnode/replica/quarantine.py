@@ -18,10 +18,10 @@ from kvnode.ports import SCAN_PAGE_BYTES, Clock
 from kvnode.replica.residue import PendingErasureRanges
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_key, quarantine_key
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import DocumentId
 
-_QUARANTINE_ROW_HEADER: Final = RowFormat(">QB")
+_QUARANTINE_ROW_HEADER: Final = FixedSizeRowStruct(">QB")
 _COPIES_PER_RESTORE_PAGE: Final = 1000
 
 

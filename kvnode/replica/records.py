@@ -23,7 +23,7 @@ from kvnode.codec import (
     EXPIRING,
     LASTING,
     RecordLifetime,
-    decode_verified,
+    decode_without_verifying,
     lifetime_of,
     verify,
 )
@@ -48,17 +48,17 @@ from kvnode.storage.keys import (
     expiry_index_prefix,
     first_key_of_merkle_leaf,
     parse_bucket_digest_key,
-    partition_range,
+    partition_key_range,
     prefix_end_key,
     record_key,
     scan_prefix_skipping_corruption,
 )
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import DocumentId, partition_of
 
 #: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
 #: and bucket_ms.
-_RECORD_TOTALS_ROW: Final = RowFormat(">QQQQQ")
+_RECORD_TOTALS_ROW: Final = FixedSizeRowStruct(">QQQQQ")
 #: The value of an expiry index entry: the record's ``deleted_at_ms``.
 _EXPIRY_INDEX_VALUE_FORMAT: Final = struct.Struct(">Q")
 
@@ -91,7 +91,7 @@ class RecordStore:
         self._leaf_log = MerkleLeafStore(engine)
         #: The number of records that the current batch changes.
         self._changed_record_count = 0
-        engine.set_before_commit_hook(self._write_batch_metadata)
+        engine.set_before_commit_hook(self._write_digests_and_totals)
 
     # One record ---------------------------------------------------------------------------
 
@@ -250,7 +250,7 @@ class RecordStore:
         lifetime = lifetime_of(encoded)
         if lifetime.family is LASTING:
             self._residue.mark_record_for_rewrite(document_id)
-        elif decode_verified(encoded).create is not None:
+        elif decode_without_verifying(encoded).create is not None:
             # Using the start of the bucket for all its records saves rewriting the mark.
             ended_ms = (
                 lifetime.expires_or_purge_at_ms
@@ -396,8 +396,8 @@ class RecordStore:
         Returns the number of bytes written. The expiry index is too small to be worth compacting.
         """
         partitions = self.forest.partitions
-        start, _ = partition_range(first, partitions)
-        _, stop = partition_range(last, partitions)
+        start, _ = partition_key_range(first, partitions)
+        _, stop = partition_key_range(last, partitions)
         return await self._engine.compact(start, stop)
 
     # Start-up -------------------------------------------------------------------------------
@@ -523,7 +523,7 @@ class RecordStore:
         self._id_scan_position = page[-1][0] + b"\x00"
         return True
 
-    def _write_batch_metadata(self) -> int:
+    def _write_digests_and_totals(self) -> int:
         changed, self._changed_record_count = self._changed_record_count, 0
         if not changed:
             return 0

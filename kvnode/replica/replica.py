@@ -38,7 +38,7 @@ from kvnode.codec import (
     EXPIRING,
     RECORD_BYTES_MAX,
     decode,
-    decode_verified,
+    decode_without_verifying,
     encode,
     fingerprint_of,
     has_tombstone,
@@ -61,7 +61,11 @@ from kvnode.errors import (
 from kvnode.ports import Clock
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Tombstone, merge
 from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
-from kvnode.replica.conflicts import Conflict, IdempotencyConflictLog, without_fingerprints
+from kvnode.replica.conflicts import (
+    IdempotencyConflict,
+    IdempotencyConflictLog,
+    without_fingerprints,
+)
 from kvnode.replica.hints import Hints
 from kvnode.replica.lifecycle import (
     ExpiryAndPurgePolicy,
@@ -88,13 +92,13 @@ from kvnode.storage.keys import (
     purge_state_key,
     scan_prefix,
 )
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
 
 #: The state that detects clock jumps across restarts (``ClockGuard.state_to_save``).
-_CLOCK_CHECKPOINT_ROW: Final = RowFormat(">qqQ")
+_CLOCK_CHECKPOINT_ROW: Final = FixedSizeRowStruct(">qqQ")
 #: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
 #: small batch can write hundreds of megabytes.
 MERGE_BYTES_PER_COMMIT_MAX: Final = 4 * 1024 * 1024
@@ -129,7 +133,7 @@ class _MergeBatch(msgspec.Struct):
             self.reply_bytes += len(held)
             return held
         if has_tombstone(held):
-            return encode(document_id, Record(tombstone=decode_verified(held).tombstone))
+            return encode(document_id, Record(tombstone=decode_without_verifying(held).tombstone))
         return Overloaded("the stored record does not fit in the reply")
 
 
@@ -152,7 +156,7 @@ class Replica:
         *,
         region: str,
         regions: Sequence[str],
-        on_conflict: Callable[[Conflict], None] = lambda _: None,
+        on_conflict: Callable[[IdempotencyConflict], None] = lambda _: None,
     ) -> None:
         self._engine = engine
         #: Returns the open database of the native core, if there is one.
@@ -390,7 +394,7 @@ class Replica:
             StaleCopy: The record was quarantined.
             UpgradeNotFinalized: The record needs a later format than this database has.
         """
-        self.format.require_supported(encoded)
+        self.format.require_record_version_allowed(encoded)
         partition = partition_of(document_id, self._partitions)
         if not self._owns_partition(partition):
             raise NotPartitionOwner("this node is not a replica of the partition")
@@ -411,7 +415,7 @@ class Replica:
             self._delete_key_vote_if_erased(document_id, encoded)
             self.probation.start(partition)
             return None
-        theirs = decode_verified(encoded)
+        theirs = decode_without_verifying(encoded)
         if ours.create is not None and theirs.create is not None:
             if self.lifecycle.reuses_id_of_expired_record(theirs, ours):
                 self.records.remove(document_id, stored)
@@ -557,12 +561,12 @@ class Replica:
         """
         if MERKLE_LEAF_SNAPSHOT_PREFIX in slots:
             self.records.delete_old_merkle_digests()
-        self.residue.start_rewrite(slots)
+        self.residue.mark_ranges_being_rewritten(slots)
         size_bytes = await self._engine.erase_deleted_from_disk(slots[0], stop)
-        self.residue.finish_rewrite(slots)
+        self.residue.mark_ranges_rewritten(slots)
         return size_bytes
 
-    def size_bytes(self, start: bytes, stop: bytes) -> int:
+    def key_range_size_bytes(self, start: bytes, stop: bytes) -> int:
         return self._engine.size_bytes(start, stop)
 
     def old_database_directories(self) -> list[str]:

@@ -38,7 +38,7 @@ from kvnode.errors import (
 )
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
-from kvnode.rpc.batches import check_id
+from kvnode.rpc.batches import check_raw_document_id
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import FetchResult, Fields, Op, ReserveResult
 from kvnode.topology.ids import partition_of
@@ -185,7 +185,11 @@ class TakeReservations:
                 "an integer, and the record header must be bytes or None"
             )
         state, encoded = self.reserve(
-            check_id(document_id), _check_token(token), epoch, header, timeout_s
+            check_raw_document_id(document_id),
+            _check_reservation_token(token),
+            epoch,
+            header,
+            timeout_s,
         )
         connection.reply(request_id, [state, encoded], len(encoded or b""))
 
@@ -193,7 +197,7 @@ class TakeReservations:
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         document_id, token, tombstone = fields
-        verify(check_id(document_id), tombstone)
+        verify(check_raw_document_id(document_id), tombstone)
         if not has_tombstone(tombstone):
             raise ValueError(
                 "invalid erase step of a read-once request (CONSUME): the record sent in the "
@@ -203,17 +207,19 @@ class TakeReservations:
         def reply_with_vote(vote: bool) -> None:
             connection.reply(request_id, [vote], 1)
 
-        self.store_tombstone_and_vote(document_id, _check_token(token), tombstone, reply_with_vote)
+        self.store_tombstone_and_vote(
+            document_id, _check_reservation_token(token), tombstone, reply_with_vote
+        )
 
     def _handle_release(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         document_id, token = fields
-        self.release(check_id(document_id), _check_token(token))
+        self.release(check_raw_document_id(document_id), _check_reservation_token(token))
         connection.reply(request_id, [], 0)
 
 
-def _check_token(token: object) -> bytes:
+def _check_reservation_token(token: object) -> bytes:
     if not (isinstance(token, bytes) and len(token) == RESERVATION_TOKEN_BYTES):
         raise TypeError(
             "invalid reservation token in a read-once request: expected a byte string of "

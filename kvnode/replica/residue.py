@@ -123,7 +123,7 @@ class PendingErasureRanges:
         # The leaves, their changes and their total are under neighbouring prefixes.
         return prefix_end_key(RECORD_TOTALS_KEY if slot == MERKLE_LEAF_SNAPSHOT_PREFIX else slot)
 
-    def start_rewrite(self, slots: Iterable[bytes]) -> None:
+    def mark_ranges_being_rewritten(self, slots: Iterable[bytes]) -> None:
         """Record that a rewrite of these key ranges is starting. It may be a retry."""
         for slot in slots:
             since_ms = self._oldest_deletion_ms(slot)
@@ -131,7 +131,7 @@ class PendingErasureRanges:
                 self._rewriting_since_ms[slot] = since_ms
                 self._dirty_since_ms.pop(slot, None)
 
-    def finish_rewrite(self, slots: Iterable[bytes]) -> None:
+    def mark_ranges_rewritten(self, slots: Iterable[bytes]) -> None:
         """Unmark key ranges after their rewrite, unless more was deleted from them meanwhile."""
         for slot in slots:
             if self._rewriting_since_ms.pop(slot, None) is not None:

@@ -57,7 +57,7 @@ from kvnode.storage.keys import (
     REPLACED_DATABASE_MARKER_KEY,
     document_id_of,
     hint_target_of,
-    partition_range,
+    partition_key_range,
     purge_state_key,
     region_state_key,
     scan_prefix,
@@ -169,7 +169,9 @@ async def merge_databases(
     """Durably merge a node's old database into its new one. Raises CannotStart or CorruptRecord."""
     known, identity = (decode_identity(engine.get(IDENTITY_KEY)) for engine in (old, new))
     for stored in (known, identity):
-        stored.check(DatabaseIdentity(settings.cluster_id, own.id, settings.replication.partitions))
+        stored.require_same_node_and_cluster(
+            DatabaseIdentity(settings.cluster_id, own.id, settings.replication.partitions)
+        )
     rings = build_initial_rings(settings)
     load_layouts_from_disk(old, rings)
     versions = rings.layout_versions
@@ -234,7 +236,7 @@ async def _merge_records(
         kept = PurgeState(0, current.purge_agreed_up_to_bucket, current.newest_purged_deletion_ms)
         replica.lifecycle.set_purge_state(partition, kept)
         replica.fenced[partition] = False
-    for key, encoded in scan_range(old, *partition_range(partition, len(replica.fenced))):
+    for key, encoded in scan_range(old, *partition_key_range(partition, len(replica.fenced))):
         document_id = document_id_of(key)
         try:
             verify(document_id, encoded)

@@ -34,10 +34,10 @@ from kvnode.storage.keys import (
     idempotency_vote_time_key,
     prefix_end_key,
 )
-from kvnode.storage.rows import RowFormat
+from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import creation_time_ms
 
-_VOTE_TIME_ROW: Final = RowFormat(">Q")
+_VOTE_TIME_ROW: Final = FixedSizeRowStruct(">Q")
 _DELETES_PER_BATCH_MAX: Final = 500
 
 

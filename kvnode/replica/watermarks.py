@@ -33,7 +33,7 @@ class Watermarks:
         #: The combined watermark that each region has reported.
         self._region_watermarks: dict[str, RegionWatermark] = {}
 
-    def update_members(self) -> None:
+    def refresh_tracked_nodes(self) -> None:
         """Update the tracked nodes after the members of another region have changed.
 
         A new member's watermark (the time up to which its writes have arrived) starts at that of
@@ -48,7 +48,7 @@ class Watermarks:
                 node: reported_ms.get(node, since_ms) for node in nodes
             }
 
-    def update_node(self, node: NodeId, watermark_ms: int) -> None:
+    def update_node_watermark(self, node: NodeId, watermark_ms: int) -> None:
         """Record the watermark that a node of another region has reported."""
         reported_ms = self._node_watermarks_ms.get(self._region_of.get(node, ""))
         if reported_ms is None:
@@ -60,7 +60,7 @@ class Watermarks:
         if node in reported_ms:
             reported_ms[node] = max(reported_ms[node], watermark_ms)
 
-    def update_region(self, reported: RegionWatermark) -> None:
+    def update_region_watermark(self, reported: RegionWatermark) -> None:
         """Record a remote region's combined watermark, which is the minimum over all its nodes.
 
         It is ignored if it is based on an outdated layout.

@@ -53,7 +53,7 @@ class BatchPacker:
         return CODEC_ZLIB, packed
 
 
-def unpack(codec: object, batch: object) -> list[object]:
+def unpack_batch(codec: object, batch: object) -> list[object]:
     """Decode a batch into a list of alternating ids and records, without validating them.
 
     Raises ValueError.
@@ -114,7 +114,7 @@ def check_timestamp_ms(unix_ms: object) -> None:
         raise ValueError("a timestamp must be in Unix milliseconds, as an unsigned 64-bit integer")
 
 
-def check_id(document_id: object) -> bytes:
+def check_raw_document_id(document_id: object) -> bytes:
     """Validate and return a document id from a message. Raises TypeError."""
     if not (isinstance(document_id, bytes) and len(document_id) == DOCUMENT_ID_BYTES):
         raise TypeError("a document id in a message must be 16 bytes")

@@ -58,7 +58,7 @@ UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
 UNSENT_REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
 _SMALL_REPLY_BYTES_MAX: Final = 4096
 #: The error code for a request that does not fit in a frame.
-TOO_LARGE_CODE: Final = "too-large"
+REQUEST_TOO_LARGE_CODE: Final = "too-large"
 #: The error code that is sent instead of a reply that is too large to send or to queue.
 REPLY_DROPPED_CODE: Final = "reply-dropped"
 HANDSHAKE_TIMEOUT_S: Final = 3.0
@@ -257,7 +257,7 @@ class Connection(asyncio.Protocol):
                 if is_tls
                 else ConnectionRejection(str(error), code)
             )
-            self._reject_protocol_error(refusal)
+            self._close_with_protocol_error(refusal)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all requests in flight. The peer may or may not have executed them."""
@@ -400,7 +400,7 @@ class Connection(asyncio.Protocol):
             if request is not None:
                 self._loop.call_soon(
                     request.on_outcome,
-                    RpcFailure(TOO_LARGE_CODE, str(error), may_have_executed=False),
+                    RpcFailure(REQUEST_TOO_LARGE_CODE, str(error), may_have_executed=False),
                 )
             return b""
 
@@ -502,7 +502,7 @@ class Connection(asyncio.Protocol):
         self.refusal = self.refusal or ConnectionRejection(reason, classify_rejection(reason, code))
         self.close(f"refused by peer: {self.refusal.reason}")
 
-    def _reject_protocol_error(self, refusal: ConnectionRejection) -> None:
+    def _close_with_protocol_error(self, refusal: ConnectionRejection) -> None:
         if not self._is_established:
             self.refusal = self.refusal or refusal
         self.send([Op.REFUSED, *refusal], 0)

@@ -67,7 +67,7 @@ _FEATURE_BITS: Final = {
     )
 }
 _NAME_BYTES_MAX: Final = 64
-_RELEASE_LENGTH_MAX: Final = 32
+_RELEASE_VERSION_LENGTH_MAX: Final = 32
 #: The positions of these HELLO fields are fixed across protocol versions, so that a version
 #: mismatch can always be reported.
 _VERSION_INDEX, _NAME_INDEX, _RELEASE_INDEX = 0, 2, 5
@@ -211,7 +211,7 @@ class Handshake:
         sides = []
         for side in sorted((self._own_hello_fields, fields), key=itemgetter(_VERSION_INDEX)):
             name = _printable_field(side, _NAME_INDEX, _NAME_BYTES_MAX) or "the other side"
-            release = _printable_field(side, _RELEASE_INDEX, _RELEASE_LENGTH_MAX)
+            release = _printable_field(side, _RELEASE_INDEX, _RELEASE_VERSION_LENGTH_MAX)
             sides.append(
                 f"{name} speaks {side[_VERSION_INDEX]}{release and f' (release {release})'}"
             )
@@ -282,7 +282,9 @@ def _extract_features_from_nonce(nonce: bytes) -> frozenset[str]:
     return frozenset(feature for feature, bit in _FEATURE_BITS.items() if bits & bit)
 
 
-def certificate_mismatch(certificate: Mapping[str, Any] | None, cluster_id: str, peer: str) -> str:
+def describe_certificate_mismatch(
+    certificate: Mapping[str, Any] | None, cluster_id: str, peer: str
+) -> str:
     """Return "" if a certificate belongs to ``peer``, or else a description of its real owner.
 
     The description is for an error message. If ``peer`` is a document service, any certificate of

@@ -53,7 +53,7 @@ DIAL_BACKOFF_MAX_S: Final = 2.0
 #: How long a node waits to be dialled before it asks the peer to dial (rule 2).
 WAIT_FOR_PEER_TO_DIAL_S: Final = 2.0
 #: The maximum delay between two requests that ask a peer to dial this node.
-ASK_TO_DIAL_BACKOFF_MAX_S: Final = 8.0
+DIAL_BACK_REQUEST_INTERVAL_MAX_S: Final = 8.0
 #: The delay before dialling a peer whose link may be unnecessary. If other nodes report the peer as
 #: up in this time, it is not dialled.
 OPTIONAL_LINK_DIAL_DELAY_S: Final = 5.0
@@ -70,7 +70,7 @@ IDLE_CHECK_INTERVAL_S: Final = 15.0
 #: How long a peer has to respond to a proposal to close an idle link.
 _IDLE_CLOSE_TIMEOUT_S: Final = 5.0
 #: The delay between dials when connecting to all idle peers.
-_DIAL_SPACING_S: Final = 0.01
+_DELAY_BETWEEN_DIALS_S: Final = 0.01
 #: The minimum interval between checks of the deadlines of queued requests.
 _DEADLINE_CHECK_INTERVAL_MIN_S: Final = 0.05
 
@@ -188,7 +188,7 @@ class Dialer:
             if node in self._links:
                 return
             await self._transport.connect(node)
-            pause_s = min(ASK_TO_DIAL_BACKOFF_MAX_S, pause_s * 2)
+            pause_s = min(DIAL_BACK_REQUEST_INTERVAL_MAX_S, pause_s * 2)
 
     async def _back_off(self, node: NodeId, pause_s: float) -> None:
         self._peers_in_backoff[node] = None
@@ -272,7 +272,7 @@ class IdlePeers:
     def reconnect_all(self) -> None:
         """Reconnect to all idle peers in quick succession, so that each can be sent a message."""
         for index, node in enumerate(self._transport.dialer.sort_in_dial_order(self._idle_peers)):
-            self._loop.call_later(index * _DIAL_SPACING_S, self.reconnect, node)
+            self._loop.call_later(index * _DELAY_BETWEEN_DIALS_S, self.reconnect, node)
 
     def disconnect_banned_peers(self) -> None:
         """Mark idle peers as disconnected if ``may_communicate`` now bans them."""

@@ -12,8 +12,8 @@ Rules
    (continuously monitors) some of its peers. It probes a watched peer that has sent nothing for
    HEARTBEAT_INTERVAL_S.
 3. A node probes a *suspect* peer, and disconnects it unless it sends something within
-   SUSPECT_TIMEOUT_S. A hung peer is thus disconnected after 2.5 to 3.7 s, whichever node watches
-   it. A peer becomes suspect if:
+   SUSPECT_PEER_TIMEOUT_S. A hung peer is thus disconnected after 2.5 to 3.7 s, whichever node
+   watches it. A peer becomes suspect if:
    - it does not respond to a probe within PROBE_TIMEOUT_S;
    - a request to it times out;
    - it sends nothing for HEARTBEAT_INTERVAL_S while a request to it is in flight; or
@@ -36,7 +36,7 @@ HEARTBEAT_TIMEOUT_S: Final = 3.5
 #: If a first probe gets no response within this time, other nodes are notified.
 PROBE_TIMEOUT_S: Final = 0.6
 #: The time that a suspect peer has to respond before it is disconnected.
-SUSPECT_TIMEOUT_S: Final = 1.9
+SUSPECT_PEER_TIMEOUT_S: Final = 1.9
 #: The longest time from a frame's first byte to its last.
 FRAME_TIMEOUT_S: Final = 10.0
 #: If both ends watch a link, the acceptor waits this much longer, so that only the dialer probes.
@@ -184,7 +184,7 @@ class ProbeMonitor(LivenessMonitor):
     _suspected_since_s: float | None = None
     #: Whether to notify other nodes if the suspect peer does not respond. This is set by
     #: ``probe_suspect_peer(report=True)``, which a connection calls when its own requests are late.
-    _must_report_suspicion = False
+    _must_report_unresponsive_peer = False
     _timer_due_s = 0.0
 
     def set_continuous_monitoring(self, watched: bool) -> None:
@@ -200,7 +200,7 @@ class ProbeMonitor(LivenessMonitor):
             or self._connection.last_received_at_s > self._suspected_since_s
         ):
             self._suspected_since_s = self._clock.monotonic_s()
-            self._must_report_suspicion = report and self._is_continuously_monitored
+            self._must_report_unresponsive_peer = report and self._is_continuously_monitored
             self._connection.send_probe()
             self._schedule_check()
 
@@ -223,13 +223,13 @@ class ProbeMonitor(LivenessMonitor):
             if connection.last_received_at_s > self._suspected_since_s:
                 self._suspected_since_s = None
             elif (
-                self._must_report_suspicion
+                self._must_report_unresponsive_peer
                 and now_s >= self._suspicion_report_due_s() - _CHECK_DELAY_MIN_S
             ):
-                self._must_report_suspicion = False
+                self._must_report_unresponsive_peer = False
                 connection.on_unresponsive()
             elif now_s >= self._disconnect_due_s() - _CHECK_DELAY_MIN_S:
-                connection.abort(f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
+                connection.abort(f"no response to a probe for {SUSPECT_PEER_TIMEOUT_S:g} s")
                 return
         elif self._is_continuously_monitored and now_s >= self._probe_due_s() - _CHECK_DELAY_MIN_S:
             if self._last_probe_at_s >= self._silence_start_s():
@@ -253,11 +253,11 @@ class ProbeMonitor(LivenessMonitor):
     def _disconnect_due_s(self) -> float:
         """Return the time at which a suspect peer is disconnected, unless it responds.
 
-        This is at least PROBE_TIMEOUT_S + SUSPECT_TIMEOUT_S after the peer last sent data. So a
-        request with a very short deadline cannot get the peer disconnected any sooner.
+        This is at least PROBE_TIMEOUT_S + SUSPECT_PEER_TIMEOUT_S after the peer last sent data. So
+        a request with a very short deadline cannot get the peer disconnected any sooner.
         """
         assert self._suspected_since_s is not None
-        return SUSPECT_TIMEOUT_S + max(
+        return SUSPECT_PEER_TIMEOUT_S + max(
             self._suspected_since_s, self._connection.last_received_at_s + PROBE_TIMEOUT_S
         )
 

@@ -204,7 +204,7 @@ class MergeBatcher:
         """
         if self._flush_handle is not None:
             self._flush_handle.cancel()
-            self._flush()
+            self._send_all_batches()
 
     def _start_new_batch(self, key: _BatchKey) -> _Batch:
         """Start a new batch for ``key``. If there is a full batch for that key, send it first."""
@@ -220,11 +220,11 @@ class MergeBatcher:
             self._flush_handle.cancel()
         pause_s = BATCH_DELAY_S if self._is_response_awaited else NON_URGENT_BATCH_DELAY_S
         if self._loop.time() - self._last_flush_s <= pause_s:
-            self._flush_handle = self._loop.call_later(pause_s, self._flush)
+            self._flush_handle = self._loop.call_later(pause_s, self._send_all_batches)
         else:
-            self._flush_handle = self._loop.call_soon(self._flush)
+            self._flush_handle = self._loop.call_soon(self._send_all_batches)
 
-    def _flush(self) -> None:
+    def _send_all_batches(self) -> None:
         self._flush_handle = None
         self._is_response_awaited = False
         self._last_flush_s = self._loop.time()

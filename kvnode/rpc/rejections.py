@@ -48,8 +48,8 @@ def outdated_peer_rejection(peer: str, supported: int, required: int) -> Connect
     return ConnectionRejection(reason, HandshakeRejection.CLUSTER_FORMAT)
 
 
-class _PeerRejection(NamedTuple):
-    refusal: ConnectionRejection
+class _TrackedRejection(NamedTuple):
+    rejection: ConnectionRejection
     recorded_at_s: float = -inf
     #: The reason that was last logged, and when.
     last_logged_reason: str = ""
@@ -60,7 +60,7 @@ class RecentRejections:
     """The latest handshake failure of each peer, with rate-limited logging."""
 
     def __init__(self) -> None:
-        self._entries_by_peer: dict[str, _PeerRejection] = {}
+        self._entries_by_peer: dict[str, _TrackedRejection] = {}
         self._log_sampler = LogRateLimiter(per_s=1)
 
     def record_and_should_log(self, peer: str, refusal: ConnectionRejection, now_s: float) -> bool:
@@ -70,16 +70,16 @@ class RecentRejections:
             peer: The node that was dialled, or the name that the peer claims; empty if neither is
                 known.
         """
-        before, reason = self._entries_by_peer.pop(peer, _PeerRejection(refusal)), refusal.reason
+        before, reason = self._entries_by_peer.pop(peer, _TrackedRejection(refusal)), refusal.reason
         is_new = (
             reason != before.last_logged_reason
             or now_s - before.last_logged_at_s >= REPEAT_LOG_INTERVAL_S
         )
-        is_logged = is_new and self._log_sampler.admit(now_s) is not None
+        is_logged = is_new and self._log_sampler.try_admit_event(now_s) is not None
         logged, last_logged_at_s = (
             (reason, now_s) if is_logged else (before.last_logged_reason, before.last_logged_at_s)
         )
-        self._entries_by_peer[peer] = _PeerRejection(refusal, now_s, logged, last_logged_at_s)
+        self._entries_by_peer[peer] = _TrackedRejection(refusal, now_s, logged, last_logged_at_s)
         if len(self._entries_by_peer) > _TRACKED_PEERS_MAX:
             del self._entries_by_peer[next(iter(self._entries_by_peer))]
         return is_logged
@@ -93,7 +93,7 @@ class RecentRejections:
         """Return each peer's latest rejection, if it happened within the last REJECTION_TTL_S."""
         known = self._entries_by_peer.items()
         return {
-            peer: entry.refusal
+            peer: entry.rejection
             for peer, entry in known
             if now_s - entry.recorded_at_s < REJECTION_TTL_S
         }

@@ -72,11 +72,13 @@ def request_with_tracing(
     if span is not None:
         child = span.start_child(f"rpc.{op.name.lower()}", "client", peer=node)
         op, fields = wrap_in_traced_request(child.context, op, fields)
-        on_outcome = partial(_end_span, child, on_outcome)
+        on_outcome = partial(_end_span_and_pass_on_outcome, child, on_outcome)
     transport.request(node, op, deadline_s, fields, size_bytes, on_outcome)
 
 
-def _end_span(child: OpenSpan, on_outcome: ResponseCallback, outcome: ResponseOrFailure) -> None:
+def _end_span_and_pass_on_outcome(
+    child: OpenSpan, on_outcome: ResponseCallback, outcome: ResponseOrFailure
+) -> None:
     child.end(outcome.code if isinstance(outcome, RpcFailure) else "")
     on_outcome(outcome)
 

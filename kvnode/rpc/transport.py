@@ -51,7 +51,7 @@ from kvnode.rpc.handshake import (
     NONCE_BYTES,
     SUPPORTED_PROTOCOL_FEATURES,
     Handshake,
-    certificate_mismatch,
+    describe_certificate_mismatch,
 )
 from kvnode.rpc.links import Dialer, IdlePeers, QueuedRequest
 from kvnode.rpc.operations import Fields, Op
@@ -59,7 +59,7 @@ from kvnode.rpc.rejections import ConnectionRejection, RecentRejections, outdate
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.listener import (
-    OWN_CERTIFICATE_REJECTED,
+    OWN_CERTIFICATE_REJECTED_REASON,
     TLS_PLAINTEXT_MISMATCH_REASON,
     TlsServer,
     permanent_failure_reason,
@@ -83,9 +83,9 @@ TCP_KEEPALIVE_IDLE_S: Final = 60
 UNAUTHENTICATED_CONNECTIONS_MAX: Final = 32
 
 #: Handles a request, given its connection and peer. The response must use the same connection.
-OnRequest = Callable[[Connection, str, Message], None]
+RequestCallback = Callable[[Connection, str, Message], None]
 #: Called with a peer, whether it is now connected, and the reason for the change.
-OnPeerChange = Callable[[NodeId, bool, str], None]
+PeerConnectivityCallback = Callable[[NodeId, bool, str], None]
 #: These requests are accepted even from a peer that ``may_communicate`` bans. STANDING and LAYOUT
 #: can lift the ban, and ACCESS and FORMAT carry state that applies in every region.
 _OPS_ACCEPTED_FROM_BANNED_PEERS: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS, Op.FORMAT)
@@ -128,8 +128,8 @@ class Transport:
         addresses: Mapping[NodeId, tuple[str, int]],
         clock: Clock,
         entropy: Entropy,
-        on_request: OnRequest,
-        on_peer_change: OnPeerChange,
+        on_request: RequestCallback,
+        on_peer_change: PeerConnectivityCallback,
         on_linked: Callable[[NodeId, list[LayoutVersion]], None] = lambda *_: None,
         may_communicate: Callable[[NodeId], bool] = lambda _: True,
         on_refused: Callable[[str, str], None] = lambda *_: None,
@@ -188,7 +188,9 @@ class Transport:
         #: The number of connections that were closed because of a protocol violation.
         self.protocol_errors = 0
 
-    def new_document_service_transport(self, on_peer_change: OnPeerChange) -> "Transport":
+    def new_document_service_transport(
+        self, on_peer_change: PeerConnectivityCallback
+    ) -> "Transport":
         """Create a transport for a document service, with this transport's nodes and credentials.
 
         The new transport does not connect until ``dial_all`` is called.
@@ -299,7 +301,7 @@ class Transport:
         """
         return node in self.usable_links or node in self.idle_peers
 
-    def has_usable_link(self, node: NodeId) -> bool:
+    def has_open_connection(self, node: NodeId) -> bool:
         """Return whether requests can be sent to ``node`` on a connection that is already open."""
         return node in self.usable_links
 
@@ -311,11 +313,11 @@ class Transport:
         """Return the peers that can be sent requests, including idle ones."""
         return [*self.usable_links, *self.idle_peers]
 
-    def peers_with_usable_link(self) -> list[NodeId]:
+    def peers_with_open_connection(self) -> list[NodeId]:
         """Return the peers that can be sent requests on a connection that is already open."""
         return list(self.usable_links)
 
-    def persistent_peers(self) -> list[NodeId]:
+    def peers_kept_connected(self) -> list[NodeId]:
         """Return the connected peers whose links stay open even when they are unused.
 
         Send periodic messages only to these peers. Such messages would prevent the other peers'
@@ -455,7 +457,7 @@ class Transport:
                 )
             )
             return
-        if self._reject_if_duplicate(node, connection):
+        if self._reject_if_duplicate_node(node, connection):
             return
         self._rejections.mark_resolved(peer)
         if connection.uses_on_demand_liveness_probes and self.dialer.is_dialer_for(node) != (
@@ -487,7 +489,7 @@ class Transport:
             connection.refuse(outdated_peer_rejection(peer, supported, self._required_format))
         return supported < self._required_format
 
-    def _reject_if_duplicate(self, node: NodeId, connection: Connection) -> bool:
+    def _reject_if_duplicate_node(self, node: NodeId, connection: Connection) -> bool:
         """Reject a connection from a second host or process that also claims to be ``node``.
 
         Returns whether it was rejected.
@@ -547,7 +549,7 @@ class Transport:
         ):
             # In TLS 1.3, a client learns late, if at all, that its certificate was rejected.
             connection.refusal = connection.refusal or ConnectionRejection(
-                OWN_CERTIFICATE_REJECTED, HandshakeRejection.OWN_CERTIFICATE_NOT_ACCEPTED
+                OWN_CERTIFICATE_REJECTED_REASON, HandshakeRejection.OWN_CERTIFICATE_NOT_ACCEPTED
             )
         if connection.refusal:
             self._record_rejection(
@@ -571,7 +573,7 @@ class Transport:
         if self._rejections.record_and_should_log(name, refusal, self.clock.monotonic_s()):
             self._on_refused(name, refusal.reason)
 
-    def _check_dialled_peer(self, connection: Connection) -> str:
+    def _describe_wrong_dialled_peer(self, connection: Connection) -> str:
         """Return a rejection message if a dial has reached the wrong node, or else ""."""
         expected = self._dialled_peers.get(connection)
         subject = self._describe_certificate_mismatch(connection, expected) if expected else ""
@@ -584,7 +586,7 @@ class Transport:
         Returns "" if the certificate belongs to ``peer``, or if TLS is off.
         """
         return (
-            certificate_mismatch(connection.peer_certificate, self._cluster_id, peer)
+            describe_certificate_mismatch(connection.peer_certificate, self._cluster_id, peer)
             if self._tls
             else ""
         )
@@ -642,7 +644,12 @@ class Transport:
             process=self._process_id,
         )
         connection = Connection(
-            self._loop, self.clock, handshake, self, self._check_dialled_peer, self._coalescing
+            self._loop,
+            self.clock,
+            handshake,
+            self,
+            self._describe_wrong_dialled_peer,
+            self._coalescing,
         )
         self._closed_events[connection] = asyncio.Event()
         return connection

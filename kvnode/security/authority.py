@@ -26,8 +26,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvnode.security.identity import (
     CERTIFICATE_BACKDATING_S,
     SHARED_NODE_DNS_NAME,
+    CertificateSubject,
     RedactedRepr,
-    Subject,
     SubjectKind,
     TlsCredentials,
     parse_subject,
@@ -62,7 +62,7 @@ class CertificateAuthority(RedactedRepr, msgspec.Struct, frozen=True):
         """Issue a certificate with a new private key."""
         key = ec.generate_private_key(ec.SECP256R1())
         issuer = x509.load_pem_x509_certificate(self.certificate.encode())
-        subject = subject_uri(Subject(kind, cluster_id, name))
+        subject = subject_uri(CertificateSubject(kind, cluster_id, name))
         names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(subject)]
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if kind != "operator":
@@ -114,7 +114,7 @@ def new_certificate_authority(cluster_id: str, name: str, *, now_s: float) -> Ce
     return CertificateAuthority(_certificate_to_pem(certificate), _key_to_pem(key))
 
 
-def certificate_subject(certificate: str) -> Subject | None:
+def certificate_subject(certificate: str) -> CertificateSubject | None:
     """Return the identity in a PEM certificate, or None if it has no ``stele://`` URI."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     try:

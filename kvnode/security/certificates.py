@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from kvnode.log import Log
 from kvnode.security.authority import certificate_subject, expires_at_s, issued_at_s
 from kvnode.security.contexts import NodeTlsContexts
-from kvnode.security.identity import Subject, TlsCredentials
-from kvnode.views.expiry import CertificateWarning, expiry_warning
+from kvnode.security.identity import CertificateSubject, TlsCredentials
+from kvnode.views.expiry import CertificateWarning, certificate_expiry_warning
 
 #: How often the files are checked for changes.
 FILE_CHANGE_CHECK_INTERVAL_S: Final = 10.0
@@ -74,7 +74,7 @@ class Certificates:
         self._log = log
         self._loaded_file_versions = self._file_change_stamps()
         self._current_certificates = read()
-        self._subject = Subject(
+        self._subject = CertificateSubject(
             self._current_certificates.cluster_credentials.kind,
             cluster_id,
             self._current_certificates.cluster_credentials.name,
@@ -164,7 +164,7 @@ class Certificates:
         result = []
         for kind, end_s in self.expiry_times_s.items():
             prefix, warning_period_s = _EXPIRY_WARNING_BY_CERTIFICATE[kind]
-            result.append(expiry_warning(kind, prefix, end_s - now_s, warning_period_s))
+            result.append(certificate_expiry_warning(kind, prefix, end_s - now_s, warning_period_s))
         if self._reload_error:
             what = "keeps its previous certificate, because the new files cannot be loaded: "
             result.append(CertificateWarning("refused", what + self._reload_error, False))
@@ -176,7 +176,7 @@ class Certificates:
 
     def _install(self, presented: PresentedCertificates) -> None:
         self._validate_certificate(presented.cluster_credentials)
-        self.contexts.renew(*presented)
+        self.contexts.replace_certificates(*presented)
         self._current_certificates = presented
 
     def _validate_certificate(self, own: TlsCredentials) -> None:

@@ -53,7 +53,9 @@ class NodeTlsContexts:
         for index, context in enumerate(self._newest_contexts):
             context.sni_callback = partial(self._use_newest_context, index)
 
-    def renew(self, own: TlsCredentials, certificate: str = "", key: str = "") -> None:
+    def replace_certificates(
+        self, own: TlsCredentials, certificate: str = "", key: str = ""
+    ) -> None:
         """Switch to new certificates. If they are invalid, raise and keep the old ones."""
         *self._newest_contexts, self.rpc_client_context = self._build_contexts(
             own, certificate, key

@@ -46,7 +46,7 @@ class TlsCredentials(RedactedRepr, msgspec.Struct, frozen=True):
     listen: str = ""
 
 
-class Subject(NamedTuple):
+class CertificateSubject(NamedTuple):
     """The identity that a certificate asserts, as in ``stele://CLUSTER_ID/KIND/NAME``."""
 
     kind: str
@@ -54,7 +54,7 @@ class Subject(NamedTuple):
     name: str
 
 
-def subject_uri(subject: Subject) -> str:
+def subject_uri(subject: CertificateSubject) -> str:
     return f"{_SUBJECT_URI_SCHEME}://{subject.cluster_id}/{subject.kind}/{subject.name}"
 
 
@@ -71,16 +71,16 @@ def operator_revocation_key(name: str) -> str:
     return f"operator:{name}"
 
 
-def parse_subject(uri: str) -> Subject | None:
+def parse_subject(uri: str) -> CertificateSubject | None:
     scheme, _, rest = uri.partition("://")
     parts = rest.split("/")
     if scheme != _SUBJECT_URI_SCHEME or len(parts) != 3:
         return None
     cluster_id, kind, name = parts
-    return Subject(kind, cluster_id, name)
+    return CertificateSubject(kind, cluster_id, name)
 
 
-def peer_subject(peer: Mapping[str, Any] | None) -> Subject | None:
+def peer_subject(peer: Mapping[str, Any] | None) -> CertificateSubject | None:
     """Return a peer's identity, given the verified certificate from ``getpeercert``.
 
     Returns None if there is no certificate, or if it has no ``stele://`` URI.

@@ -28,31 +28,31 @@ TLS_FIRST_BYTE: Final = b"\x16"
 
 #: Reasons for a failed connection, which follow the peer's name. Released nodes and commands parse
 #: these texts (``kvnode.views.rejections``), so do not reword them.
-CERTIFICATE_EXPIRED: Final = "its certificate has expired"
-CERTIFICATE_NOT_YET_VALID: Final = "its certificate is not valid yet"
+CERTIFICATE_EXPIRED_REASON: Final = "its certificate has expired"
+CERTIFICATE_NOT_YET_VALID_REASON: Final = "its certificate is not valid yet"
 CERTIFICATE_OF_OTHER_CLUSTER: Final = "its certificate is not of this cluster"
-NO_CERTIFICATE: Final = "it shows no certificate"
-OWN_CERTIFICATE_REJECTED: Final = "it does not accept this side's certificate"
+NO_CERTIFICATE_REASON: Final = "it shows no certificate"
+OWN_CERTIFICATE_REJECTED_REASON: Final = "it does not accept this side's certificate"
 TLS_PLAINTEXT_MISMATCH_REASON: Final = "one side speaks TLS, the other plain text"
-HANDSHAKE_TIMED_OUT: Final = "no TLS handshake in time"
-TOO_MANY_HANDSHAKES: Final = "too many TLS handshakes at the same time"
-HANDSHAKE_ABORTED: Final = "it broke off the TLS handshake"
+HANDSHAKE_TIMED_OUT_REASON: Final = "no TLS handshake in time"
+TOO_MANY_HANDSHAKES_REASON: Final = "too many TLS handshakes at the same time"
+HANDSHAKE_ABORTED_REASON: Final = "it broke off the TLS handshake"
 UNRESOLVABLE_HOST_REASON: Final = "the name of its host is not known"
 
 #: The reason for each of OpenSSL's certificate verification errors (X509_V_ERR_...).
 _REASON_BY_CERTIFICATE_ERROR: Final = {
-    9: CERTIFICATE_NOT_YET_VALID,
-    10: CERTIFICATE_EXPIRED,
+    9: CERTIFICATE_NOT_YET_VALID_REASON,
+    10: CERTIFICATE_EXPIRED_REASON,
 } | dict.fromkeys((2, 7, 18, 19, 20, 21), CERTIFICATE_OF_OTHER_CLUSTER)
 #: The reason for each of OpenSSL's protocol errors.
 _REASON_BY_PROTOCOL_ERROR: Final = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": NO_CERTIFICATE,
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": NO_CERTIFICATE_REASON,
     "WRONG_VERSION_NUMBER": TLS_PLAINTEXT_MISMATCH_REASON,
     "RECORD_LAYER_FAILURE": TLS_PLAINTEXT_MISMATCH_REASON,
 }
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 3.0
-HANDSHAKES_MAX: Final = 256
+CONCURRENT_HANDSHAKES_MAX: Final = 256
 _BACKLOG: Final = 1024
 #: At the handshake limit, a handshake of this age is aborted to admit a new one (rule 2).
 HANDSHAKE_EVICTABLE_AFTER_S: Final = 1.0
@@ -84,7 +84,7 @@ class TlsServer(msgspec.Struct, eq=False):
     #: Called with the client's address and the reason after a failed TLS handshake.
     on_handshake_failure: Callable[[str, str], None] = lambda *_: None
     #: The limit on concurrent handshakes (rule 2).
-    handshakes_max: int = HANDSHAKES_MAX
+    handshakes_max: int = CONCURRENT_HANDSHAKES_MAX
     #: After this end closes a connection, how long the peer may take to read the remaining data and
     #: close its own end.
     shutdown_timeout_s: float = TLS_SHUTDOWN_TIMEOUT_S
@@ -168,7 +168,7 @@ class TlsServer(msgspec.Struct, eq=False):
         try:
             reason = await self._handshake(stream)
         except asyncio.CancelledError:
-            reason = TOO_MANY_HANDSHAKES if self.sockets else ""
+            reason = TOO_MANY_HANDSHAKES_REASON if self.sockets else ""
         except (OSError, TimeoutError) as error:
             reason = handshake_failure_reason(error)
         else:
@@ -254,13 +254,13 @@ def handshake_failure_reason(error: BaseException) -> str:
     if isinstance(error, ssl.SSLError):
         name = error.reason or "no reason"
         if "ALERT" in name and ("CERTIFICATE" in name or "UNKNOWN_CA" in name):
-            return OWN_CERTIFICATE_REJECTED
+            return OWN_CERTIFICATE_REJECTED_REASON
         return _REASON_BY_PROTOCOL_ERROR.get(
             name, f"the TLS handshake failed: {name.replace('_', ' ').lower()}"
         )
     # uvloop reports a handshake timeout as an aborted connection.
     return (
-        HANDSHAKE_TIMED_OUT
+        HANDSHAKE_TIMED_OUT_REASON
         if isinstance(error, TimeoutError | ConnectionAbortedError)
-        else HANDSHAKE_ABORTED
+        else HANDSHAKE_ABORTED_REASON
     )

@@ -41,7 +41,7 @@ _ISSUER_PREFIX: Final = "stele:"
 #: a token, which then has 11 KB.
 TOKEN_LENGTH_MAX: Final = 14 * 1024
 #: How far the issuer's clock may be ahead.
-CLOCK_SKEW_S: Final = 60
+ISSUER_CLOCK_SKEW_MAX_S: Final = 60
 #: No token is valid for longer, so a revocation can be dropped after this time.
 TOKEN_LIFETIME_MAX_S: Final = 400 * 86_400
 _KEY_BYTES: Final = 32
@@ -78,8 +78,8 @@ class Grant(msgspec.Struct, frozen=True):
     tenant: str
     scopes: frozenset[Scope]
     #: The issue and expiry times, as Unix time.
-    issued_s: int
-    expires_s: int
+    issued_at_s: int
+    expires_at_s: int
 
 
 class TokenRejectionReason(StrEnum):
@@ -147,7 +147,7 @@ class TokenSigner:
             raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}")
         if not grant.scopes:
             raise ValueError(f"the token has no scope; choose from {', '.join(Scope)}")
-        if not grant.issued_s < grant.expires_s <= grant.issued_s + TOKEN_LIFETIME_MAX_S:
+        if not grant.issued_at_s < grant.expires_at_s <= grant.issued_at_s + TOKEN_LIFETIME_MAX_S:
             raise ValueError(
                 f"a token's lifetime must be from 1 second to {TOKEN_LIFETIME_MAX_S // 86_400} days"
             )
@@ -163,8 +163,8 @@ class TokenSigner:
             "aud": AUDIENCE,
             "sub": grant.name,
             "scope": " ".join(scope for scope in Scope if scope in grant.scopes),
-            "iat": grant.issued_s,
-            "exp": grant.expires_s,
+            "iat": grant.issued_at_s,
+            "exp": grant.expires_at_s,
         }
         if grant.tenant:
             claims["tenant"] = grant.tenant
@@ -242,7 +242,7 @@ def verify_with_key(
     if now_s >= expires_s:
         text = f"The token expired at {format_time(expires_s * 1000)} UTC."
         raise TokenRejected(TokenRejectionReason.EXPIRED, text, standard.sub)
-    if now_s + CLOCK_SKEW_S < not_before_s:
+    if now_s + ISSUER_CLOCK_SKEW_MAX_S < not_before_s:
         text = f"The token is not valid before {format_time(not_before_s * 1000)} UTC."
         raise TokenRejected(TokenRejectionReason.NOT_YET_VALID, text, standard.sub)
     return Grant(standard.sub, tenant, scopes, int(standard.iat), expires_s)

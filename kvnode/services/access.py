@@ -61,7 +61,7 @@ class AccessRegistrySync(ServiceBase):
         """Return the Unix time in whole seconds."""
         return self._clock.wall_ms() // 1000
 
-    def revoke(self, name: str) -> None:
+    def revoke_credential(self, name: str) -> None:
         self._broadcast_access_entries(
             self._access_registry.revoke(name, self.now_s, self._max_clock_skew_s)
         )

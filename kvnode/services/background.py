@@ -19,7 +19,7 @@ from kvnode.services.budget import BackgroundThrottle
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.drain import NodeDrain
 from kvnode.services.indexing import StoredIdIndexBuilder
-from kvnode.services.layout.phases import LayoutProtocol
+from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.membership.checkin import StaleDiskDetector
 from kvnode.services.membership.clocks import ClockSkewMonitor
@@ -31,7 +31,7 @@ from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.removal.purge import TombstonePurger
-from kvnode.services.removal.receipts import EraseRequests
+from kvnode.services.removal.receipts import EraseRequestQueue
 from kvnode.services.removal.review import ErasedCopyCleaner
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.removal.sweep import Sweep
@@ -68,7 +68,7 @@ class BackgroundServices(ServiceBase):
         neighbours: NeighbourMonitor,
         checkin: StaleDiskDetector,
         region_links: GoneRegionTracker,
-        layouts: LayoutProtocol,
+        layouts: LayoutPhaseService,
     ) -> None:
         super().__init__(context)
         self.budget = context.background_throttle
@@ -84,7 +84,7 @@ class BackgroundServices(ServiceBase):
         self.recovery_window = DeletedContentEraser(context)
         self.copy_review = ErasedCopyCleaner(context)
         self.erasure = DiskErasureService(context)
-        self.erase_requests = EraseRequests(context, self.erasure)
+        self.erase_requests = EraseRequestQueue(context, self.erasure)
         # Repair and rebalancing.
         self.handoff = Handoff(context)
         self.ledger = ledger

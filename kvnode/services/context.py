@@ -22,7 +22,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.transport import Transport
 from kvnode.services.budget import BackgroundThrottle
-from kvnode.services.integrity import is_corrupt
+from kvnode.services.integrity import is_record_corrupt
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.rings import Rings
@@ -112,7 +112,7 @@ class ServiceBase:
         next ``await``, so that the hint and the removal are in the same write batch. For a corrupt
         record, no hint is stored and the result is True.
         """
-        if is_corrupt(document_id, encoded):
+        if is_record_corrupt(document_id, encoded):
             return True
         ring, hold = self._rings.by_region[self._region], self._replica.hints.store_hint
         owners = ring.replicas_counted_in_quorum(partition_of(document_id, ring.partitions))

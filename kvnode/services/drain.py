@@ -67,7 +67,9 @@ class NodeDrain(ServiceBase):
         if self._is_stopping:
             raise AdminRequestRefused("cannot drain this node: it is already shutting down")
         if self._job is None:
-            self._job = self._jobs.begin("drain", self._count_deliverable_writes(), self._end_drain)
+            self._job = self._jobs.begin(
+                "drain", self._count_writes_left_to_hand_off(), self._end_drain
+            )
             self._completed_request_count = None
             self._log.info("node.draining", job=self._job.id)
             self._update_progress(self._job)
@@ -97,7 +99,7 @@ class NodeDrain(ServiceBase):
         if in_flight or completed != self._completed_request_count:
             self._completed_request_count, self._last_request_at_s = completed, now_s
         queued, since_last_request_s = (
-            self._count_deliverable_writes(),
+            self._count_writes_left_to_hand_off(),
             now_s - self._last_request_at_s,
         )
         # The total grows if clients keep writing.
@@ -114,7 +116,7 @@ class NodeDrain(ServiceBase):
             self._jobs.end(job)
             self._log.info("node.drained", job=job.id)
 
-    def _count_deliverable_writes(self) -> int:
+    def _count_writes_left_to_hand_off(self) -> int:
         """Return the number of hints and outbox entries whose destination is up."""
         replica = self._replica
         hints = sum(

@@ -6,7 +6,7 @@ from kvnode.codec import verify
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 
 
-def is_valid(document_id: bytes, encoded: bytes) -> bool:
+def is_record_valid(document_id: bytes, encoded: bytes) -> bool:
     """Return whether a record is intact and has a version that this release can read."""
     try:
         verify(document_id, encoded)
@@ -15,15 +15,15 @@ def is_valid(document_id: bytes, encoded: bytes) -> bool:
     return True
 
 
-def is_from_newer_release(document_id: bytes, encoded: bytes) -> bool:
+def is_record_from_newer_release(document_id: bytes, encoded: bytes) -> bool:
     """Return whether a record is intact, but was written by a newer release.
 
     Such a record must never be dropped or overwritten.
     """
-    return not (is_valid(document_id, encoded) or is_corrupt(document_id, encoded))
+    return not (is_record_valid(document_id, encoded) or is_record_corrupt(document_id, encoded))
 
 
-def is_corrupt(document_id: bytes, encoded: bytes) -> bool:
+def is_record_corrupt(document_id: bytes, encoded: bytes) -> bool:
     """Return whether a record is corrupt. An unknown record version is not corruption."""
     try:
         with suppress(UnsupportedFormat):

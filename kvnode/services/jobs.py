@@ -30,11 +30,11 @@ class Job(msgspec.Struct):
     id: str
     kind: str
     items_total: int
-    started_s: float
+    started_at_s: float
     #: The function that cancels the job, or an error message if the job can't be cancelled.
     on_cancel: Callable[[], None] | str
     items_done: int = 0
-    ended_s: float | None = None
+    ended_at_s: float | None = None
     state: JobState = JobState.RUNNING
     #: Additional progress fields, whose names depend on the kind of job.
     extra_progress_fields: dict[str, Any] = msgspec.field(default_factory=dict)
@@ -66,7 +66,7 @@ class Jobs:
 
     def end(self, job: Job, state: JobState = JobState.DONE) -> None:
         job.state = state
-        job.ended_s = self._clock.monotonic_s()
+        job.ended_at_s = self._clock.monotonic_s()
 
     def cancel(self, job: Job) -> None:
         """Cancel a job if it is running. Raises AdminRequestRefused if it can't be cancelled."""
@@ -78,8 +78,8 @@ class Jobs:
 
     def admin_api_view(self, job: Job) -> dict[str, Any]:
         """Return a job as the admin API shows it. ``eta_s`` is None until there is progress."""
-        now_s = self._clock.monotonic_s() if job.ended_s is None else job.ended_s
-        elapsed_s = now_s - job.started_s
+        now_s = self._clock.monotonic_s() if job.ended_at_s is None else job.ended_at_s
+        elapsed_s = now_s - job.started_at_s
         eta_s = (
             elapsed_s * (job.items_total - job.items_done) / job.items_done
             if job.items_done
@@ -92,6 +92,6 @@ class Jobs:
             "done": job.items_done,
             "total": job.items_total,
             "elapsed_s": round(elapsed_s, 3),
-            "eta_s": round(eta_s, 1) if eta_s is not None and job.ended_s is None else None,
+            "eta_s": round(eta_s, 1) if eta_s is not None and job.ended_at_s is None else None,
             **job.extra_progress_fields,
         }

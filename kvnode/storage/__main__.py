@@ -52,7 +52,7 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         const=_list_recoverable_databases,
         dest="act",
         help="Do not create a database. Instead, print a JSON list of the intact databases that "
-        "release 0.1.0 moved to damaged-* after a power cut. --take-back can recover them.",
+        "Stele 0.1.0 mistook for corrupt after a power cut. --take-back can recover them.",
     )
     mode.add_argument(
         "--take-back",

@@ -30,7 +30,7 @@ from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.native import core, leveldb
 from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS, has_free_space
-from kvnode.storage.recovery.mapped import is_unreadable
+from kvnode.storage.recovery.mapped import has_io_error_on_read
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes
 
 #: A larger buffer reduces compaction: with 400,000 records of 1 KB, by a fifth compared with 32
@@ -104,7 +104,7 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
             with lock_database(directory):
                 corruption = find_corruption_and_torn_writes(directory).corruption_message
         if corruption is None and read_only:
-            _sync_logs(directory)
+            _fsync_write_ahead_logs(directory)
             return _open(directory, create_if_missing=False, read_only=True)
         if corruption is None:
             return _open(directory, create_if_missing=False)
@@ -119,7 +119,7 @@ def can_open_read_only() -> bool:
     return leveldb is core
 
 
-def _sync_logs(directory: Path) -> None:
+def _fsync_write_ahead_logs(directory: Path) -> None:
     """Fsync LevelDB's logs, so that reads never return writes that a power cut could still lose."""
     for log in directory.glob("*.log"):
         with log.open("rb") as opened:
@@ -223,7 +223,7 @@ def is_corruption(error: BaseException) -> bool:
         if isinstance(error, leveldb.IOError)
         else None
     )
-    return match is not None and Path(match[1]).exists() and is_unreadable(Path(match[1]))
+    return match is not None and Path(match[1]).exists() and has_io_error_on_read(Path(match[1]))
 
 
 def is_disk_full_error(error: BaseException) -> bool:

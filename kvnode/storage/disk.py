@@ -106,7 +106,7 @@ class DiskGuard:
             # Some tools restore only files whose size or mtime differs from the backup. ``LOCK`` is
             # always empty, so each start updates its mtime.
             os.utime(self._directory / "LOCK")
-            return file_identity_of(self._directory)
+            return lock_file_inode_and_birth_time(self._directory)
         except OSError as error:
             msg = f"cannot check whether {self._directory} was copied or restored: {error}"
             raise CannotStart(msg) from error
@@ -152,7 +152,7 @@ def has_free_space(directory: Path, size_bytes: int) -> bool:
     return True
 
 
-def file_identity_of(directory: Path) -> bytes:
+def lock_file_inode_and_birth_time(directory: Path) -> bytes:
     """Return an identifier that changes when a database's files are copied. Raises OSError.
 
     It consists of the inode number and the birth time of the ``LOCK`` file, which LevelDB creates

@@ -45,7 +45,7 @@ class DatabaseIdentity(msgspec.Struct, frozen=True, array_like=True):
         fields = [self.cluster_id, self.node, self.partitions, self.incarnation]
         return msgspec.msgpack.encode([self.format_version, *fields])
 
-    def check(self, expected: "DatabaseIdentity") -> None:
+    def require_same_node_and_cluster(self, expected: "DatabaseIdentity") -> None:
         """Raise CannotStart if this is the identity of another cluster's or node's database."""
         for name in ("cluster_id", "node", "partitions"):
             found, configured = getattr(self, name), getattr(expected, name)
@@ -120,7 +120,7 @@ def begin_incarnation(
     CannotStart.
     """
     stored = decode_identity(engine.get(IDENTITY_KEY))
-    stored.check(expected)
+    stored.require_same_node_and_cluster(expected)
     numbers = [stored.incarnation]
 
     def replay_start(start: bytes) -> None:

@@ -53,7 +53,7 @@ FILE_IDENTITY_KEY: Final = b"p"
 OWN_INCARNATION_PREFIX: Final = b"o"
 OUTBOX_PREFIX: Final = b"w"
 OUTBOX_CURSOR_PREFIX: Final = b"a"
-REGION_REPAIR_PREFIX: Final = b"y"
+PENDING_REGION_REPAIR_PREFIX: Final = b"y"
 REGION_STATE_PREFIX: Final = b"g"
 IDEMPOTENCY_CONFLICT_PREFIX: Final = b"c"
 LAYOUT_PREFIX: Final = b"k"
@@ -91,7 +91,7 @@ def document_id_of(record_key: bytes) -> DocumentId:
     return DocumentId(record_key[-14:] + record_key[-16:-14])
 
 
-def partition_range(partition: int, partitions: int) -> tuple[bytes, bytes]:
+def partition_key_range(partition: int, partitions: int) -> tuple[bytes, bytes]:
     """Return the key range (start, stop) of a partition's records."""
     width = MERKLE_LEAF_COUNT // partitions
     return first_key_of_merkle_leaf(partition * width), first_key_of_merkle_leaf(
@@ -137,7 +137,7 @@ def id_tails_in_hint_key_range(target: NodeId, start: bytes, stop: bytes) -> ran
 def pending_repair_key(target: str, partition: int, prefix: bytes = PENDING_REPAIR_PREFIX) -> bytes:
     """Return the database key which records that a partition needs a repair with ``target``.
 
-    The target is a node by default. It is a region if ``prefix`` is REGION_REPAIR_PREFIX.
+    The target is a node by default. It is a region if ``prefix`` is PENDING_REGION_REPAIR_PREFIX.
     """
     name = target.encode()
     return prefix + bytes((len(name),)) + name + partition.to_bytes(2, "big")

@@ -205,7 +205,7 @@ class LevelDBEngine(Engine):
         await self._run_in_compaction_thread(
             partial(self._database.compact_range, start=start, stop=stop)
         )
-        return self._bytes_written_since(before_bytes, start, stop)
+        return self._estimate_compacted_bytes(before_bytes, start, stop)
 
     async def erase_deleted_from_disk(self, start: bytes, stop: bytes) -> int:
         """Rewrite every table that overlaps with the range, and check that the old files are gone.
@@ -228,15 +228,15 @@ class LevelDBEngine(Engine):
         try:
             await self._wait_for_commits()
             before_bytes = self._total_table_bytes_written()
-            await self._flush_logs()
+            await self._flush_write_ahead_logs()
             await self._rewrite_tables(start, stop)
             await self._remove_obsolete_tables()
             await self._run_in_compaction_thread(partial(sync_directory, self._directory))
         except (OSError, CorruptBlock) as error:
             raise DiskErasureFailed(f"the database's files can't be read: {error}") from error
-        return self._bytes_written_since(before_bytes, start, stop)
+        return self._estimate_compacted_bytes(before_bytes, start, stop)
 
-    async def _flush_logs(self) -> None:
+    async def _flush_write_ahead_logs(self) -> None:
         logs = file_numbers(self._directory, ".log")
         for _ in range(_DISK_ERASURE_ATTEMPTS_MAX):
             await self._compact_range(_KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
@@ -250,7 +250,7 @@ class LevelDBEngine(Engine):
             if not tables:
                 return
             for table in old:
-                self._rewrite_key(max(start, table.first_key))
+                self._rewrite_key_unchanged(max(start, table.first_key))
             await self._wait_for_commits()
             deepest = max(table.level for table in tables)
             await self._compact_range(start, stop)
@@ -272,7 +272,7 @@ class LevelDBEngine(Engine):
             await self._compact_range(_KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
         raise DiskErasureFailed(f"LevelDB did not remove its obsolete table {min(files):06}.ldb")
 
-    def _rewrite_key(self, key: bytes) -> None:
+    def _rewrite_key_unchanged(self, key: bytes) -> None:
         value = self.get_including_uncommitted(key)
         if value is None:
             self.delete(key)
@@ -316,7 +316,7 @@ class LevelDBEngine(Engine):
             if path.name.startswith((OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_TEMP_DIRECTORY))
         ]
 
-    def _bytes_written_since(self, before_bytes: int, start: bytes, stop: bytes) -> int:
+    def _estimate_compacted_bytes(self, before_bytes: int, start: bytes, stop: bytes) -> int:
         # LevelDB's statistics are in MiB, and the range may be smaller than that.
         return max(self.size_bytes(start, stop), self._total_table_bytes_written() - before_bytes)
 
@@ -354,7 +354,7 @@ class LevelDBEngine(Engine):
 
     def _start_writing_batch(self, changes: KeyValueChanges) -> None:
         if not self._is_writable:
-            # ``_reopen`` will start this batch.
+            # ``_reopen_after_disk_full`` will start this batch.
             return
         now_s = time.monotonic()
         sync = self._fsync_policy == "always" or (
@@ -389,7 +389,7 @@ class LevelDBEngine(Engine):
             self._wait_for_space(error)
         else:
             self._has_retried_on_full_disk = True
-            self._reopen(error)
+            self._reopen_after_disk_full(error)
 
     # Handling a full disk
 
@@ -405,7 +405,7 @@ class LevelDBEngine(Engine):
             self._is_writable = False
             self._database = open_database(self._directory, read_only=True)
 
-    def _reopen(self, error: BaseException) -> None:
+    def _reopen_after_disk_full(self, error: BaseException) -> None:
         """Reopen the database and retry the batch in flight, or keep waiting for space."""
         if self.has_failed:
             return
@@ -437,7 +437,7 @@ class LevelDBEngine(Engine):
         else:
             self._set_out_of_space(True)
             self._space_check_timer = self._loop.call_later(
-                SPACE_CHECK_INTERVAL_S, self._reopen, error
+                SPACE_CHECK_INTERVAL_S, self._reopen_after_disk_full, error
             )
             while self._waiting_barriers_with_notes:
                 self._save_disk_full_note(

@@ -7,7 +7,7 @@ from typing import Any, Final
 from kvnode.errors import CorruptBlock
 
 
-class RowFormat:
+class FixedSizeRowStruct:
     """A wrapper of ``struct.Struct`` that raises CorruptBlock if a row has the wrong size."""
 
     def __init__(self, layout: str) -> None:

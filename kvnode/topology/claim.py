@@ -23,10 +23,10 @@ because the sets of nodes that satisfy both limits form a laminar matroid.)
    This greedy method is optimal: no assignment that respects the zones has a lower maximum load.
    The maximum load is at most 1.05 times the mean whenever that is possible.
 
-2. *Owners*: decide which partitions each node gets (``_Assignment``). Every node keeps as many of
-   its partitions as it may. Each empty slot is then filled by a chain of moves. For example, the
-   slot goes to a node that is already at its quota, and that node passes one of its other slots on.
-   The chain ends at a node that is below its quota.
+2. *Owners*: decide which partitions each node gets (``_ReplicaAssignmentSolver``). Every node keeps
+   as many of its partitions as it may. Each empty slot is then filled by a chain of moves. For
+   example, the slot goes to a node that is already at its quota, and that node passes one of its
+   other slots on. The chain ends at a node that is below its quota.
 
    The cheapest chain is chosen. Moving a replica to a new node costs 1, and undoing such a move
    costs -1. Among equally cheap chains the shortest is chosen, which keeps every partition in the
@@ -125,14 +125,14 @@ def assign_owners(
     return tuple(tuple(names[number] for number in owners) for owners in found)
 
 
-class _Location(NamedTuple):
+class _NodeLocationAndWeight(NamedTuple):
     zone: int
     host: int
     weight: float
 
 
 #: The zone, host and weight of each node, indexed by node number.
-_NodeLocations = tuple[_Location, ...]
+_NodeLocations = tuple[_NodeLocationAndWeight, ...]
 
 
 def _node_locations(nodes: Sequence[NodeSettings]) -> _NodeLocations:
@@ -142,7 +142,8 @@ def _node_locations(nodes: Sequence[NodeSettings]) -> _NodeLocations:
         for index, host in enumerate(dict.fromkeys((node.zone, node.host) for node in nodes))
     }
     return tuple(
-        _Location(zones[node.zone], hosts[node.zone, node.host], node.weight) for node in nodes
+        _NodeLocationAndWeight(zones[node.zone], hosts[node.zone, node.host], node.weight)
+        for node in nodes
     )
 
 
@@ -180,7 +181,7 @@ def _assign_partitions(
                 barred |= on_host[host]
         return ~barred
 
-    owners = _Assignment(before, limits.replicas_per_partition, low, allowed_nodes)
+    owners = _ReplicaAssignmentSolver(before, limits.replicas_per_partition, low, allowed_nodes)
     owners.fill_empty_replica_slots(low)
     owners.fill_empty_replica_slots(high)
     owning = [sum(1 << owner for owner in holders) for holders in owners.holders]
@@ -190,7 +191,9 @@ def _assign_partitions(
 
     low = [load // limits.replicas_per_partition for load in owners.partition_count_by_node]
     high = [-(-load // limits.replicas_per_partition) for load in owners.partition_count_by_node]
-    firsts = _Assignment(tuple(kept[:1] for kept in before), 1, low, allowed_first_owners)
+    firsts = _ReplicaAssignmentSolver(
+        tuple(kept[:1] for kept in before), 1, low, allowed_first_owners
+    )
     firsts.fill_empty_replica_slots(low)
     firsts.fill_empty_replica_slots(high)
     return tuple(
@@ -280,7 +283,7 @@ def _partition_quotas_per_node(
     return low, high
 
 
-class _Assignment:
+class _ReplicaAssignmentSolver:
     """Assigns nodes to the replica slots of each partition, using minimum-cost flow.
 
     The cost is the number of replicas that must be copied. Giving a partition to a node costs 1, or
@@ -363,7 +366,7 @@ class _Assignment:
             # Costs never fall from one path to the next, so a single step at the last cost is a
             # cheapest path. Most paths are found in this way.
             if found := self._direct_candidates_for_slot(sinks, cost):
-                end = _draw_weighted_node(
+                end = _pick_node_weighted_by_shortfall(
                     missing if found == sinks else _quota_shortfall_per_node(found, missing)
                 )
                 first = next(
@@ -376,7 +379,10 @@ class _Assignment:
                 labels, last_steps = self._cheapest_replica_move_chains(sinks)
                 best = min(labels[node] for node in _nodes_in_mask(sinks) if node in labels)
                 found = sum(1 << node for node in _nodes_in_mask(sinks) if labels.get(node) == best)
-                end, cost = _draw_weighted_node(_quota_shortfall_per_node(found, missing)), best[0]
+                end, cost = (
+                    _pick_node_weighted_by_shortfall(_quota_shortfall_per_node(found, missing)),
+                    best[0],
+                )
             self._apply_replica_move_chain(last_steps, end)
             missing[end] -= 1
             if not missing[end]:
@@ -528,7 +534,7 @@ def _quota_shortfall_per_node(nodes: _NodeMask, missing: Sequence[int]) -> list[
     return [count if nodes >> node & 1 else 0 for node, count in enumerate(missing)]
 
 
-def _draw_weighted_node(missing: Sequence[int]) -> int:
+def _pick_node_weighted_by_shortfall(missing: Sequence[int]) -> int:
     """Choose a node pseudo-randomly, weighted by how far it is below its quota of replicas.
 
     Always choosing the node that is furthest below its quota would make the same few nodes share

@@ -38,10 +38,10 @@ PartitionId = NewType("PartitionId", int)
 DOCUMENT_ID_BYTES: Final = 16
 #: Random bytes that ``uuid7`` consumes.
 UUID7_RANDOM_BYTES: Final = 10
-_UUID7_RANDOM_BITS: Final = 8 * UUID7_RANDOM_BYTES
+_UUID7_TIMESTAMP_SHIFT_BITS: Final = 8 * UUID7_RANDOM_BYTES
 #: The bits of an id that a tenant's mask may change: the random bits of a UUIDv7, except for the
 #: last 16, which select the partition (rule 5).
-_MASKABLE_ID_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
+_TENANT_MASK_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
 #: The version and the variant of a UUIDv7.
 _UUID7_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 #: The HTTP header that identifies the cluster in admin API requests and responses.
@@ -76,8 +76,8 @@ def uuid7(
     drawn = int.from_bytes(random, "big")
     tail = partition * width + drawn % width
     number = (
-        wall_ms << _UUID7_RANDOM_BITS
-        | drawn & _MASKABLE_ID_BITS
+        wall_ms << _UUID7_TIMESTAMP_SHIFT_BITS
+        | drawn & _TENANT_MASK_BITS
         | _UUID7_VERSION_AND_VARIANT
         | tail
     )
@@ -111,7 +111,7 @@ def id_from_idempotency_key(cluster_id: bytes, tenant: str, idempotency_key: str
     return DocumentId(bytes(digest))
 
 
-def mask_of_tenant(secret: bytes, tenant: str) -> int:
+def derive_tenant_id_xor_mask(secret: bytes, tenant: str) -> int:
     """Return the bits that are XORed into a tenant's document ids; 0 for the default tenant.
 
     Args:
@@ -120,10 +120,10 @@ def mask_of_tenant(secret: bytes, tenant: str) -> int:
     if not tenant:
         return 0
     digest = hmac.digest(secret, _TENANT_MASK_HMAC_LABEL + tenant.encode(), "sha256")
-    return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _MASKABLE_ID_BITS
+    return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _TENANT_MASK_BITS
 
 
-def apply_tenant_mask(document_id: bytes, mask: int) -> DocumentId:
+def xor_id_with_tenant_mask(document_id: bytes, mask: int) -> DocumentId:
     """XOR an id with a tenant's mask, which converts a client's id to the stored id or back."""
     number = int.from_bytes(document_id, "big") ^ mask
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))

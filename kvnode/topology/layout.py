@@ -348,13 +348,15 @@ def _layout_of_next_rebalance_step(layout: Layout) -> Layout:
             joining=(),
             leaving=(),
         )
-    new = tuple(map(_move_one_owner, layout.new, layout.target))
+    new = tuple(map(_replace_one_owner_toward_target, layout.new, layout.target))
     return msgspec.structs.replace(
         layout, epoch=layout.epoch + 1, phase=RebalancePhase.FILL, old=layout.new, new=new
     )
 
 
-def _move_one_owner(replicas: tuple[NodeId, ...], target: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+def _replace_one_owner_toward_target(
+    replicas: tuple[NodeId, ...], target: tuple[NodeId, ...]
+) -> tuple[NodeId, ...]:
     """Move a partition's replica list one step towards ``target``, by replacing one node.
 
     If both lists already have the same nodes, ``target`` is returned.

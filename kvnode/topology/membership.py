@@ -100,7 +100,7 @@ class LivenessQuery(
         return self.incarnation, self.heartbeat
 
 
-class MemberVersion(
+class GossipDigestEntry(
     LivenessQuery, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True
 ):
     """One entry of a gossip digest. It says how recent the sender's state of one member is."""
@@ -111,7 +111,7 @@ class MemberVersion(
         return *self.heartbeat_version, self.status
 
 
-class Member(MemberVersion, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+class Member(GossipDigestEntry, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
     """A gossip update: the full state of one member."""
 
     #: The epoch of the member's ring; 0 before its first heartbeat.
@@ -119,12 +119,12 @@ class Member(MemberVersion, frozen=True, gc=False, array_like=True, forbid_unkno
 
 
 #: The types to which ``msgspec.convert`` validates incoming gossip messages.
-GossipDigest = Annotated[tuple[MemberVersion, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
+GossipDigest = Annotated[tuple[GossipDigestEntry, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
 MemberUpdates = Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
 LivenessQueries = Annotated[tuple[LivenessQuery, ...], Meta(max_length=MEMBERS_PER_MESSAGE_MAX)]
 
 
-class MemberChanged(msgspec.Struct, frozen=True, gc=False):
+class MemberStatusChange(msgspec.Struct, frozen=True, gc=False):
     """A change of a member's status, and how long the member had been inactive by then."""
 
     node: NodeId
@@ -233,14 +233,14 @@ class Membership:
             self._cached_state_hash = hashlib.blake2b(rows, digest_size=8).digest()
         return self._cached_state_hash
 
-    def digest(self) -> tuple[MemberVersion, ...]:
+    def digest(self) -> tuple[GossipDigestEntry, ...]:
         """Return the version of each member's state, so that a peer can send newer states."""
         return tuple(
-            MemberVersion(known.node, known.incarnation, known.heartbeat, known.status)
+            GossipDigestEntry(known.node, known.incarnation, known.heartbeat, known.status)
             for known in self.members()
         )
 
-    def updates_newer_than_digest(self, digest: Iterable[MemberVersion]) -> tuple[Member, ...]:
+    def updates_newer_than_digest(self, digest: Iterable[GossipDigestEntry]) -> tuple[Member, ...]:
         """Return the members whose state is newer here than in a peer's ``digest``."""
         theirs = {row.node: row.sort_key() for row in digest}
         return tuple(
@@ -268,9 +268,11 @@ class Membership:
             member for member in map(self._members.get, (self.node, peer)) if member is not None
         )
 
-    def merge_gossip_updates(self, news: Iterable[Member], now_s: float) -> list[MemberChanged]:
+    def merge_gossip_updates(
+        self, news: Iterable[Member], now_s: float
+    ) -> list[MemberStatusChange]:
         """Merge gossip updates, and immediately refute any suspicion of this node."""
-        changes: list[MemberChanged] = []
+        changes: list[MemberStatusChange] = []
         for row in news:
             known = self._members.get(row.node)
             if known is None or row.sort_key() <= known.sort_key():
@@ -359,7 +361,7 @@ class Membership:
             LivenessQuery(member.node, member.incarnation, member.heartbeat) for member in known
         )
 
-    def check_timeouts(self, now_s: float) -> list[MemberChanged]:
+    def check_timeouts(self, now_s: float) -> list[MemberStatusChange]:
         """Mark unresponsive peers suspect or dead.
 
         Call once per interval, after ``merge_gossip_updates``.
@@ -371,7 +373,7 @@ class Membership:
         ):
             for peer, silent_since_s in self._inactive_since_s.items():
                 self._inactive_since_s[peer] = min(silent_since_s + since_s, now_s)
-        changes: list[MemberChanged] = []
+        changes: list[MemberStatusChange] = []
         for peer in self._inactive_since_s:
             inactive_for_s = self.seconds_since_activity(peer, now_s)
             if inactive_for_s < INTERVALS_UNTIL_SUSPECT * self._interval_s:
@@ -385,14 +387,14 @@ class Membership:
                 )
         return changes
 
-    def _replace_member(self, member: Member, inactive_for_s: float) -> list[MemberChanged]:
+    def _replace_member(self, member: Member, inactive_for_s: float) -> list[MemberStatusChange]:
         before, after = self._members[member.node].status, member.status
         self._members[member.node] = member
         self._cached_state_hash = b""
         if before == after:
             return []
         self._update_live_members()
-        return [MemberChanged(member.node, before, after, inactive_for_s)]
+        return [MemberStatusChange(member.node, before, after, inactive_for_s)]
 
     def _update_live_members(self) -> None:
         self.up = frozenset(

@@ -46,7 +46,7 @@ class Rings:
         self.by_region[layout.region] = layout.ring()
         self.region_of.update(dict.fromkeys(layout.ids, layout.region))
 
-    def decode_if_newer(self, encoded: bytes) -> Layout | None:
+    def decode_layout_if_newer(self, encoded: bytes) -> Layout | None:
         """Decode a layout, and return it if it is newer than its region's current layout.
 
         Returns None otherwise, or if the region is unknown.

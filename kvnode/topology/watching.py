@@ -33,7 +33,7 @@ FULL_MESH_NODES_MAX: Final = 33
 MONITORS_PER_REMOTE_REGION: Final = 3
 #: The number of hash orders (circles) in which a node monitors its predecessor and successor. With
 #: two, a node has at most four neighbours, and is cut off only if all of them fail.
-NEIGHBOUR_HASH_CIRCLE_COUNT: Final = 2
+MONITORING_RING_COUNT: Final = 2
 
 
 def is_large_cluster(node_count: int) -> bool:
@@ -51,7 +51,7 @@ def neighbours_to_monitor(node: NodeId, others: Collection[NodeId]) -> tuple[Nod
     its predecessor and its successor.
     """
     found: dict[NodeId, None] = {}
-    for circle in range(NEIGHBOUR_HASH_CIRCLE_COUNT):
+    for circle in range(MONITORING_RING_COUNT):
         position = _position_on_hash_circle(node, circle)
         ordered = sorted(others, key=lambda other: _position_on_hash_circle(other, circle))
         after = next(
@@ -83,7 +83,7 @@ def rank_remote_nodes_to_monitor(
     return ordered[position:] + ordered[:position]
 
 
-def remote_region_monitors(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
+def choose_remote_region_monitors(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
     """Choose which of the local ``nodes`` monitor the remote ``region``.
 
     The choice depends on the region's name, which spreads the work over the local nodes.

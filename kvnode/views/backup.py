@@ -26,7 +26,7 @@ MERKLE_TREES_PER_REQUEST_MAX: Final = 64
 #: The limit on ids per request for records.
 IDS_PER_REQUEST_MAX: Final = 128
 #: The limit on token and quota entries per restore request.
-ACCESS_ENTRIES_PER_REQUEST_MAX: Final = 1_000
+RESTORE_TOKEN_QUOTA_ENTRIES_MAX: Final = 1_000
 #: The limit on lines per restore batch.
 RECORDS_PER_RESTORE_BATCH_MAX: Final = 256
 #: The size limit of a request body on the operations port. It fits a batch with one document of the
@@ -77,7 +77,7 @@ class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
         return base64.b64decode(text, validate=True) if self.encoding else text.encode()
 
     @property
-    def record_version(self) -> int:
+    def required_record_version(self) -> int:
         """The oldest record format version that can represent this record: 1 or 2.
 
         Releases before 0.2.0 support only version 1.
@@ -86,7 +86,7 @@ class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
         return 2 if self.attributes or self.erased or is_large else 1
 
     @property
-    def removable_at_ms(self) -> int:
+    def purge_or_expire_at_ms(self) -> int:
         """The Unix time from which this record may be removed.
 
         For a live document, this is its expiry time. For a deleted document, it is the time at
@@ -103,7 +103,7 @@ class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(self, content=text, encoding="base64")
 
 
-class BackupInfo(msgspec.Struct, frozen=True):
+class BackupClusterInfo(msgspec.Struct, frozen=True):
     """Response to ``GET /admin/backup``: the cluster parameters that a backup needs."""
 
     node: str
@@ -123,14 +123,16 @@ class BackupInfo(msgspec.Struct, frozen=True):
     #: The node's clock.
     now_ms: int
     #: The node's token and quota entries; None from older releases.
-    access_entries: list[AccessEntry] | None = msgspec.field(default=None, name="access")
+    token_and_quota_entries: list[AccessEntry] | None = msgspec.field(default=None, name="access")
     #: The newest record version that the cluster may store.
     record_version: int = 1
     #: The setting ``documents.content_bytes_max``.
     content_bytes_max: int = V1_CONTENT_BYTES_MAX
 
 
-def merge_access_entries(*entry_lists: Iterable[AccessEntry] | None) -> list[AccessEntry] | None:
+def merge_token_and_quota_entries(
+    *entry_lists: Iterable[AccessEntry] | None,
+) -> list[AccessEntry] | None:
     """Merge lists of key-value pairs that describe tokens, quotas and the latest backup's time.
 
     For each key, the greatest value is kept. It is also the newest, because a value starts with its
@@ -220,7 +222,7 @@ class HintedWritesRequest(msgspec.Struct, tag="hinted", frozen=True):
     after: bytes = b""
 
 
-class RecordsRequest(msgspec.Struct, tag="records", frozen=True):
+class RecordsByIdRequest(msgspec.Struct, tag="records", frozen=True):
     """A request for some records, merged from all their replicas.
 
     The response is ``BackupPage``.
@@ -228,13 +230,13 @@ class RecordsRequest(msgspec.Struct, tag="records", frozen=True):
 
     ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_PER_REQUEST_MAX)]
     #: A Unix time at which, according to the backup, these documents existed (0 = unknown).
-    known_to_exist_at_ms: int = msgspec.field(default=0, name="alive_ms")
+    not_yet_deleted_at_ms: int = msgspec.field(default=0, name="alive_ms")
     #: The newest record format version that the sender can read. A sender that specifies 2 or more
     #: must also handle ``BackupPage.skipped_id_count``.
     record_version: int = 1
 
 
-BackupRequest = MerkleTreesRequest | BackupPageRequest | HintedWritesRequest | RecordsRequest
+BackupRequest = MerkleTreesRequest | BackupPageRequest | HintedWritesRequest | RecordsByIdRequest
 
 
 class BackupRow(msgspec.Struct, frozen=True, array_like=True):
@@ -257,7 +259,7 @@ class BackupPage(msgspec.Struct, frozen=True):
     #: Ids for which no record was found, as confirmed by a majority of the replicas in each region.
     absent_ids: list[bytes] = msgspec.field(default_factory=list, name="absent")
     #: Ids of documents that were lost. No replica has a record of them. A delete cannot explain
-    #: that, because no tombstone was purged since ``RecordsRequest.known_to_exist_at_ms``.
+    #: that, because no tombstone was purged since ``RecordsByIdRequest.not_yet_deleted_at_ms``.
     lost_document_ids: list[bytes] = msgspec.field(default_factory=list, name="lost")
     #: The Merkle tree ranges to request next.
     remaining_ranges: list[MerkleTreeRange] = msgspec.field(default_factory=list, name="places")
@@ -265,8 +267,8 @@ class BackupPage(msgspec.Struct, frozen=True):
     target: str = ""
     #: The document id after which the next page starts.
     after: bytes = b""
-    #: How many ids at the end of ``RecordsRequest.ids`` were skipped because the response reached
-    #: its size limit. The caller must request them again.
+    #: How many ids at the end of ``RecordsByIdRequest.ids`` were skipped because the response
+    #: reached its size limit. The caller must request them again.
     skipped_id_count: int = msgspec.field(default=0, name="skipped")
 
 

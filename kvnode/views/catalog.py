@@ -497,7 +497,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "then catch up by themselves"
             ),
             cause="A network partition, or a firewall that blocks the RPC port.",
-            describes_nodes_as_group=True,
+            symptom_is_about_node_group=True,
         ),
         "links-of": FindingType(
             Severity.WARNING,
@@ -569,7 +569,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "had"
             ),
             cause="The replicas that are up wait to be rebuilt from a replica that is down.",
-            describes_nodes_as_group=True,
+            symptom_is_about_node_group=True,
         ),
         "copies-doubted": FindingType(
             Severity.CRITICAL,
@@ -582,7 +582,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"{format_values(v['fullest'])}`"
             ),
             cause="Every replica has lost its data, or cannot confirm that its data is current.",
-            describes_nodes_as_group=True,
+            symptom_is_about_node_group=True,
         ),
         "settings": FindingType(
             Severity.WARNING,
@@ -692,7 +692,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "other regions; `stele doctor` then names the node to rebuild from"
             ),
             cause="`stele region gone` was run on both sides of a network partition.",
-            describes_nodes_as_group=True,
+            symptom_is_about_node_group=True,
         ),
         "region-gone-unheard": FindingType(
             Severity.WARNING,
@@ -818,7 +818,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "BACKUP --var NEW`"
             ),
             cause="The data directories of all nodes are missing.",
-            describes_nodes_as_group=True,
+            symptom_is_about_node_group=True,
         ),
         "recoverable": FindingType(
             Severity.WARNING,

@@ -2,7 +2,7 @@
 
 A *finding* is one problem or notice, with a code and advice. ``diagnose`` detects the problems that
 no single node can see, and combines them with the findings that nodes report about themselves.
-``cluster_state`` derives the overall state from the findings.
+``assess_cluster_health`` derives the overall state from the findings.
 
 Rules
 -----
@@ -66,7 +66,7 @@ _PER_MACHINE_CONFIG_SECTIONS: Final = frozenset({"storage", "http", "trace", "lo
 _FILE_PATH_SETTINGS: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
 
 
-class ClusterState(Enum):
+class ClusterHealth(Enum):
     """A cluster's overall health, from best to worst. The value is ``stele status``'s exit code."""
 
     OK = 0
@@ -74,7 +74,9 @@ class ClusterState(Enum):
     UNREACHABLE = 3
 
 
-def cluster_state(views: Sequence[NodeView], edge: LoadBalancerView | None = None) -> ClusterState:
+def assess_cluster_health(
+    views: Sequence[NodeView], edge: LoadBalancerView | None = None
+) -> ClusterHealth:
     """Return whether a cluster is OK, degraded or unreachable.
 
     Scripts depend on this state, so its meaning is stable across releases. It reflects the problems
@@ -82,14 +84,14 @@ def cluster_state(views: Sequence[NodeView], edge: LoadBalancerView | None = Non
     problems that ``diagnose`` infers by comparing nodes, such as a lagging region.
     """
     if not any(view.status for view in views):
-        return ClusterState.UNREACHABLE
+        return ClusterHealth.UNREACHABLE
     findings = diagnose_node_subset(
         [view for view in views if view.state is not NodeState.NOT_MEMBER]
     )
     is_edge_ready = edge is None or edge.state is NodeState.READY
     if is_edge_ready and not any(finding.degrades_cluster for finding in findings):
-        return ClusterState.OK
-    return ClusterState.DEGRADED
+        return ClusterHealth.OK
+    return ClusterHealth.DEGRADED
 
 
 def _has_degraded_member(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
@@ -126,8 +128,8 @@ def diagnose(
         *(make_finding("returned", name, host=host) for name, host in returned),
         *fenced,
         *_node_findings(views, stuck),
-        *region_findings(settings, views),
-        *layout_findings(views),
+        *cross_region_findings(settings, views),
+        *ongoing_layout_change_findings(views),
         *_zone_redundancy_findings(settings, views),
         *_pending_hint_findings(views),
         # A local cluster is for experiments, and needs no backups.
@@ -361,7 +363,7 @@ def _disconnected_peers_by_node(views: Sequence[NodeView]) -> _DisconnectedPeers
             else [member.id for member in status.members]
         )
         running.update(name for name in known if name not in _disconnected_seconds_by_peer(status))
-    cut = disconnected_regions(views)
+    cut = disconnected_region_pairs(views)
     disconnected: dict[str, set[str]] = {}
     for name, status in statuses.items():
         for peer, for_s in _disconnected_seconds_by_peer(status).items():
@@ -445,7 +447,7 @@ def unreachable_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
     return silent if len(silent) < len(states) else {}
 
 
-def disconnected_regions(
+def disconnected_region_pairs(
     views: Sequence[NodeView],
 ) -> dict[frozenset[str], list[RegionReplicationState]]:
     """Return the replication state of each pair of regions that cannot reach each other."""
@@ -456,9 +458,11 @@ def disconnected_regions(
     return cut
 
 
-def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
+def cross_region_findings(
+    settings: ClusterSettings, views: Sequence[NodeView]
+) -> Iterator[Finding]:
     """Report problems between regions, based on each node's view of the other regions."""
-    silent, cut = unreachable_regions(views), disconnected_regions(views)
+    silent, cut = unreachable_regions(views), disconnected_region_pairs(views)
     for region, names in silent.items():
         inbound = [pair for pairs in cut.values() for pair in pairs if pair.target == region]
         yield make_finding(
@@ -527,7 +531,7 @@ def _gone_region_findings(
             yield make_finding("region-gone", about, region=region, names=names)
 
 
-def layout_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
+def ongoing_layout_change_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Yield one finding for each region with a layout change in progress."""
     layouts = [view.status.layout for view in views if view.status and view.status.layout]
     for region in dict.fromkeys(layout.region for layout in layouts):

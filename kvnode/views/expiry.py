@@ -19,7 +19,7 @@ class CertificateWarning(msgspec.Struct, frozen=True):
     has_expired: bool = msgspec.field(name="has_ended")
 
 
-def expiry_warning(
+def certificate_expiry_warning(
     kind: str, phrase: str, left_s: float, warning_period_s: float
 ) -> CertificateWarning | None:
     """Return a warning if a certificate has expired, or expires within ``warning_period_s``.

@@ -65,7 +65,7 @@ class FindingMessage(NamedTuple):
     symptom: str
     advice: str
     #: Whether the symptom applies to each of several nodes.
-    applies_to_each_node: bool = False
+    symptom_is_per_node: bool = False
 
     @property
     def suggested_command(self) -> str:
@@ -75,7 +75,7 @@ class FindingMessage(NamedTuple):
     @property
     def summary(self) -> str:
         """The affected nodes and the symptom as one sentence, without the advice."""
-        return f"{self.affected_nodes_text}{':' * self.applies_to_each_node} {self.symptom}"
+        return f"{self.affected_nodes_text}{':' * self.symptom_is_per_node} {self.symptom}"
 
     def __str__(self) -> str:
         return "; ".join(filter(None, (self.summary, self.advice)))
@@ -160,7 +160,7 @@ def describe_finding(finding: Finding, style: CommandRewriter | None = None) -> 
 
 def _render_message(finding: Finding) -> FindingMessage:
     nodes, entry = finding.nodes, FINDING_TYPES_BY_CODE[finding.code]
-    applies_to_each_node = len(nodes) > 1 and not entry.describes_nodes_as_group
+    applies_to_each_node = len(nodes) > 1 and not entry.symptom_is_about_node_group
     named = nodes if len(nodes) <= _NODES_IN_SUGGESTED_COMMAND_MAX else nodes[:1]
     context = cast(
         "TemplateContext", {"nodes": " ".join(named), "node": nodes[0], **finding.values}

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-#: A list with more names than this is shortened to its first ``_SHORTENED_LIST_LENGTH``.
+#: A list with more names than this is shortened to its first ``_NAMES_SHOWN_WHEN_TRUNCATED``.
 LISTED_NAMES_MAX: Final = 5
-_SHORTENED_LIST_LENGTH: Final = 3
+_NAMES_SHOWN_WHEN_TRUNCATED: Final = 3
 #: A cluster with more nodes than this counts as large. For a large cluster, tools summarise their
 #: output, and request the full list of members from only some nodes.
 LARGE_CLUSTER_THRESHOLD: Final = 30
@@ -16,7 +16,7 @@ def format_list(names: Sequence[str]) -> str:
     """Format names as ``a1, a2``, or as ``a1, a2, a3 and 97 more``."""
     if len(names) <= LISTED_NAMES_MAX:
         return ", ".join(names)
-    shown = names[:_SHORTENED_LIST_LENGTH]
+    shown = names[:_NAMES_SHOWN_WHEN_TRUNCATED]
     return f"{', '.join(shown)} and {len(names) - len(shown):,} more"
 
 

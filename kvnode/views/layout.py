@@ -35,7 +35,7 @@ class MemberPartitionCounts(msgspec.Struct, frozen=True):
     zone: str
     weight: float
     partitions_now: int = msgspec.field(name="now")
-    partitions_after: int = msgspec.field(name="at_end")
+    partitions_after_change: int = msgspec.field(name="at_end")
     joining: bool = False
     leaving: bool = False
     #: The numbers of partitions that the node would gain and lose in a planned change.
@@ -107,7 +107,7 @@ class LayoutView(msgspec.Struct):
     #: The only node that can start a layout change in this region.
     change_initiator_node: str = msgspec.field(name="begins_at")
     #: Why this node is not an active member: it is joining or leaving. Empty if it is active.
-    membership_problem: str = msgspec.field(name="outside")
+    not_active_member_reason: str = msgspec.field(name="outside")
     regions: dict[str, RegionLayout]
     #: The number of replicas that this region's layout change moves in total.
     moves_total: int
@@ -210,7 +210,7 @@ def uneven_load_note(view: LayoutPlanView) -> str:
     staying = [member for member in view.nodes if not member.leaving]
     joining = [member for member in staying if member.joining]
     zones = dict.fromkeys(member.zone for member in staying)
-    copies = sum(member.partitions_after for member in staying) / view.partitions
+    copies = sum(member.partitions_after_change for member in staying) / view.partitions
     joined_zones = {member.zone for member in joining}
     others = [member for member in staying if member.zone not in joined_zones]
     if not joining or not others or len(zones) != copies:
@@ -237,7 +237,7 @@ def max_copies_per_zone(zone_count: int, copies: int) -> int:
     return -(-copies // zone_count)
 
 
-def zone_loss_warning(members: Sequence[MemberPartitionCounts], copies: int) -> str:
+def reduced_zone_redundancy_warning(members: Sequence[MemberPartitionCounts], copies: int) -> str:
     """Return a warning if removing nodes would put more copies of a document in the same zone.
 
     Otherwise the result is empty.
@@ -273,7 +273,7 @@ def count_moved_replicas(views: Sequence[LayoutView]) -> int:
     )
 
 
-def describe_phase(view: LayoutView) -> str:
+def describe_layout_change_phase(view: LayoutView) -> str:
     """Describe the phase of a layout change, and the nodes for which it waits."""
     reasons = view.wait_reason_by_node
     waits = "; ".join(

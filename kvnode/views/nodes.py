@@ -105,7 +105,7 @@ class StorageState(msgspec.Struct):
     commit_latency_s: float = msgspec.field(default=0.0, name="commit_s")
 
 
-class CapacityView(msgspec.Struct):
+class ClientCapacityView(msgspec.Struct):
     """A node's client connections and buffer memory: usage, limits, and rejected requests."""
 
     connections: int
@@ -195,14 +195,14 @@ class NodeStatus(msgspec.Struct):
     #: The Unix time at which the node detected that its data files were copied, and so may be out
     #: of date. 0 if they were not copied, or if they have since been confirmed as current.
     copied_files_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
-    capacity: CapacityView | None = None
+    capacity: ClientCapacityView | None = None
     #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
     #: Certificates that expire soon or have expired.
     certificates: list[CertificateWarning] = []
     #: The speed of background work, as a fraction of its limit. The node lowers this value below 1
     #: to leave more time for client requests.
-    background_speed_factor: float = msgspec.field(default=1.0, name="background_pace")
+    background_work_speed_ratio: float = msgspec.field(default=1.0, name="background_pace")
     #: Whether the native core is in use.
     uses_native_core: bool = msgspec.field(default=False, name="compiled")
     #: Why the native core is missing, and how to build it; empty if it is in use.
@@ -246,9 +246,7 @@ class RegionsView(msgspec.Struct):
     regions: dict[str, RegionLinkView] = {}
     #: A counter for each region that was ever declared gone. It increases when the region is
     #: declared gone or back, so it is odd while the region is gone.
-    gone_status_version_by_region: dict[str, int] = msgspec.field(
-        default_factory=dict, name="words"
-    )
+    state_version_by_region: dict[str, int] = msgspec.field(default_factory=dict, name="words")
 
 
 class BlockedPurgeView(msgspec.Struct):
@@ -483,7 +481,7 @@ class NodeStatusSnapshot(msgspec.Struct, frozen=True):
 # Tokens, tenant quotas and node addresses
 
 
-class Token(msgspec.Struct):
+class IssuedToken(msgspec.Struct):
     """A newly issued token. Nodes do not store it, so it is shown only once."""
 
     token: str
@@ -510,7 +508,7 @@ class NodeAddress(msgspec.Struct, frozen=True):
     ops_port: Port
 
 
-class Revocation(msgspec.Struct):
+class TokenRevocation(msgspec.Struct):
     """A revocation of all tokens named ``name`` issued up to ``revokes_tokens_issued_until``."""
 
     name: str
@@ -533,7 +531,7 @@ class TokensAndQuotasView(msgspec.Struct):
     """Response to ``GET /admin/tokens``: issued tokens, revocations, quotas and node addresses."""
 
     issued: list[IssuedTokensSummary] = []
-    revoked: list[Revocation] = []
+    revoked: list[TokenRevocation] = []
     #: By tenant.
     quotas: dict[str, Quota] = {}
     #: By node id, the addresses of nodes that were added or have moved.

@@ -23,7 +23,7 @@ WholeClusterCommand = Literal["up", "down", "clean"]
 class CommandRewriter(Protocol):
     """Rewrites a ``stele`` command so that it addresses one particular cluster."""
 
-    def command_for_cluster(self, text: str) -> str:
+    def rewrite_command(self, text: str) -> str:
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
 
 
@@ -36,7 +36,7 @@ def rewrite_commands_for_cluster(text: str, style: CommandRewriter) -> str:
         is_rewritten = (
             program == "stele" and rest and not any(map(_CLUSTER_OPTION_PATTERN.match, rest))
         )
-        return style.command_for_cluster(command) if is_rewritten else match[0]
+        return style.rewrite_command(command) if is_rewritten else match[0]
 
     return _BACKQUOTED_COMMAND_PATTERN.sub(rewrite, text)
 
@@ -61,7 +61,7 @@ def wrap_text(text: str, width: int, indent: str = "") -> str:
 
 
 #: The systemd equivalents of commands that work only on the nodes' own machine.
-_SYSTEMD_COMMANDS: Final = {
+_SYSTEMD_COMMAND_BY_VERB: Final = {
     "start": "systemctl start stele",
     "stop": "systemctl stop stele",
     "restart": "systemctl restart stele",
@@ -92,13 +92,13 @@ class RemoteCommandRewriter:
         self._host_by_name = {host_part_of_node_id(node.id): node.host for node in nodes}
         self._host_by_name |= {node.id: node.host for node in nodes}
 
-    def command_for_cluster(self, text: str) -> str:
+    def rewrite_command(self, text: str) -> str:
         """Add ``--cluster`` to a ``stele`` command, or replace it with an ssh or kubectl command.
 
         If the replacement has side effects, a remark in parentheses describes them.
         """
         _, verb, *rest = text.split()
-        if verb not in _SYSTEMD_COMMANDS or not rest:
+        if verb not in _SYSTEMD_COMMAND_BY_VERB or not rest:
             return f"`{' '.join((self._command_prefix, verb, *rest))}`"
         hosts = dict.fromkeys(self._host_by_name.get(name, "HOST") for name in rest)
         commands = "; ".join(_ssh_or_kubectl_command(verb, host) for host in hosts)
@@ -135,8 +135,8 @@ class RemoteCommandRewriter:
         )
         if not stateful_sets:
             start, stop = (
-                self.command_for_cluster("stele start NODE"),
-                self.command_for_cluster("stele stop NODE"),
+                self.rewrite_command("stele start NODE"),
+                self.rewrite_command("stele stop NODE"),
             )
             return {
                 "up": f"Start each host's nodes with {start}.",
@@ -161,6 +161,6 @@ def _ssh_or_kubectl_command(verb: str, host: str) -> str:
     """
     pod = _POD_DNS_NAME_PATTERN.fullmatch(host)
     if pod is None:
-        return f"ssh {shlex.quote(f'root@{host}')} {_SYSTEMD_COMMANDS[verb]}"
+        return f"ssh {shlex.quote(f'root@{host}')} {_SYSTEMD_COMMAND_BY_VERB[verb]}"
     action = "logs --tail=20" if verb == "logs" else "delete pod"
     return f"kubectl --namespace {pod['namespace']} {action} {pod['name']}"

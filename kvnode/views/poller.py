@@ -6,8 +6,8 @@ the responses. The caller sends the requests: the console uses aiohttp, and comm
 Rules
 -----
 1. Each request has the id of the last log event received from the node, so no event arrives twice.
-2. In a cluster with more than LARGE_CLUSTER_THRESHOLD nodes, requests ask for shortened responses
-   (``kvnode.admin.reports``).
+2. In a cluster with more than LARGE_CLUSTER_THRESHOLD nodes, requests ask for shortened
+   responses (``kvnode.admin.reports``).
 3. Request rates are computed from two consecutive responses. After a failed poll, a node has no
    rates until it has responded twice again.
 4. Until a node has been polled, its state is taken from its peers' recent reports.
@@ -24,13 +24,13 @@ from kvnode.views.cluster import NodeState, NodeView, node_view_from_status
 from kvnode.views.findings import Finding, make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import NodeStatusSnapshot
-from kvnode.views.rates import Rates, Traffic
+from kvnode.views.rates import RequestRates, Traffic
 
 STATUS_SNAPSHOT_URL_PATH: Final = "/ui/glance"
 #: What a node reported about its peers is ignored after this time.
 _PEER_LIVENESS_REPORT_TTL_S: Final = 3.0
 #: Keeps rates finite if two responses arrive at the same clock reading.
-_RATE_INTERVAL_MIN_S: Final = 0.001
+_RATE_CALCULATION_WINDOW_MIN_S: Final = 0.001
 
 
 class PolledNode(msgspec.Struct):
@@ -59,7 +59,7 @@ class PolledNode(msgspec.Struct):
     last_response_at_s: float = 0.0
 
     @property
-    def rates(self) -> Rates | None:
+    def rates(self) -> RequestRates | None:
         """The node's request rates between its last two responses."""
         return (
             self.traffic_between_responses.to_rates(self.time_between_responses_s)
@@ -76,7 +76,7 @@ class PolledNode(msgspec.Struct):
         if self.snapshot is not None:
             self.traffic_between_responses = snapshot.traffic.delta_since(self.snapshot.traffic)
             self.time_between_responses_s = max(
-                now_s - self.last_response_at_s, _RATE_INTERVAL_MIN_S
+                now_s - self.last_response_at_s, _RATE_CALCULATION_WINDOW_MIN_S
             )
         self.snapshot, self.failure, self.last_response_at_s = snapshot, None, now_s
         if snapshot.events:
@@ -135,7 +135,7 @@ class Poller:
             polled.last_polled_at_s = now_s
         return chosen
 
-    def request_path(self, polled: PolledNode, *, with_history: bool = False) -> str:
+    def next_poll_url_path(self, polled: PolledNode, *, with_history: bool = False) -> str:
         """Return the path and query of the next request to a node.
 
         If ``with_history`` is set, the request also asks for the node's traffic history. In a large

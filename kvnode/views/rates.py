@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-#: The fields of ``Traffic`` for which ``Rates`` has a per-second value.
+#: The fields of ``Traffic`` for which ``RequestRates`` has a per-second value.
 _COUNTER_FIELDS: Final = ("requests", "creates", "reads", "deletes", "errors")
 
 
-class Rates(NamedTuple):
+class RequestRates(NamedTuple):
     """Requests per second and latency percentiles over an interval."""
 
     requests_per_s: float
@@ -57,11 +57,13 @@ class Traffic(msgspec.Struct, frozen=True):
         }
         return Traffic(**counts, buckets=buckets)
 
-    def to_rates(self, elapsed_s: float) -> Rates:
+    def to_rates(self, elapsed_s: float) -> RequestRates:
         """Convert these counts to per-second rates over ``elapsed_s``, with latency percentiles."""
         cumulative = sorted((float(bound), count) for bound, count in self.buckets.items())
         per_s = {f"{name}_per_s": getattr(self, name) / elapsed_s for name in _COUNTER_FIELDS}
-        return Rates(**per_s, p50_s=percentile(cumulative, 0.5), p99_s=percentile(cumulative, 0.99))
+        return RequestRates(
+            **per_s, p50_s=percentile(cumulative, 0.5), p99_s=percentile(cumulative, 0.99)
+        )
 
 
 def sum_traffic(parts: Iterable[Traffic]) -> Traffic:

@@ -118,7 +118,7 @@ class FindingType(NamedTuple):
     #: Replaces ``advice`` if the finding's ``kind`` is one of these keys.
     advice_by_kind: Mapping[str, Template] = {}
     #: Whether the symptom describes the finding's nodes as a group rather than each of them.
-    describes_nodes_as_group: bool = False
+    symptom_is_about_node_group: bool = False
     #: Whether the finding makes the cluster's state "degraded". By default all but notes do.
     #: Scripts depend on the state, so this must not change for a released code.
     degrades_cluster: bool | None = None

@@ -689,7 +689,7 @@ def node_that_owns(half, tenant, misses, partitions=8):
         document_id = (
             id_from_idempotency_key(CLUSTER_ID, tenant, key) if key else UUID(path[-36:]).bytes
         )
-        line = hints.header_line(document_id, tenant)
+        line = hints.routing_header_line(document_id, tenant)
         misses.extend([request] if line else [])
         document = {"id": str(UUID(bytes=document_id)), "content": "", "checksum": ""}
         document |= {"created_at": "2026-01-01T00:00:00Z", "delete_at": None}

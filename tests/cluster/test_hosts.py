@@ -26,7 +26,7 @@ from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import CertificateAuthority
 from kvnode.security.tokens import Grant, Scope, TokenSigner
-from kvnode.views.doctor import ClusterState, cluster_state
+from kvnode.views.doctor import ClusterHealth, assess_cluster_health
 from scripts.browser import chromium, find_chromium, open_page
 from scripts.stage.cluster import claim_ports, complete_lines, wait_until
 from tests.cluster.conftest import QUICK
@@ -51,7 +51,7 @@ class Hosts:
         port = str(self.port_base + 101)
         self.stele("cluster", "new", "prod", *nodes, "--port-base", port, "--config", str(config))
         self.var = ClusterDirectory(self.prod)
-        self.signing = ClusterFiles(self.var).signing_key()
+        self.signing = ClusterFiles(self.var).read_ca_key_file()
         self.trust = ssl.create_default_context(cafile=self.prod / "ca.crt")
 
     @property
@@ -94,7 +94,7 @@ class Hosts:
 
         def is_healthy():
             views = query_nodes(self.var, nodes)
-            return cluster_state(views) is ClusterState.OK
+            return assess_cluster_health(views) is ClusterHealth.OK
 
         wait_until(is_healthy)
 

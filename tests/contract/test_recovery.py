@@ -37,7 +37,7 @@ from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.mapped import (
     SIGBUS_MESSAGE,
     describe_unreadable_table,
-    is_unreadable,
+    has_io_error_on_read,
     last_fatal_signal,
 )
 from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
@@ -407,7 +407,7 @@ def test_io_error_counts_as_corruption_only_if_rereading_the_table_file_also_fai
     build(tmp_path, [300, 1], 1)
     table = next(tmp_path.glob("*.ldb"))
     error = leveldb.IOError(f"IO error: {table}: Input/output error".encode())
-    assert not is_unreadable(table)
+    assert not has_io_error_on_read(table)
     assert not is_corruption(error)
 
     table.unlink()

@@ -52,7 +52,7 @@ def check_taken_back(aside, before):
     assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
     assert find_recoverable_databases(directory, synced=True) == []
     assert not (directory / replacement.RECOVERY_TEMP_DIRECTORY).exists()
-    assert not replacement.has_unrecovered_database(directory), (
+    assert not replacement.has_unrecovered_old_database(directory), (
         "so a damaged database is set aside at once"
     )
 

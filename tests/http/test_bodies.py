@@ -15,19 +15,19 @@ from docservice.client.arguments import TTL_SECONDS_MAX
 from docservice.http.bodies import (
     BULK_OPERATIONS_MAX,
     JSON_DEPTH_MAX,
-    BodyReader,
     BulkRequest,
     CreateOperation,
     DeleteOperation,
     Document,
     GetOperation,
+    JsonBodyDecoder,
     document_json,
 )
 from docservice.http.server.messages import RequestRefused
 from kvnode.record import NEVER_EXPIRES_MS, Create
 from tests.support.http import one_loop, request
 
-READER = BodyReader()
+READER = JsonBodyDecoder()
 
 
 class Malformed(Exception):

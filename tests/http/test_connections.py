@@ -337,7 +337,7 @@ async def test_draining_server_closes_keep_alive_connections(monkeypatch):
         async with await served.connect() as busy, await served.connect() as idle:
             for wire in (busy, idle):
                 assert "connection" not in (await wire.ask(GET)).headers
-            served.listener.shed_clients_while(lambda: True)
+            served.listener.disconnect_clients_while(lambda: True)
             told = await idle.receive()
             assert (told.status, told.problem.outcome) == (408, "not_applied")
             assert await idle.ends()
@@ -347,7 +347,7 @@ async def test_draining_server_closes_keep_alive_connections(monkeypatch):
             assert (response.status, response.headers["connection"]) == (404, "close")
             assert await again.ends()
         assert served.listener.clients_active_during_drain(60.0) == ["127.0.0.1"]
-        served.listener.shed_clients_while(lambda: False)
+        served.listener.disconnect_clients_while(lambda: False)
         async with asyncio.timeout(PATIENCE_S):
             while "connection" in (await served.ask(GET)).headers:
                 pass

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from docservice.creation import NewDocument
 from docservice.http.replies import DOCUMENT_BY_ID_ROUTE
 from docservice.session import Session
-from kvnode.coordinator.batching import Batcher
+from kvnode.coordinator.batching import WriteBatcher
 from kvnode.record import Record, Tombstone
 from kvnode.replica.access import AccessRegistry
 from kvnode.topology.settings import HttpSettings, LogSettings, TraceSettings
 from kvnode.views.nodes import Quota
-from kvnode.work import await_callback
+from kvnode.work import await_callback_result
 from tests.native.building import needs_core
 from tests.support.http import (
     NEVER_SLOW_MS,
@@ -211,7 +211,9 @@ async def test_concurrent_creates_are_batched_only_within_one_tenant():
     """Each client still gets its own document, session and error."""
     async with serving(book=AccessRegistry()) as served:
         documents, sizes, store_create = served.service.documents, [], served.store.create
-        documents._store.batch = Batcher(asyncio.get_running_loop(), Mock(monotonic_s=float)).add
+        documents._store.batch = WriteBatcher(
+            asyncio.get_running_loop(), Mock(monotonic_s=float)
+        ).add
         served.store.create = lambda records, *more: (
             sizes.append(len(records)) or store_create(records, *more)
         )
@@ -222,7 +224,7 @@ async def test_concurrent_creates_are_batched_only_within_one_tenant():
         deadline_s = 5.0
         results = await asyncio.gather(
             *(
-                await_callback(
+                await_callback_result(
                     partial(tenant.create, NewDocument(text), options, deadline_s, session, dict)
                 )
                 for (tenant, text), session in zip(clients, sessions, strict=True)

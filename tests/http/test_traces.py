@@ -237,7 +237,7 @@ def test_suppressed_events_are_counted_in_the_next_logged_event(gaps, per_s):
     counted, waiting = 0, 0
     for gap_s in gaps:
         now_s += gap_s
-        left_out = sampler.admit(now_s)
+        left_out = sampler.try_admit_event(now_s)
         if left_out is None:
             waiting += 1
         else:

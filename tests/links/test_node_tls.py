@@ -50,19 +50,19 @@ FOREIGN = credentials("a1", cluster_id=OTHER_CLUSTER)
 REFUSED = {
     "the one that calls has expired": (
         showing(EXPIRED), contexts("a2"),
-        listener.OWN_CERTIFICATE_REJECTED, listener.CERTIFICATE_EXPIRED,
+        listener.OWN_CERTIFICATE_REJECTED_REASON, listener.CERTIFICATE_EXPIRED_REASON,
     ),
     "the one that is called has expired": (
         contexts("a1"), showing(credentials("a2", age_days=2)),
-        listener.CERTIFICATE_EXPIRED, listener.HANDSHAKE_ABORTED,
+        listener.CERTIFICATE_EXPIRED_REASON, listener.HANDSHAKE_ABORTED_REASON,
     ),
     "another cluster": (
         contexts("a1", cluster_id=OTHER_CLUSTER), contexts("a2"),
-        listener.CERTIFICATE_OF_OTHER_CLUSTER, listener.HANDSHAKE_ABORTED,
+        listener.CERTIFICATE_OF_OTHER_CLUSTER, listener.HANDSHAKE_ABORTED_REASON,
     ),
     "another cluster's certificate": (
         showing(FOREIGN), contexts("a2"),
-        listener.OWN_CERTIFICATE_REJECTED, listener.CERTIFICATE_OF_OTHER_CLUSTER,
+        listener.OWN_CERTIFICATE_REJECTED_REASON, listener.CERTIFICATE_OF_OTHER_CLUSTER,
     ),
     "another node's certificate": (
         contexts("a3"), contexts("a2"),
@@ -121,7 +121,7 @@ async def test_node_without_a_certificate_is_rejected(new_peer):
     context = ssl.create_default_context(cadata=OURS)
     _, writer = await asyncio.open_connection(*await acceptor.listen(), ssl=context)
     await acceptor.until(lambda: bool(acceptor.refusals))
-    assert acceptor.refusals == [("", f"{listener.NO_CERTIFICATE} ({HOST})")]
+    assert acceptor.refusals == [("", f"{listener.NO_CERTIFICATE_REASON} ({HOST})")]
     writer.transport.abort()
 
 
@@ -146,7 +146,7 @@ async def test_stalled_handshakes_are_closed_and_do_not_block_peers(new_peer, mo
     stalled[1].send_raw(listener.TLS_FIRST_BYTE)
     for one in stalled:
         assert await one.message() is None
-    assert acceptor.refusals == [("", f"{listener.HANDSHAKE_TIMED_OUT} ({HOST})")], (
+    assert acceptor.refusals == [("", f"{listener.HANDSHAKE_TIMED_OUT_REASON} ({HOST})")], (
         "the same is told once"
     )
 
@@ -169,7 +169,7 @@ async def test_renewed_certificate_applies_only_to_new_connections(link):
     before = dialler.connection("a2")
 
     renewed = authority().issue_credentials("node", "0" * 32, "a2", [], now_s=time.time(), days=300)
-    own.renew(renewed)
+    own.replace_certificates(renewed)
 
     assert await dialler.ask("a2", b"x").outcome() == [b"x"]
     assert dialler.connection("a2") is before

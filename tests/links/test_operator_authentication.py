@@ -27,7 +27,7 @@ from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import operator_revocation_key
-from kvnode.security.listener import CERTIFICATE_EXPIRED, CERTIFICATE_OF_OTHER_CLUSTER
+from kvnode.security.listener import CERTIFICATE_EXPIRED_REASON, CERTIFICATE_OF_OTHER_CLUSTER
 from kvnode.security.tokens import Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.services.jobs import Jobs
 from kvnode.system import SystemClock, SystemEntropy
@@ -101,7 +101,7 @@ async def listening(auth):
     )
     made.port = serving.port
     yield made
-    await serving.cleanup()
+    await serving.stop()
 
 
 async def test_readiness_is_public_and_admin_routes_require_an_operator(listening):
@@ -152,7 +152,7 @@ async def test_metrics_token_grants_no_other_access(listening):
 TOKENS = {
     "an operator's": (f"Bearer {token()}", 200, '{"version"'),
     "none": ("Basic YTpi", 401, "The Authorization header has no bearer token"),
-    "expired": (f"Bearer {token(issued_s=1, expires_s=2)}", 401, "The token expired"),
+    "expired": (f"Bearer {token(issued_at_s=1, expires_at_s=2)}", 401, "The token expired"),
     "revoked": (f"Bearer {token(name='eve')}", 401, "The token was revoked"),
     "for documents": (
         f"Bearer {token(scopes=frozenset([Scope.READ]))}",
@@ -221,7 +221,7 @@ async def test_foreign_or_expired_certificate_fails_the_handshake(listening):
     # A browser only says that the connection was reset.
     assert list(dict.fromkeys(listening.refused)) == [
         ("127.0.0.1", CERTIFICATE_OF_OTHER_CLUSTER),
-        ("127.0.0.1", CERTIFICATE_EXPIRED),
+        ("127.0.0.1", CERTIFICATE_EXPIRED_REASON),
     ]
 
 

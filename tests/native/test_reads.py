@@ -20,7 +20,7 @@ from kvnode.codec import encode
 from kvnode.native import core
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.storage.keys import record_key
-from kvnode.topology.ids import apply_tenant_mask, partition_of
+from kvnode.topology.ids import partition_of, xor_id_with_tenant_mask
 from tests.native.building import needs_core
 from tests.support.http import without_core
 from tests.support.mutations import changed
@@ -86,7 +86,7 @@ def test_core_read_returns_the_same_document_and_session_as_python(
     mask,
 ):
     expires_ms = NEVER_EXPIRES_MS if ttl_ms is None else created_ms + ttl_ms
-    now_ms, stored_id = created_ms + read_after_ms, apply_tenant_mask(document_id, mask)
+    now_ms, stored_id = created_ms + read_after_ms, xor_id_with_tenant_mask(document_id, mask)
     create = Create(b"text", created_ms, expires_ms, sha256(b"text").digest(), b"f" * 16)
     write(database, {record_key(stored_id): encode(stored_id, Record(create))})
     other = entry_of(Create(b"", created_ms, 0, bytes(32)), now_ms)

@@ -201,7 +201,7 @@ async def test_commands_beyond_the_request_limit_are_rejected():
 async def test_draining_node_disconnects_clients_between_commands(served, wire):
     listener = served.http.listener
     assert await wire.call("PING") == PONG
-    listener.shed_clients_while(lambda: True)
+    listener.disconnect_clients_while(lambda: True)
     served.http.let_pass(0)
     gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GET", "k"])
     assert (listener.clients_active_during_drain(5), listener.requests_in_flight) == (

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from docservice.http.bodies import BodyReader, CreateOperation, GetOperation
+from docservice.http.bodies import CreateOperation, GetOperation, JsonBodyDecoder
 from scripts.bench.requests import (
     BARE,
     BULK_DOCUMENTS,
@@ -18,7 +18,7 @@ from scripts.bench.requests import (
 
 IDS = [f"01a2052b-a0d2-7c31-b297-8b6a784fb8{number:02x}" for number in range(200)]
 MATERIAL = Material(IDS, [f"{number:04}" * 256 for number in range(50)], "a-token")
-READER = BodyReader()
+READER = JsonBodyDecoder()
 
 
 def parts(content):

@@ -54,7 +54,7 @@ def play(measure, size):
 
 async def traffic(cluster):
     members = list(cluster.rings.nodes)
-    linked = [cluster.nodes[one].serving.transport.has_usable_link for one in members]
+    linked = [cluster.nodes[one].serving.transport.has_open_connection for one in members]
     rest = await watched(cluster, WATCHED_S)
     calls = await calls_per_s(WATCHED_S)
     using = asyncio.ensure_future(use(cluster))

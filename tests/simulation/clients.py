@@ -14,7 +14,7 @@ from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import id_from_idempotency_key
-from kvnode.work import await_callback
+from kvnode.work import await_callback_result
 from tests.simulation.checker.history import Kind, NoAnswer, Operation, Refused
 from tests.simulation.machine import SECRET
 
@@ -70,7 +70,7 @@ class Clients:
         new = NewDocument(content, ttl_s, key)
 
         async def call(documents, options, deadline_s, seen):
-            return await await_callback(
+            return await await_callback_result(
                 partial(documents.create, new, options, deadline_s, seen, dict)
             )
 

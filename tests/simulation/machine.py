@@ -24,7 +24,7 @@ from kvnode.client import ClusterClient
 from kvnode.codec import decode
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.node import Node
-from kvnode.security.identity import CERTIFICATE_BACKDATING_S, Subject, subject_uri
+from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
 from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, record_key
 from kvnode.topology.ids import NodeId
@@ -137,7 +137,7 @@ class Papers:
     def shown_by(self, own, cluster_id):
         """Return the certificate as the other end of a connection sees it."""
         begins = datetime.fromtimestamp(self.issued_at_s - CERTIFICATE_BACKDATING_S, UTC)
-        subject = subject_uri(Subject("node", cluster_id, own.id))
+        subject = subject_uri(CertificateSubject("node", cluster_id, own.id))
         return {
             "subjectAltName": (("URI", subject), ("DNS", own.host)),
             "notBefore": f"{begins:%b %d %H:%M:%S %Y GMT}",

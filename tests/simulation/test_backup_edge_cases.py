@@ -167,7 +167,7 @@ def test_backup_includes_revocations_and_quotas():
                 getattr(cluster.nodes["a2"].serving, x) for x in ("access", "access_sync")
             )
             issued_s = book.next_token_issue_time_s("ann#2", news.now_s)
-            news.revoke("ann#2")
+            news.revoke_credential("ann#2")
             news.set_quota("corp/ann", Quota(5, 6))
             cluster.kill("a1")
             await backed_up(cluster, Path(place))

@@ -13,7 +13,7 @@ from kvnode.codec import encode
 from kvnode.record import Create, Record
 from kvnode.storage.identity import ReplacedDatabaseMarker
 from kvnode.storage.keys import (
-    REGION_REPAIR_PREFIX,
+    PENDING_REGION_REPAIR_PREFIX,
     REPLACED_DATABASE_MARKER_KEY,
     idempotency_conflict_key,
     layout_key,
@@ -54,7 +54,7 @@ async def rows_of_every_kind(cluster):
         pending_repair_key(cluster.ring.owners[0][0], 1): bytes(8),
         layout_key("a"): layout.encoded,
         quarantine_key(ID): bytes(9) + encode(ID, record),
-        pending_repair_key("b", 1, REGION_REPAIR_PREFIX): bytes(8),
+        pending_repair_key("b", 1, PENDING_REGION_REPAIR_PREFIX): bytes(8),
         region_state_key("b"): (2).to_bytes(8, "big"),
     }
 

@@ -12,7 +12,7 @@ from kvnode.codec import header_of
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.store import ReadResult
 from kvnode.topology.ids import partition_of
-from kvnode.work import await_callback
+from kvnode.work import await_callback_result
 from tests.simulation.histories import random_history, random_layouts, random_sessions
 from tests.simulation.run import each_seed
 
@@ -36,7 +36,7 @@ def outcomes(monkeypatch):
             return await ordinary_read(self, document_id, options, deadline_s)
         partition = partition_of(document_id, self.context.placement.ring.partitions)
         arguments = partition, document_id, header_of(held[1]), options, deadline_s
-        retry = await await_callback(lambda done: self.confirm_with_peer(*arguments, done))
+        retry = await await_callback_result(lambda done: self.confirm_with_peer(*arguments, done))
         counts["confirmed" if retry is None else "resumed"] += 1
         if retry is None:
             return ReadResult(held[0], 2, 2, self.copies)

@@ -81,7 +81,7 @@ async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
     view = layout_view(cluster.nodes["a3"].serving)
     its = {one.id: one for one in view.regions[REGION].members}
     assert {name: its[name].partitions_now for name in its} == {
-        one.id: one.partitions_after for one in plan.nodes
+        one.id: one.partitions_after_change for one in plan.nodes
     }
     assert its["a2"].weight == 2
 
@@ -153,7 +153,7 @@ async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(clu
     assert (job.state, node.layout_changes.time_without_progress_s) == (JobState.DONE, 0.0)
     assert job.extra_progress_fields["waits_for"] == {}
     left = cluster.nodes["a4"].serving
-    assert "not a member" in layout_view(left).membership_problem
+    assert "not a member" in layout_view(left).not_active_member_reason
 
 
 @simulated(settings_of())

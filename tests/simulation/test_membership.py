@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from kvnode.rpc.links import ASK_TO_DIAL_BACKOFF_MAX_S
-from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
+from kvnode.rpc.links import DIAL_BACK_REQUEST_INTERVAL_MAX_S
+from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_PEER_TIMEOUT_S
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import INTERVALS_UNTIL_DEAD, Status
@@ -130,12 +130,12 @@ async def test_half_open_connection_is_reestablished(cluster):
     dials, waits = strangers(cluster)
     cluster.loop.network.partition([dials], [waits])
     cluster.nodes[waits].serving.transport.probe_suspect_peers([NodeId(dials)])
-    await asyncio.sleep(SUSPECT_TIMEOUT_S + PROBE_TIMEOUT_S + 0.1)
+    await asyncio.sleep(SUSPECT_PEER_TIMEOUT_S + PROBE_TIMEOUT_S + 0.1)
     assert connected(cluster, dials, waits)
     assert not connected(cluster, waits, dials)
     cluster.loop.network.heal_all()
     await cluster.until(
-        lambda: connected(cluster, waits, dials), 2 * ASK_TO_DIAL_BACKOFF_MAX_S, "no link"
+        lambda: connected(cluster, waits, dials), 2 * DIAL_BACK_REQUEST_INTERVAL_MAX_S, "no link"
     )
     assert not cluster.loop.network.half_open()
 
@@ -178,7 +178,7 @@ def apart(cluster):
     for one, machine in cluster.nodes.items():
         peers = machine.serving.transport
         for other in map(NodeId, cluster.nodes):
-            if peers.connected(other) and not peers.has_usable_link(other):
+            if peers.connected(other) and not peers.has_open_connection(other):
                 yield one, other
 
 

@@ -54,7 +54,7 @@ async def test_finalize_waits_for_every_member_and_reaches_all_regions(cluster):
         await cluster.lose("b2")
         await cluster.restart("b2")
         await cluster.lose("b3")
-        view = await upgrade.finalize()
+        view = await upgrade.enable_newest_format()
     assert (view.finalized, view.ids_in_state("outdated"), view.ids_in_state("down")) == (
         False,
         ["b2"],
@@ -64,7 +64,7 @@ async def test_finalize_waits_for_every_member_and_reaches_all_regions(cluster):
 
     await cluster.lose("b2")
     await cluster.restart("b2", "b3")
-    view = await upgrade.finalize()
+    view = await upgrade.enable_newest_format()
     assert (view.finalized, {node.format for node in view.nodes}) == (True, {5})
     await until_all_store(cluster, 5)
 
@@ -79,7 +79,7 @@ async def test_wiped_node_adopts_the_clusters_storage_format_and_does_not_finali
         cluster.wipe("a3")
         await cluster.restart("a3")
         await until_all_store(cluster, number)
-        assert (await cluster.nodes["a3"].serving.upgrade.finalize()).finalized
+        assert (await cluster.nodes["a3"].serving.upgrade.enable_newest_format()).finalized
 
 
 @simulated()

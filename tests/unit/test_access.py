@@ -96,15 +96,15 @@ def test_access_registry_lists_issued_tokens_by_name_until_they_expire(monkeypat
     short = Grant("shop", "t1", frozenset({Scope.METRICS}), NOW_S, NOW_S + DAY_S)
     heard.merge(book.record_issued_token(long, NOW_S), NOW_S)
     heard.merge(book.record_issued_token(short, NOW_S), NOW_S)
-    both = Grant("shop", "t1", long.scopes | short.scopes, NOW_S + 1, long.expires_s)
+    both = Grant("shop", "t1", long.scopes | short.scopes, NOW_S + 1, long.expires_at_s)
     assert book.issued_grants == heard.issued_grants == {("shop", "t1"): both}
     assert not told, "what a token is worth has not changed"
 
-    book.revoke("shop", both.issued_s, 0)
+    book.revoke("shop", both.issued_at_s, 0)
     after = Grant("shop", "t1", short.scopes, NOW_S + 20, NOW_S + 2 * DAY_S)
     book.record_issued_token(after, NOW_S + 20)
     assert book.issued_grants == {("shop", "t1"): after}
-    book.drop_expired(after.expires_s)
+    book.drop_expired(after.expires_at_s)
     assert not book.issued_grants
 
     monkeypatch.setattr(access, "TRACKED_TOKEN_NAMES_MAX", 1)
@@ -380,7 +380,7 @@ def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
         nodes.link(*link)
     nodes.deliver()
     for node in NODES:
-        nodes.news[node].revoke(f"token of {node}")
+        nodes.news[node].revoke_credential(f"token of {node}")
         nodes.news[node].set_quota("shop", Quota(1 + NODES.index(node)))
         assert nodes.deliver() == 2 * 2 * len(nodes.links)
         assert len({book.digest for book in nodes.books.values()}) == 1
@@ -399,7 +399,7 @@ def test_newly_connected_peer_receives_all_earlier_entries(monkeypatch):
         nodes.link(*link)
     for node in NODES[:4]:
         for number in range(3):
-            nodes.news[node].revoke(f"{node}, {number}")
+            nodes.news[node].revoke_credential(f"{node}, {number}")
     nodes.deliver()
     nodes.link(*LINE[1])
     assert len(nodes.under_way) == 2 * (3 + 1), "three pages, and that this was all"
@@ -435,7 +435,7 @@ async def test_starting_node_waits_for_missed_registry_entries(count, linked, is
     for other in others[:1]:
         # A forwarded change is not a full sync, even if it comes from a synced peer.
         nodes.links = [(here, other)]
-        nodes.news[other].revoke("shop")
+        nodes.news[other].revoke_credential("shop")
         nodes.deliver()
         nodes.links.clear()
     for other in others[:linked]:

@@ -74,7 +74,7 @@ async def listening(node):
         async with aiohttp.ClientSession(f"http://127.0.0.1:{listener.port}") as client:
             yield client
     finally:
-        await listener.cleanup()
+        await listener.stop()
 
 
 async def said(client, method, path, **body):
@@ -97,7 +97,7 @@ async def test_issued_token_matches_the_request_and_is_listed_until_revoked():
             grant = verifier.verify(first["token"], now_s)
             assert (grant.name, grant.tenant) == ("shop", "eu")
             assert grant.scopes == {Scope.CREATE, Scope.READ}
-            assert grant.expires_s == now_s + 30 * DAY_S
+            assert grant.expires_at_s == now_s + 30 * DAY_S
             most = "x" * 64
             await said(client, "POST", "/admin/tokens", name=most, allow=["read"], tenant=most)
             _, found = await said(client, "GET", "/admin/tokens")
@@ -111,12 +111,12 @@ async def test_issued_token_matches_the_request_and_is_listed_until_revoked():
             _, after = await said(client, "DELETE", "/admin/tokens/shop")
             assert [one["name"] for one in after["issued"]] == [most]
             assert [one["name"] for one in after["revoked"]] == ["shop"]
-            assert node.access.is_revoked("shop", grant.issued_s)
+            assert node.access.is_revoked("shop", grant.issued_at_s)
             assert node.waits == 1
             _, second = await said(client, "POST", "/admin/tokens", **wanted)
             later = verifier.verify(second["token"], now_s)
-            assert not node.access.is_revoked("shop", later.issued_s)
-            assert later.expires_s == grant.expires_s
+            assert not node.access.is_revoked("shop", later.issued_at_s)
+            assert later.expires_at_s == grant.expires_at_s
     assert [line["event"] for line in log].count("token.issued") == 3
     assert first["token"] not in str(log)
 
@@ -219,7 +219,7 @@ async def test_restoring_access_entries_from_a_backup_is_idempotent(secure):
     Backups do not contain node addresses.
     """
     told, node = StubNode(), StubNode(secure=secure)
-    told.access_sync.revoke("ann#2")
+    told.access_sync.revoke_credential("ann#2")
     told.access_sync.set_quota("shop", Quota(5, 6))
     told.access_sync.set_node_address("a1", NodeAddress(**ADDRESS))
     entries = [

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.security.tokens import (
-    CLOCK_SKEW_S,
+    ISSUER_CLOCK_SKEW_MAX_S,
     TOKEN_LENGTH_MAX,
     TOKEN_LIFETIME_MAX_S,
     Grant,
@@ -34,8 +34,8 @@ grants = st.builds(
     name=names,
     tenant=st.just("") | names,
     scopes=st.frozensets(st.sampled_from(Scope), min_size=1),
-    issued_s=st.integers(NOW_S - TOKEN_LIFETIME_MAX_S // 2, NOW_S),
-    expires_s=st.integers(NOW_S + 1, NOW_S + TOKEN_LIFETIME_MAX_S // 2),
+    issued_at_s=st.integers(NOW_S - TOKEN_LIFETIME_MAX_S // 2, NOW_S),
+    expires_at_s=st.integers(NOW_S + 1, NOW_S + TOKEN_LIFETIME_MAX_S // 2),
 )
 
 
@@ -81,10 +81,13 @@ def test_arbitrary_text_is_rejected_as_malformed(text):
 
 def test_token_is_valid_until_it_expires():
     """Its start time may be in the future by up to the allowed clock skew."""
-    assert VERIFIER.verify(TOKEN, GRANT.expires_s - 0.001) == GRANT
-    assert reason(TOKEN, GRANT.expires_s) is TokenRejectionReason.EXPIRED
-    assert VERIFIER.verify(TOKEN, GRANT.issued_s - CLOCK_SKEW_S) == GRANT
-    assert reason(TOKEN, GRANT.issued_s - CLOCK_SKEW_S - 1) is TokenRejectionReason.NOT_YET_VALID
+    assert VERIFIER.verify(TOKEN, GRANT.expires_at_s - 0.001) == GRANT
+    assert reason(TOKEN, GRANT.expires_at_s) is TokenRejectionReason.EXPIRED
+    assert VERIFIER.verify(TOKEN, GRANT.issued_at_s - ISSUER_CLOCK_SKEW_MAX_S) == GRANT
+    assert (
+        reason(TOKEN, GRANT.issued_at_s - ISSUER_CLOCK_SKEW_MAX_S - 1)
+        is TokenRejectionReason.NOT_YET_VALID
+    )
 
 
 def test_rejects_tokens_of_another_cluster_or_secret():

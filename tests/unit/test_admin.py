@@ -88,7 +88,7 @@ async def listening(kept=100, hosts=None):
             yield offered, client
     finally:
         async with asyncio.timeout(PATIENCE_S):
-            await runner.cleanup()
+            await runner.stop()
 
 
 async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes():
@@ -319,7 +319,7 @@ async def test_event_streams_are_limited_in_number_and_close_on_shutdown(monkeyp
         for stream in streams:
             assert await read(stream, 1) == [": live"]
         assert (await client.get(url)).status == 503
-        await runner.cleanup()
+        await runner.stop()
         # These reads would fail if the streams had been aborted instead of closed cleanly.
         assert [await stream.content.read() for stream in streams] == [b"", b""]
 

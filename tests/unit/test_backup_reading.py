@@ -30,7 +30,7 @@ from kvnode.views.backup import (
     IDS_PER_REQUEST_MAX,
     LASTING,
     MERKLE_TREES_PER_REQUEST_MAX,
-    BackupInfo,
+    BackupClusterInfo,
     BackupLine,
     BackupPage,
     BackupPageRequest,
@@ -39,7 +39,7 @@ from kvnode.views.backup import (
     MerkleTreeRange,
     MerkleTreesRequest,
     MerkleTreesResponse,
-    RecordsRequest,
+    RecordsByIdRequest,
 )
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
@@ -182,7 +182,7 @@ async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
         owner.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=5_000))
     sure_ms = 5_000 + cluster.asked.replica.lifecycle.clock_skew_max_ms + REQUEST_MS
     answer = await cluster.reading.handle_decoded_request(
-        RecordsRequest(DOCUMENTS[:1], sure_ms + spare_ms)
+        RecordsByIdRequest(DOCUMENTS[:1], sure_ms + spare_ms)
     )
     purged, lost = ([], DOCUMENTS[:1]) if spare_ms else (DOCUMENTS[:1], [])
     assert (answer.absent_ids, answer.lost_document_ids) == (purged, lost)
@@ -204,7 +204,7 @@ async def test_backup_treats_a_document_as_absent_only_if_a_majority_of_replicas
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     cluster.asked.replica.fenced[0] = not is_sure
     asked = [DOCUMENTS[0], DOCUMENTS[-1]]
-    answer = await cluster.reading.handle_decoded_request(RecordsRequest(asked))
+    answer = await cluster.reading.handle_decoded_request(RecordsByIdRequest(asked))
     assert (answer.rows, answer.absent_ids, answer.lost_document_ids) == ([], asked[:absent], [])
 
 
@@ -260,7 +260,7 @@ async def test_backup_can_confirm_that_a_document_is_absent_without_a_permanentl
     cluster.wire.fates[b1] = Fate.DOWN
     if is_gone:
         cluster.asked.replica.region_states.merge({"b": 1})
-    answer = await cluster.reading.handle_decoded_request(RecordsRequest(DOCUMENTS[:1]))
+    answer = await cluster.reading.handle_decoded_request(RecordsByIdRequest(DOCUMENTS[:1]))
     assert answer.absent_ids == DOCUMENTS[:is_gone]
 
 
@@ -269,8 +269,8 @@ async def test_backup_can_confirm_that_a_document_is_absent_without_a_permanentl
     [
         MerkleTreesRequest([0] * (MERKLE_TREES_PER_REQUEST_MAX + 1), include_leaves=False),
         MerkleTreesRequest([2], include_leaves=False),
-        RecordsRequest([bytes(16)] * (IDS_PER_REQUEST_MAX + 1)),
-        RecordsRequest([b"short"]),
+        RecordsByIdRequest([bytes(16)] * (IDS_PER_REQUEST_MAX + 1)),
+        RecordsByIdRequest([b"short"]),
         HintedWritesRequest(0, after=b"short"),
         BackupPageRequest([], after=b"short"),
         BackupPageRequest([MerkleTreeRange(0, DELETED, -1)]),
@@ -354,7 +354,7 @@ def test_rejects_a_line_that_is_not_a_valid_record(line, why):
         line_to_record(line)
 
 
-ABOUT = msgspec.json.encode(BackupInfo("a1", "a", "", 1, 1, 2, 0, {}, "", 0))
+ABOUT = msgspec.json.encode(BackupClusterInfo("a1", "a", "", 1, 1, 2, 0, {}, "", 0))
 TREES = msgspec.msgpack.encode(MerkleTreesResponse([]))
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import asdict, replace
 
-from kvnode.coordinator.batching import BATCH_DELAY_S, Batcher
+from kvnode.coordinator.batching import BATCH_DELAY_S, WriteBatcher
 from kvnode.store import BATCH_RECORDS_MAX, WriteOptions
 from tests.support.owners import virtually
 
@@ -22,7 +22,7 @@ class Writes:
         #: The items and the deadline of each write.
         self.batches = []
         self.result_of = str.upper
-        self._batcher = Batcher(self.loop, SimpleNamespace(monotonic_s=self.loop.time))
+        self._batcher = WriteBatcher(self.loop, SimpleNamespace(monotonic_s=self.loop.time))
 
     @property
     def sizes(self):

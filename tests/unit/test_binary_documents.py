@@ -24,7 +24,7 @@ from kvnode.errors import AdminRequestRefused
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_to_record, record_to_line
-from kvnode.views.backup import REQUEST_BYTES_MAX, BackupPage, RecordsRequest
+from kvnode.views.backup import REQUEST_BYTES_MAX, BackupPage, RecordsByIdRequest
 from tests.support.owners import virtually
 from tests.unit.test_backup_reading import A2, ALIVE, DOCUMENTS, Cluster
 
@@ -103,7 +103,7 @@ async def test_node_limits_backup_page_size_and_refuses_to_send_version_2_record
 
     async def ask(*fields):
         response = await cluster.reading.handle_encoded_request(
-            msgspec.msgpack.encode(RecordsRequest(*fields))
+            msgspec.msgpack.encode(RecordsByIdRequest(*fields))
         )
         return msgspec.msgpack.decode(response, type=BackupPage)
 

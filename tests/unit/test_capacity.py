@@ -164,8 +164,8 @@ def test_default_settings_fit_the_default_file_limit():
 def test_soft_file_limit_is_raised_to_the_hard_limit():
     """Runs in a subprocess, so that the changed limit does not affect other tests."""
     program = (
-        "import resource; from kvnode.capacity.limits import raise_file_limit;"
-        "resource.setrlimit(resource.RLIMIT_NOFILE, (100, 900)); print(raise_file_limit());"
+        "import resource; from kvnode.capacity.limits import raise_open_file_limit;"
+        "resource.setrlimit(resource.RLIMIT_NOFILE, (100, 900)); print(raise_open_file_limit());"
         "print(*resource.getrlimit(resource.RLIMIT_NOFILE))"
     )
     done = subprocess.run(

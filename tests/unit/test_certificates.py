@@ -26,7 +26,7 @@ from kvnode.security.authority import (
     new_certificate_authority,
 )
 from kvnode.security.contexts import NodeTlsContexts, client_context
-from kvnode.security.identity import Subject, peer_certificate_issued_at_s, peer_subject
+from kvnode.security.identity import CertificateSubject, peer_certificate_issued_at_s, peer_subject
 from tests.support.trusted import CLUSTER, DAY_S, authority, contexts, credentials
 
 OURS, A1 = authority().certificate, credentials("a1")
@@ -54,7 +54,7 @@ def test_issued_certificate_has_the_right_subject_and_expiry_time():
     now_s = 1_900_000_000.0
     signs = new_certificate_authority(CLUSTER, "prod", now_s=now_s)
     node = signs.issue_credentials("node", CLUSTER, "a1", ["10.0.0.1"], now_s=now_s)
-    assert certificate_subject(node.certificate) == Subject("node", CLUSTER, "a1")
+    assert certificate_subject(node.certificate) == CertificateSubject("node", CLUSTER, "a1")
     assert certificate_subject(signs.certificate) is None
     begins = x509.load_pem_x509_certificate(node.certificate.encode()).not_valid_before_utc
     peer = {"notBefore": f"{begins:%b %d %H:%M:%S %Y} GMT"}
@@ -77,11 +77,11 @@ def test_certificate_without_a_stele_uri_has_no_subject():
 def test_each_side_sees_the_subject_of_the_peer_certificate():
     """A client certificate is optional on the operations port, because browsers use tokens."""
     accepted, dialled = shake(contexts("a1").rpc_server_context, contexts("a2").rpc_client_context)
-    assert peer_subject(accepted.getpeercert()) == Subject("node", CLUSTER, "a2")
-    assert peer_subject(dialled.getpeercert()) == Subject("node", CLUSTER, "a1")
+    assert peer_subject(accepted.getpeercert()) == CertificateSubject("node", CLUSTER, "a2")
+    assert peer_subject(dialled.getpeercert()) == CertificateSubject("node", CLUSTER, "a1")
     assert accepted.version() == "TLSv1.3"
     for own, subject in (
-        (credentials("root", "operator"), Subject("operator", CLUSTER, "root")),
+        (credentials("root", "operator"), CertificateSubject("operator", CLUSTER, "root")),
         (None, None),
     ):
         accepted, _ = shake(contexts("a1").ops_server_context, client_context(OURS, own))
@@ -135,7 +135,7 @@ def test_renewal_with_an_unusable_key_changes_nothing():
     shows = NodeTlsContexts(OURS, A1)
     before = shows.rpc_client_context
     with pytest.raises(ssl.SSLError):
-        shows.renew(replace(credentials("a2"), key=A1.key))
+        shows.replace_certificates(replace(credentials("a2"), key=A1.key))
     key = serialization.load_pem_private_key(A1.key.encode(), None)
     locked = key.private_bytes(
         serialization.Encoding.PEM,
@@ -143,7 +143,7 @@ def test_renewal_with_an_unusable_key_changes_nothing():
         serialization.BestAvailableEncryption(b"word"),
     ).decode()
     with pytest.raises(ValueError, match="the key is password-protected"):
-        shows.renew(replace(A1, key=locked))
+        shows.replace_certificates(replace(A1, key=locked))
     assert shows.rpc_client_context is before
     shake(shows.rpc_server_context, shows.rpc_client_context)
 

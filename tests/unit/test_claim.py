@@ -6,7 +6,7 @@ from itertools import combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.topology.claim import _Assignment, _initial_assignment, assign_owners
+from kvnode.topology.claim import _initial_assignment, _ReplicaAssignmentSolver, assign_owners
 from kvnode.topology.ids import NodeId
 from tests.support.rings import candidate
 
@@ -144,10 +144,10 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
         return lambda *given: calls.update([method.__name__]) or method(*given)
 
     for method in (
-        _Assignment._cheapest_replica_move_chains,
-        _Assignment._candidate_nodes_by_move_cost,
+        _ReplicaAssignmentSolver._cheapest_replica_move_chains,
+        _ReplicaAssignmentSolver._candidate_nodes_by_move_cost,
     ):
-        monkeypatch.setattr(_Assignment, method.__name__, counted(method))
+        monkeypatch.setattr(_ReplicaAssignmentSolver, method.__name__, counted(method))
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}") for i in range(300)]
     _initial_assignment.cache_clear()
     before = assign_owners(nodes, 1024, 3)

@@ -10,7 +10,7 @@ from kvnode.clocks.guard import (
     SKEW_MEASUREMENT_TTL_MS,
     ClockGuard,
 )
-from kvnode.clocks.skew import ProbeReply
+from kvnode.clocks.skew import ClockProbeReply
 from kvnode.topology.settings import LifecycleSettings
 
 HOUR_MS = 3_600_000
@@ -50,7 +50,7 @@ class Machine:
             self.guard.record_peer_time(f"a{number}", self.wall_ms(), self.true_ms + ahead_ms)
 
     def probe(self, *jump_ms, ahead_ms=0):
-        reply = ProbeReply(b"", self.wall_ms() + ahead_ms, *jump_ms)
+        reply = ClockProbeReply(b"", self.wall_ms() + ahead_ms, *jump_ms)
         self.guard.record_clock_probe_reply("a0", self.wall_ms(), reply)
 
 

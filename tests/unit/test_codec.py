@@ -40,7 +40,7 @@ from kvnode.storage.keys import (
     hint_prefix,
     hint_target_of,
     idempotency_vote_key,
-    partition_range,
+    partition_key_range,
     prefix_end_key,
     record_key,
 )
@@ -293,7 +293,7 @@ def test_each_partition_is_one_contiguous_key_range(document_id, bits, data):
     partitions = 1 << bits
     own = partition_of(document_id, partitions)
     partition = data.draw(st.just(own) | st.integers(0, partitions - 1))
-    start, stop = partition_range(partition, partitions)
+    start, stop = partition_key_range(partition, partitions)
     assert (start <= record_key(document_id) < stop) == (partition == own)
 
 

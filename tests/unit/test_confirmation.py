@@ -9,7 +9,7 @@ from kvnode.codec import encode, header_of
 from kvnode.errors import Unavailable
 from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ring import ReplicaTarget
-from kvnode.work import await_callback
+from kvnode.work import await_callback_result
 from tests.support.owners import Fate, virtually
 from tests.unit.test_coordinator import A1, A2, A3, DEADLINE_S, DELETED, FIRST, LIVE, Region
 
@@ -19,7 +19,9 @@ OPTIONS = ReadOptions(2, sloppy=False)
 async def confirm(region, deadline_s):
     """Return None if the local record, LIVE, is confirmed, and otherwise the options for a read."""
     arguments = 0, region.id, header_of(encode(region.id, LIVE)), OPTIONS, deadline_s
-    return await await_callback(lambda done: region.coordinator.confirm_with_peer(*arguments, done))
+    return await await_callback_result(
+        lambda done: region.coordinator.confirm_with_peer(*arguments, done)
+    )
 
 
 async def observe(held, fates, *, confirms_first):
@@ -27,7 +29,7 @@ async def observe(held, fates, *, confirms_first):
     region = Region(A1)
     await region.hold(LIVE, *held)
     region.wire.fates |= dict(zip((A2, A3), fates, strict=True))
-    region.placement.refresh_cached_plans()
+    region.placement.drop_stale_routing_plans()
     started_s = region.clock.monotonic_s()
     deadline_s = started_s + DEADLINE_S
     try:

@@ -350,7 +350,7 @@ async def test_cancelled_call_does_not_close_the_connection():
 
 async def test_document_service_keeps_polling_after_a_malformed_response(monkeypatch):
     """It polls for layouts and access registry entries, and uses the next valid response."""
-    for name in ("_POLL_INTERVAL_S", "_INITIAL_POLL_INTERVAL_S"):
+    for name in ("_CLUSTER_STATE_POLL_INTERVAL_S", "_INITIAL_POLL_INTERVAL_S"):
         monkeypatch.setattr(client_module, name, 0.01)
     acceptor = Peer("a1", release="1.0.0")
     address = await acceptor.listen()
@@ -385,7 +385,9 @@ async def test_document_service_dials_a_new_node_at_its_updated_address():
     rings = rings_with({"a": [(A1,)]})
     client = document_service(rings, address)
     client.access.set_address("a2", NodeAddress(address[0], 1, address[1], 1), 1)
-    client._adopt_layouts(A1, [start_layout_change(rings.layouts["a"], add=[member("a2")]).encoded])
+    client._apply_newer_layouts(
+        A1, [start_layout_change(rings.layouts["a"], add=[member("a2")]).encoded]
+    )
     assert client._transport._addresses[A2] == address
     await client.close()
     await acceptor.transport.close()

@@ -52,7 +52,7 @@ from kvnode.system import SystemEntropy
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.ring import MovingPartitionOwners, Ring
 from kvnode.topology.settings import HintSettings
-from kvnode.work import await_callback, run_concurrently, start
+from kvnode.work import await_callback_result, run_concurrently, start
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
 
@@ -123,7 +123,7 @@ class Region:
         self.wire.fates = {**fates, self.here: Fate.ANSWERS}
         self.wire.sent.clear()
         self.wire.urgent = {}
-        self.placement.refresh_cached_plans()
+        self.placement.drop_stale_routing_plans()
 
     async def hold(self, *holding):
         for owner, record in zip(OWNERS, holding, strict=True):
@@ -1077,7 +1077,7 @@ async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_y
 
     region.coordinator.other_regions = SimpleNamespace(
         other_active_regions=regions,
-        regions_that_may_have_created=lambda _: regions_that_may_have_created if regions else [],
+        regions_that_may_have_document=lambda _: regions_that_may_have_created if regions else [],
         read=read,
         read_for_session=read_for_session,
     )
@@ -1125,7 +1125,7 @@ async def test_writes_share_a_batch_only_if_their_replicas_and_options_allow_it(
     begins = [
         partial(batch, write, *item, options, until_s) for item in zip("ab", ids, strict=True)
     ]
-    assert await run_concurrently(map(await_callback, begins)) == ["a", "b"]
+    assert await run_concurrently(map(await_callback_result, begins)) == ["a", "b"]
     assert written == sizes
 
 

@@ -259,10 +259,10 @@ async def test_read_skips_a_remote_region_whose_writes_have_arrived_up_to_the_id
     """Rule 4. An id without a timestamp cannot be compared with the watermark."""
     world = World()
     for node in ("b1", "b2", "b3"):
-        world.watermarks.update_node(NodeId(node), 1000 + 10 + 1 - before_ms)
-    assert world.others.regions_that_may_have_created(ID) == (["b", "c"] if before_ms else ["c"])
+        world.watermarks.update_node_watermark(NodeId(node), 1000 + 10 + 1 - before_ms)
+    assert world.others.regions_that_may_have_document(ID) == (["b", "c"] if before_ms else ["c"])
     assert (
-        world.others.regions_that_may_have_created(id_from_idempotency_key(bytes(16), "", "key"))
+        world.others.regions_that_may_have_document(id_from_idempotency_key(bytes(16), "", "key"))
         == []
     )
 

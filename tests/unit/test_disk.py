@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from kvnode.errors import CannotStart
 from kvnode.storage.database import create_database
-from kvnode.storage.disk import BALLAST_FILE_NAME, DiskGuard, file_identity_of
+from kvnode.storage.disk import BALLAST_FILE_NAME, DiskGuard, lock_file_inode_and_birth_time
 from kvnode.storage.identity import DatabaseIdentity, begin_incarnation, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, own_incarnation_key
 from kvnode.topology.formats import NEWEST_FORMAT
@@ -150,7 +150,7 @@ def test_copying_a_database_changes_its_file_identity_but_renaming_it_does_not(t
     """This includes a copy to the same path, whose files often reuse the old inode numbers."""
     node, backup = tmp_path / "a1", tmp_path / "backup"
     create_database(node, {})
-    place = file_identity_of(node)
+    place = lock_file_inode_and_birth_time(node)
     if not place:
         pytest.skip("this file system does not say when a file was born")
     shutil.copytree(node, backup)
@@ -158,12 +158,17 @@ def test_copying_a_database_changes_its_file_identity_but_renaming_it_does_not(t
     node.rename(tmp_path / "moved").chmod(0o700)
     (tmp_path / "moved" / "LOCK").chmod(0o600)
     (tmp_path / "moved").rename(node)
-    assert file_identity_of(node) == place, "renamed, and with other rights, it is the same"
+    assert lock_file_inode_and_birth_time(node) == place, (
+        "renamed, and with other rights, it is the same"
+    )
     shutil.rmtree(node)
     shutil.copytree(backup, node)
-    assert file_identity_of(node) not in {place, file_identity_of(backup)}
+    assert lock_file_inode_and_birth_time(node) not in {
+        place,
+        lock_file_inode_and_birth_time(backup),
+    }
     with pytest.raises(FileNotFoundError):
-        file_identity_of(tmp_path / "nowhere")
+        lock_file_inode_and_birth_time(tmp_path / "nowhere")
 
 
 def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_path):
@@ -171,7 +176,7 @@ def test_lock_file_mtime_is_updated_so_that_an_rsync_restore_is_detected(tmp_pat
     create_database(tmp_path, {})
     lock = tmp_path / "LOCK"
     os.utime(lock, (1, 1))
-    place = file_identity_of(tmp_path)
+    place = lock_file_inode_and_birth_time(tmp_path)
     assert DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).database_file_identity() == place
     assert lock.stat().st_mtime > 1, "a backup from before this start has another time"
 
@@ -185,7 +190,7 @@ def test_copy_detection_is_skipped_if_the_statx_system_call_is_forbidden(tmp_pat
         return -1
 
     monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(statx=refuse))
-    assert file_identity_of(tmp_path) == b""
+    assert lock_file_inode_and_birth_time(tmp_path) == b""
 
 
 IDENTITY = DatabaseIdentity("0" * 32, "a1", 256, incarnation=4)

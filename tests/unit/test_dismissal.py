@@ -83,7 +83,7 @@ class Node:
                 node_settings=member("a1", host="10.0.0.1"),
                 rings=rings_with({"a": [(NodeId("a1" if is_member else "a2"),)]}),
                 transport=SimpleNamespace(
-                    peers_with_usable_link=lambda: self.linked, handshake_failures=self.refused
+                    peers_with_open_connection=lambda: self.linked, handshake_failures=self.refused
                 ),
                 set_writes_allowed=self._allow,
                 clock=SimpleNamespace(monotonic_s=lambda: self.now_s),

@@ -31,7 +31,7 @@ from kvnode.rpc.operations import (
     validate_response,
 )
 from kvnode.services.access import AccessRegistrySync
-from kvnode.services.layout.phases import LayoutProtocol
+from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.membership.checkin import StaleDiskDetector
 from kvnode.services.membership.gossip import Gossip
 from kvnode.services.membership.upgrade import RollingUpgrade
@@ -39,7 +39,7 @@ from kvnode.services.regions.links import GoneRegionTracker
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.removal.purge import TombstonePurger
-from kvnode.services.removal.receipts import EraseRequests
+from kvnode.services.removal.receipts import EraseRequestQueue
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.storage.commit import PENDING_BYTES_MAX
@@ -161,7 +161,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         checkin = StaleDiskDetector(
             context, increase_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0
         )
-        layouts = LayoutProtocol(
+        layouts = LayoutPhaseService(
             context,
             adopted=lambda *_: None,
             is_done=lambda: True,
@@ -189,7 +189,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **MerkleTreeReader(replica).handlers(),
             **RepairLedger(context_of(replica=replica, rings=RINGS)).handlers(),
             **TombstonePurger(context, knows_region_states=lambda _: True).handlers(),
-            **EraseRequests(context, DiskErasureService(context)).handlers(),
+            **EraseRequestQueue(context, DiskErasureService(context)).handlers(),
         }
         dispatch = RpcDispatcher(handlers, tracer)
         answers = Answers()

@@ -13,8 +13,8 @@ from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, node_view_from_status
 from kvnode.views.doctor import (
-    ClusterState,
-    cluster_state,
+    ClusterHealth,
+    assess_cluster_health,
     diagnose,
     diagnose_node_subset,
     settings_mismatch_findings,
@@ -453,24 +453,24 @@ def test_node_that_has_left_is_not_counted_in_its_zone():
 
 
 def state(views, edge=None):
-    return cluster_state(list(views.values()), edge)
+    return assess_cluster_health(list(views.values()), edge)
 
 
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({}, ClusterState.OK),
-        ({"findings": [make_finding("disk", "a1")]}, ClusterState.DEGRADED),
-        ({"findings": UNSET, "warnings": ["is low on disk"]}, ClusterState.DEGRADED),
-        ({"findings": [make_finding("damage", "a1", count=1)]}, ClusterState.OK),
+        ({}, ClusterHealth.OK),
+        ({"findings": [make_finding("disk", "a1")]}, ClusterHealth.DEGRADED),
+        ({"findings": UNSET, "warnings": ["is low on disk"]}, ClusterHealth.DEGRADED),
+        ({"findings": [make_finding("damage", "a1", count=1)]}, ClusterHealth.OK),
         (
             {"findings": [make_finding("damage-left", "a1", count=2, replaced=1)]},
-            ClusterState.OK,
+            ClusterHealth.OK,
         ),
-        ({"members": [MemberView("a2", "dead")]}, ClusterState.DEGRADED),
+        ({"members": [MemberView("a2", "dead")]}, ClusterHealth.DEGRADED),
         (
             {"ready": False, "reasons": ["draining"], "drain_state": DrainState.STOPPING},
-            ClusterState.DEGRADED,
+            ClusterHealth.DEGRADED,
         ),
     ],
 )
@@ -489,22 +489,22 @@ def test_warnings_about_differences_between_nodes_do_not_degrade_the_cluster_sta
     views = sound(TWO)
     says(views, "a1", **changes)
     assert [(found.code, found.severity) for found in findings(views, TWO)] == [(code, WARNING)]
-    assert state(views) is ClusterState.OK
+    assert state(views) is ClusterHealth.OK
 
 
 @pytest.mark.parametrize("edge_state", [NodeState.READY, NodeState.NOT_READY, NodeState.DOWN])
 def test_cluster_is_ok_only_if_its_load_balancer_is_ready(edge_state):
     edge = LoadBalancerView("http://127.0.0.1:8080", edge_state)
-    assert (state(sound(), edge) is ClusterState.OK) == (edge_state is NodeState.READY)
+    assert (state(sound(), edge) is ClusterHealth.OK) == (edge_state is NodeState.READY)
 
 
 def test_problems_of_a_non_member_do_not_degrade_the_cluster():
     views = sound()
     says(views, "a1", findings=[make_finding("disk", "a1")], members=[MemberView("a2", "dead")])
     views["a1"] = replace(views["a1"], state=NodeState.NOT_MEMBER)
-    assert state(views) is ClusterState.OK
+    assert state(views) is ClusterHealth.OK
     silent(views, *views)
-    assert state(views) is ClusterState.UNREACHABLE
+    assert state(views) is ClusterHealth.UNREACHABLE
 
 
 def test_doctor_reports_a_dead_member_that_is_missing_from_the_cluster_file():
@@ -531,4 +531,4 @@ def test_status_limited_to_some_nodes_is_degraded_if_they_report_a_problem_with_
     views = sound()
     assert diagnose_node_subset([views["a1"]]) == []
     says(views, "a1", **changes)
-    assert cluster_state([views["a1"]]) is ClusterState.DEGRADED
+    assert assess_cluster_health([views["a1"]]) is ClusterHealth.DEGRADED

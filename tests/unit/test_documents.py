@@ -24,7 +24,7 @@ from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreErro
 from kvnode.record import FINGERPRINT_BYTES, Create, Record
 from kvnode.topology.ids import DocumentId, id_from_idempotency_key, partition_of
 from kvnode.topology.settings import ClusterSettings, LifecycleSettings, ReplicationSettings
-from kvnode.work import await_callback
+from kvnode.work import await_callback_result
 from tests.support.http import NOW_MS, StoppedWallClock
 from tests.support.stores import MemoryStore
 
@@ -65,7 +65,7 @@ class World:
     def create(self, content, ttl_s=None, key=None, session=None):
         new, options = NewDocument(content, ttl_s, key), self.service.default_quorums.write
         create = partial(self.service.create, new, options, 1.0, session or Session(), dict)
-        return done(await_callback(create))
+        return done(await_callback_result(create))
 
     def create_all(self, wanted, session=None):
         options = self.service.default_quorums.write

@@ -16,12 +16,12 @@ from kvnode.replica.quarantine import QuarantineState
 from kvnode.replica.residue import NON_RECORD_KEY_RANGES
 from kvnode.services.removal import receipts
 from kvnode.services.removal.erasure import (
+    BYTES_PER_FILE_REWRITE_MAX,
     GAP_BETWEEN_RANGES_BYTES_MAX,
-    REWRITE_STEP_BYTES_MAX,
     DiskErasureService,
     count_ranges_to_rewrite_together,
 )
-from kvnode.services.removal.receipts import EraseRequests
+from kvnode.services.removal.receipts import EraseRequestQueue
 from kvnode.services.removal.review import ErasedCopyCleaner
 from kvnode.services.removal.window import DeletedContentEraser
 from kvnode.services.service import RunOutcome
@@ -69,7 +69,7 @@ class Node:
         context = context_of(replica=replica, clock=self.clock, lifecycle=lifecycle, log=log)
         self.window, self.review = DeletedContentEraser(context), ErasedCopyCleaner(context)
         self.erasure = DiskErasureService(context)
-        self.requests = EraseRequests(context, self.erasure)
+        self.requests = EraseRequestQueue(context, self.erasure)
 
     async def merge(self, create=None, tombstone=None):
         self.replica.merge_verified(ID, encode(ID, Record(create, tombstone)))
@@ -93,7 +93,7 @@ class Node:
     async def erase_now(self):
         progress = self.requests.start_or_poll_erasure(ID, ERASED)
         await self.requests.run_once()
-        assert progress.ended_ms is not None
+        assert progress.ended_at_ms is not None
         return progress
 
     def holds(self, trace):
@@ -159,7 +159,7 @@ async def test_content_that_loses_a_conflict_is_erased_but_the_conflict_stays_in
     assert [node.holds(trace) for trace in (OTHER.content, OTHER.fingerprint[:8])] == ["", ""]
     node.start(2)
     await node.merge(OTHER)
-    (conflict,) = node.replica.conflicts.newest(9)
+    (conflict,) = node.replica.conflicts.newest_conflicts(9)
     assert (conflict.lost_created_at_ms, conflict.lost_fingerprint) == (OTHER.created_at_ms, b"")
 
 
@@ -199,12 +199,12 @@ async def test_key_range_still_needs_erasure_after_a_crash_or_a_new_delete_durin
     node = Node()
     residue = node.replica.residue
     residue.mark_range_for_rewrite(HINT_PREFIX)
-    residue.start_rewrite([HINT_PREFIX])
+    residue.mark_ranges_being_rewritten([HINT_PREFIX])
     node.passed_s = 5
     residue.mark_range_for_rewrite(HINT_PREFIX)
     await node.replica.wait_until_durable()
     crashed = dict(node.disk.values)
-    residue.finish_rewrite([HINT_PREFIX])
+    residue.mark_ranges_rewritten([HINT_PREFIX])
     await node.replica.wait_until_durable()
     node.start(2)
     assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS + 5000
@@ -276,14 +276,14 @@ async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(monkeypatch)
         node.requests.start_or_poll_erasure(bytes(16), ERASED)
     node.engine.out_of_space = True
     assert "full" in (await node.erase_now()).error_message
-    assert node.requests.start_or_poll_erasure(bytes(16), ERASED).ended_ms is None
+    assert node.requests.start_or_poll_erasure(bytes(16), ERASED).ended_at_ms is None
     await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize(("deadline_s", "rest_s"), [(DAY_S, 32), (160, 20), (1, 0.125)])
 async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s, rest_s):
     node = Node(erasure_deadline_s=deadline_s)
-    node.engine.size_bytes = lambda *_: REWRITE_STEP_BYTES_MAX
+    node.engine.size_bytes = lambda *_: BYTES_PER_FILE_REWRITE_MAX
     for slot in NON_RECORD_KEY_RANGES[:2]:
         node.replica.residue.mark_range_for_rewrite(slot)
     node.passed_s = deadline_s / 2
@@ -300,7 +300,7 @@ async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s,
                 1,
                 GAP_BETWEEN_RANGES_BYTES_MAX,
                 GAP_BETWEEN_RANGES_BYTES_MAX + 1,
-                REWRITE_STEP_BYTES_MAX,
+                BYTES_PER_FILE_REWRITE_MAX,
             ]
         ),
         min_size=1,
@@ -316,7 +316,7 @@ def test_erasure_step_covers_as_many_ranges_as_its_limits_allow(sizes):
     def fits(step):
         gaps = [size_bytes(one[1], following[0]) for one, following in pairwise(step)]
         return (
-            size_bytes(0, step[-1][1]) <= REWRITE_STEP_BYTES_MAX
+            size_bytes(0, step[-1][1]) <= BYTES_PER_FILE_REWRITE_MAX
             and max(gaps, default=0) <= GAP_BETWEEN_RANGES_BYTES_MAX
         )
 

@@ -121,20 +121,25 @@ def test_healthy_node_has_no_findings():
         (
             {
                 "replica.clock_guard.skewed_peers": {
-                    "a2": Fake(min_offset_s=3.0),
-                    "a3": Fake(min_offset_s=3.1),
+                    "a2": Fake(min_absolute_offset_s=3.0),
+                    "a3": Fake(min_absolute_offset_s=3.1),
                 }
             },
             *("clock", "warning", {"apart_s": 3.1, "others": ["a2", "a3"], "most_s": 5.0}),
         ),
         (
             {
-                "replica.clock_guard.skewed_peers": {"a2": Fake(min_offset_s=60.0)},
+                "replica.clock_guard.skewed_peers": {"a2": Fake(min_absolute_offset_s=60.0)},
                 "replica.clock_guard.skews": [1],
             },
             *("clock", "critical", {"apart_s": 60.0, "others": ["a2"], "most_s": 5.0}),
         ),
-        ({"replica.clock_guard.skewed_peers": {"a2": Fake(min_offset_s=60.0)}}, None, None, None),
+        (
+            {"replica.clock_guard.skewed_peers": {"a2": Fake(min_absolute_offset_s=60.0)}},
+            None,
+            None,
+            None,
+        ),
     ],
 )
 def test_each_fault_produces_the_expected_finding_code(changes, code, severity, values):
@@ -175,7 +180,7 @@ NAMES = [f"a{number}" for number in range(1, 300)]
 
 
 class OfProd:
-    def command_for_cluster(self, words):
+    def rewrite_command(self, words):
         return f"`{words} --var prod`"
 
 
@@ -276,12 +281,12 @@ def test_adding_the_cluster_option_to_commands_leaves_other_text_unchanged(text)
         ("layouts of region a differ at epoch 1: the two sides read ...", "copies, partitions"),
         ("a3 answers where a2 is looked for", "its ports are correct"),
         ("cluster format is 5, and a3 supports 4", "docs/upgrade.md"),
-        (listener.CERTIFICATE_EXPIRED, "`stele renew`"),
-        (listener.CERTIFICATE_NOT_YET_VALID, "correct its clock"),
+        (listener.CERTIFICATE_EXPIRED_REASON, "`stele renew`"),
+        (listener.CERTIFICATE_NOT_YET_VALID_REASON, "correct its clock"),
         (listener.CERTIFICATE_OF_OTHER_CLUSTER, "its own node file"),
-        (listener.NO_CERTIFICATE, "its own node file"),
+        (listener.NO_CERTIFICATE_REASON, "its own node file"),
         ("a3 shows the certificate of node a2", "its own node file"),
-        (listener.OWN_CERTIFICATE_REJECTED, "check its log"),
+        (listener.OWN_CERTIFICATE_REJECTED_REASON, "check its log"),
         (listener.TLS_PLAINTEXT_MISMATCH_REASON, "node files of the same cluster"),
         (listener.UNRESOLVABLE_HOST_REASON, "DNS"),
     ],
@@ -308,9 +313,7 @@ def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
         "stele doctor": "stele --cluster prod doctor",
         "stele start a1": "ssh root@a1.shop.example systemctl start stele",
     }.items():
-        assert (
-            RemoteCommandRewriter("stele", "prod", nodes).command_for_cluster(words) == f"`{typed}`"
-        )
+        assert RemoteCommandRewriter("stele", "prod", nodes).rewrite_command(words) == f"`{typed}`"
 
 
 def test_expiry_advice_depends_on_the_kind_of_certificate():

@@ -12,19 +12,19 @@ from msgspec.structs import replace
 from kvnode.clocks.guard import ClockGuard
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.liveness import HEARTBEAT_INTERVAL_S, PROBE_TIMEOUT_S, SUSPECT_TIMEOUT_S
+from kvnode.rpc.liveness import HEARTBEAT_INTERVAL_S, PROBE_TIMEOUT_S, SUSPECT_PEER_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.membership.gossip import Gossip
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
     INTERVALS_UNTIL_DEAD,
-    MemberChanged,
+    MemberStatusChange,
     Status,
     encode_gossip_rows,
 )
 from kvnode.topology.settings import GossipSettings, LifecycleSettings
-from kvnode.topology.watching import NEIGHBOUR_HASH_CIRCLE_COUNT, neighbours_to_monitor
+from kvnode.topology.watching import MONITORING_RING_COUNT, neighbours_to_monitor
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.rings import member, rings_with
@@ -147,7 +147,7 @@ class Node:
     def connected(self, node):
         return node in self.linked
 
-    def peers_with_usable_link(self):
+    def peers_with_open_connection(self):
         return list(self.linked)
 
     def set_monitored_peers(self, nodes):
@@ -166,7 +166,7 @@ class Node:
     def probe_suspect_peers(self, nodes):
         for node in set(nodes) - self.doubted:
             self.doubted.add(node)
-            self.world.clock.call_later(SUSPECT_TIMEOUT_S, self._end_doubt, node)
+            self.world.clock.call_later(SUSPECT_PEER_TIMEOUT_S, self._end_doubt, node)
 
     def _end_doubt(self, node):
         self.doubted.discard(node)
@@ -210,7 +210,7 @@ async def test_idle_node_sends_only_one_membership_hash_per_second(size):
     for node in world.nodes.values():
         assert {op for _, op, _ in node.sent} == {Op.SUMMARY}
         assert 19 <= len(node.sent) <= 21
-        assert len(node.watched) <= 2 * NEIGHBOUR_HASH_CIRCLE_COUNT
+        assert len(node.watched) <= 2 * MONITORING_RING_COUNT
     known = {node.gossip.membership.members() for node in world.nodes.values()}
     assert len(known) == 1
     assert {(one.heartbeat, one.ring_epoch) for one in next(iter(known))} == {(1, 1)}
@@ -244,7 +244,7 @@ async def test_hung_node_is_declared_dead_by_all_at_about_the_same_time(size, ot
     world = World(size, other)
     await world.run(ROUNDS_S)
     world.hung.add(A1)
-    await world.run(_DOUBTED_S + 1.0 + SUSPECT_TIMEOUT_S + 1.0)
+    await world.run(_DOUBTED_S + 1.0 + SUSPECT_PEER_TIMEOUT_S + 1.0)
     left = [node for node in world.nodes.values() if node.name != A1]
     assert all(set(node.linked) == {one.name for one in left} - {node.name} for node in left)
     await world.run(INTERVALS_UNTIL_DEAD + 2)
@@ -326,7 +326,7 @@ async def test_clock_skew_is_logged_once_when_it_appears_and_once_when_it_ends()
 
 async def test_logged_times_are_rounded_to_milliseconds():
     node = World(3).nodes[A1]
-    node.gossip._log_changes([MemberChanged(A2, Status.ALIVE, Status.SUSPECT, 1.2345678)])
+    node.gossip._log_changes([MemberStatusChange(A2, Status.ALIVE, Status.SUSPECT, 1.2345678)])
     assert (node.fields["silent_s"], node.changes) == (1.235, 1)
     node.gossip.neighbours.needs_refresh = False
     layout = node.world.rings.layouts["a"]

@@ -64,7 +64,7 @@ class Peer:
         self.do(self.transport.idle_peers.set_persistent_peers, nodes)
 
     def rests(self, node):
-        return self.transport.connected(node) and not self.transport.has_usable_link(node)
+        return self.transport.connected(node) and not self.transport.has_open_connection(node)
 
 
 def play(scenario, seed=1):
@@ -152,17 +152,17 @@ def test_connection_stays_open_while_in_use_or_marked_persistent_by_either_side(
         one.waits_s = 3 * RESTED_S
         slow = other.ask(A1, within_s=4 * RESTED_S)
         await asyncio.sleep(2 * RESTED_S)
-        assert one.transport.has_usable_link(B1)
+        assert one.transport.has_open_connection(B1)
         assert await slow == [0]
         other.keep(A1)
         await asyncio.sleep(2 * RESTED_S)
-        assert one.transport.has_usable_link(B1)
+        assert one.transport.has_open_connection(B1)
         other.keep()
         await asyncio.sleep(2 * RESTED_S)
         assert one.rests(B1)
         other.keep(A1)
         await asyncio.sleep(0.5)
-        assert one.transport.has_usable_link(B1)
+        assert one.transport.has_open_connection(B1)
 
     play(scenario)
 
@@ -176,7 +176,7 @@ def test_connections_closed_for_idleness_can_all_be_reopened_at_once():
             assert peer.rests(A1 if peer is other else B1)
             peer.do(peer.transport.idle_peers.reconnect_all)
             await asyncio.sleep(0.5)
-            assert peer.transport.has_usable_link(A1 if peer is other else B1)
+            assert peer.transport.has_open_connection(A1 if peer is other else B1)
             await asyncio.sleep(2 * RESTED_S)
 
     play(scenario)

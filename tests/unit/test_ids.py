@@ -13,13 +13,13 @@ from kvnode.topology.ids import (
     DOCUMENT_ID_BYTES,
     UUID7_RANDOM_BYTES,
     PartitionId,
-    apply_tenant_mask,
+    derive_tenant_id_xor_mask,
     format_document_id,
     id_from_idempotency_key,
-    mask_of_tenant,
     parse_document_id,
     partition_of,
     uuid7,
+    xor_id_with_tenant_mask,
 )
 
 document_ids = st.binary(min_size=DOCUMENT_ID_BYTES, max_size=DOCUMENT_ID_BYTES)
@@ -154,28 +154,30 @@ def test_tenant_mask_preserves_the_timestamp_version_and_partition_of_an_id(
     secret, tenant, other, document_id, partitions
 ):
     """The variant is preserved too, and applying the mask again restores the id."""
-    mask = mask_of_tenant(secret, tenant)
-    stored = apply_tenant_mask(document_id, mask)
+    mask = derive_tenant_id_xor_mask(secret, tenant)
+    stored = xor_id_with_tenant_mask(document_id, mask)
 
-    assert apply_tenant_mask(stored, mask) == document_id
+    assert xor_id_with_tenant_mask(stored, mask) == document_id
     assert partition_of(stored, partitions) == partition_of(document_id, partitions)
     assert (stored[:6], stored[14:]) == (document_id[:6], document_id[14:])
     assert (stored[6] >> 4, stored[8] >> 6) == (document_id[6] >> 4, document_id[8] >> 6)
-    assert (apply_tenant_mask(document_id, mask_of_tenant(secret, other)) == stored) == (
-        tenant == other
-    )
+    assert (
+        xor_id_with_tenant_mask(document_id, derive_tenant_id_xor_mask(secret, other)) == stored
+    ) == (tenant == other)
     # Documents stored before tenants existed keep their ids.
-    assert apply_tenant_mask(document_id, mask_of_tenant(secret, "")) == document_id
+    assert (
+        xor_id_with_tenant_mask(document_id, derive_tenant_id_xor_mask(secret, "")) == document_id
+    )
 
 
 def test_per_tenant_id_scrambling_affects_58_bits_and_depends_on_the_cluster_secret():
     """The mask covers every free bit of an id, so an attacker must guess all 58 at once."""
-    masks = [mask_of_tenant(bytes([number]) * 32, "shop") for number in range(100)]
+    masks = [derive_tenant_id_xor_mask(bytes([number]) * 32, "shop") for number in range(100)]
     assert len(set(masks)) == 100
     assert reduce(or_, masks).bit_count() == 58
 
 
 def test_mapping_from_tenant_document_id_to_stored_id_is_stable_across_releases():
     """After an upgrade, a tenant's documents must still be found."""
-    stored = apply_tenant_mask(bytes(16), mask_of_tenant(bytes(range(32)), "shop"))
+    stored = xor_id_with_tenant_mask(bytes(16), derive_tenant_id_xor_mask(bytes(range(32)), "shop"))
     assert format_document_id(stored) == "00000000-0000-02eb-3ba1-dbf9207b0000"

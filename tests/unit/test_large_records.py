@@ -11,7 +11,7 @@ from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.replica.replica import MERGE_BYTES_PER_COMMIT_MAX
 from kvnode.rpc import connection, dispatch
-from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack
+from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack_batch
 from kvnode.rpc.dispatch import RequestTasks
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.operations import Op
@@ -185,7 +185,7 @@ async def test_each_shipped_batch_fits_in_a_frame():
     for batch in regions.shipping._build_batches():
         codec, packed = regions.shipping._batch_packer.pack(batch.records)
         assert encode_frame([[Op.SHIP, 1, 5000, codec, packed]])
-        shipped += [one for one, _ in parse_record_pairs(unpack(codec, packed), RECORDS_MAX)]
+        shipped += [one for one, _ in parse_record_pairs(unpack_batch(codec, packed), RECORDS_MAX)]
     assert shipped == ids(8)
     assert max(scans) <= PAGE_BYTES_MAX
 

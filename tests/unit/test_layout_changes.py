@@ -10,8 +10,8 @@ from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.replica.cluster_state import load_layouts_from_disk
 from kvnode.services.context import BACKGROUND_REQUEST_TIMEOUT_S
 from kvnode.services.jobs import Jobs, JobState
-from kvnode.services.layout.changes import LayoutChanges
-from kvnode.services.layout.phases import LayoutProtocol
+from kvnode.services.layout.changes import LayoutChangeService
+from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import RebalancePhase, next_phase_layout, start_layout_change
@@ -47,7 +47,7 @@ class Changes:
         self.waiting = []
         clock = SimpleNamespace(monotonic_s=lambda: self.now_s, wall_ms=lambda: 0)
         self.jobs = Jobs(clock)
-        self.changes = LayoutChanges(
+        self.changes = LayoutChangeService(
             context_of(
                 A1,
                 node_settings=newcomer("a1", host=host),
@@ -68,7 +68,7 @@ class Changes:
         self.first_of = self.changes._layout_for_first_phase
         self.changes._layout_for_first_phase = self.planned
 
-    # The parts of ``LayoutProtocol`` that layout changes use.
+    # The parts of ``LayoutPhaseService`` that layout changes use.
 
     @property
     def own_region_layout(self):
@@ -207,9 +207,9 @@ async def test_rebuild_job_finishes_when_the_node_is_rebuilt():
     changes.fenced = 0
     await changes.changes.run_once()
     assert (job.state, job.items_done) == (JobState.DONE, 1)
-    changes.now_s, ended_s = 99.0, job.ended_s
+    changes.now_s, ended_s = 99.0, job.ended_at_s
     await changes.changes.run_once()
-    assert job.ended_s == ended_s
+    assert job.ended_at_s == ended_s
     assert changes.changes.rebuild_node("a1") is not job, "an operator may doubt it again"
 
 
@@ -228,7 +228,7 @@ def test_rebuild_is_rejected_during_a_layout_change_or_if_the_node_owns_no_parti
 def test_leaving_node_coordinates_writes_until_the_change_completes():
     """By the end of the change it must have handed off everything that it holds for other nodes."""
     rings = rings_with({"a": [(A1, A2), (A3, A4)], "b": [(B1,), (B1,)]})
-    layouts = LayoutProtocol(
+    layouts = LayoutPhaseService(
         context_of(
             A1,
             replica=SimpleNamespace(region_states=SimpleNamespace(other_active_regions=[])),
@@ -282,9 +282,9 @@ async def test_job_tracks_a_layout_change_to_completion():
     assert (job.state, job.items_done) == (JobState.DONE, job.items_total)
     assert changes.changes.moves_total == follower.changes.moves_total == 0
     assert job.extra_progress_fields["epoch"] == changes.layout.epoch
-    changes.now_s, ended_s = 99.0, job.ended_s
+    changes.now_s, ended_s = 99.0, job.ended_at_s
     await changes.changes.run_once()
-    assert job.ended_s == ended_s
+    assert job.ended_at_s == ended_s
 
 
 async def test_layout_change_reports_how_long_it_has_made_no_progress():

@@ -28,7 +28,7 @@ from kvnode.views.layout import (
     LayoutView,
     StagedChanges,
     count_moved_replicas,
-    describe_phase,
+    describe_layout_change_phase,
     plan_layout_change,
     to_region_layout,
     uneven_load_note,
@@ -58,13 +58,13 @@ def test_plan_predicts_the_result_of_the_change(layouts):
 
     assert sum(node.partitions_gained for node in plan.nodes) == plan.replica_move_count
     assert sum(node.partitions_lost for node in plan.nodes) == plan.replica_move_count
-    assert {node.id: node.partitions_after for node in plan.nodes if not node.leaving} == {
+    assert {node.id: node.partitions_after_change for node in plan.nodes if not node.leaving} == {
         name: len(last.ring().partitions_of(name)) for name in last.ids
     }
     for node in plan.nodes:
         assert (
             node.partitions_now + node.partitions_gained - node.partitions_lost
-            == node.partitions_after
+            == node.partitions_after_change
         )
     fills = [layout for layout in layouts if layout.phase is RebalancePhase.FILL]
     assert plan.step_count == len(
@@ -118,7 +118,9 @@ def test_progress_counts_replicas_already_copied_in_the_current_step():
 
     assert count_moved_replicas([half]) == 0
     assert count_moved_replicas([half, all_of_it]) == all_of_it.done > 0
-    assert describe_phase(half) == "copying data to the new replicas (to settle: a2, a3)"
+    assert (
+        describe_layout_change_phase(half) == "copying data to the new replicas (to settle: a2, a3)"
+    )
 
 
 wishes = st.builds(

@@ -14,7 +14,7 @@ from kvnode.rpc.liveness import (
     HEARTBEAT_INTERVAL_S,
     HEARTBEAT_TIMEOUT_S,
     PROBE_TIMEOUT_S,
-    SUSPECT_TIMEOUT_S,
+    SUSPECT_PEER_TIMEOUT_S,
 )
 from kvnode.rpc.operations import Op
 from kvnode.rpc.timers import COALESCING_INTERVAL_S, DeadlineTracker, TimerCoalescer
@@ -295,8 +295,8 @@ def test_hung_peer_is_suspected_and_then_disconnected(hangs_s):
         <= silent_at_s - hangs_s
         <= HEARTBEAT_INTERVAL_S + PROBE_TIMEOUT_S + 0.1
     )
-    assert one.closed_at_s - silent_at_s == pytest.approx(SUSPECT_TIMEOUT_S, abs=0.02)
-    assert one.closed_for == f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s"
+    assert one.closed_at_s - silent_at_s == pytest.approx(SUSPECT_PEER_TIMEOUT_S, abs=0.02)
+    assert one.closed_for == f"no response to a probe for {SUSPECT_PEER_TIMEOUT_S:g} s"
 
 
 def test_pending_request_does_not_delay_reporting_a_hung_peer():
@@ -324,8 +324,11 @@ def test_probe_closes_a_dead_connection_but_not_a_live_one():
     one.is_cut = True
     one.connection.probe_and_close_if_silent()
     one.connection.probe_and_close_if_silent()
-    loop.run_until(40.0 + SUSPECT_TIMEOUT_S)
-    assert (one.sent, one.closed_for) == (4, f"no response to a probe for {SUSPECT_TIMEOUT_S:g} s")
+    loop.run_until(40.0 + SUSPECT_PEER_TIMEOUT_S)
+    assert (one.sent, one.closed_for) == (
+        4,
+        f"no response to a probe for {SUSPECT_PEER_TIMEOUT_S:g} s",
+    )
 
 
 def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
@@ -350,7 +353,7 @@ def test_peer_can_be_probed_again_right_after_a_successful_probe():
     other.hangs = True
     one.connection.probe_and_close_if_silent()
     loop.run_until(10.0)
-    assert one.closed_at_s == pytest.approx(1.5 + SUSPECT_TIMEOUT_S, abs=0.2)
+    assert one.closed_at_s == pytest.approx(1.5 + SUSPECT_PEER_TIMEOUT_S, abs=0.2)
 
 
 @pytest.mark.parametrize(("deadline_s", "given_up_s"), [(0.5, 2.5), (5.0, 2.9), (60.0, 2.9)])

@@ -186,7 +186,7 @@ class Nodes:
 def test_restore_delivers_each_document_once_despite_rejections(count, refusals):
     """Each document carries its own time up to which the backup is complete."""
     nodes, advanced = Nodes(refusals), []
-    sending = Restorer(OWNERS, nodes.send, advanced.append, retry_for_s=60.0)
+    sending = Restorer(OWNERS, nodes.send, advanced.append, no_progress_timeout_s=60.0)
     found = [RecordToRestore(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
     asyncio.run(sending.run(found))
     assert nodes.taken == Counter(
@@ -202,7 +202,7 @@ def test_stalled_restore_fails_with_the_reason():
         nodes = Nodes(
             [RestoreResult(failed=1, reason="a1 is low on disk", is_disk_full=is_full)] * 99
         )
-        sending = Restorer(OWNERS, nodes.send, print, retry_for_s=patience_s)
+        sending = Restorer(OWNERS, nodes.send, print, no_progress_timeout_s=patience_s)
         reason = "a1 is low on disk" + ": free some space" * is_full
         with pytest.raises(RestoreError, match=reason):
             asyncio.run(sending.run(RecordToRestore(line, 0) for line in lines_of(3)))

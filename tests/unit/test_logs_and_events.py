@@ -78,10 +78,10 @@ def test_following_logs_waits_until_a_line_is_complete(tmp_path):
     with closing(LogFile(path)) as file, path.open("ab", buffering=0) as log:
         assert file.tail(1) == ["2"]
         log.write(b"0\n4")
-        assert file.read_new() == ["30"]
+        assert file.read_new_lines() == ["30"]
         log.truncate(0)
         log.write(b"5\n")
-        assert file.read_new() == ["4", "5"]
+        assert file.read_new_lines() == ["4", "5"]
 
 
 def test_logs_command_shows_the_requested_number_of_lines_even_if_they_are_long(tmp_path, capsys):

@@ -13,12 +13,12 @@ from msgspec.structs import astuple
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
     GossipDigest,
+    GossipDigestEntry,
     LivenessQuery,
     Member,
-    MemberChanged,
     Membership,
+    MemberStatusChange,
     MemberUpdates,
-    MemberVersion,
     Status,
     choose_gossip_peers,
     encode_gossip_rows,
@@ -221,7 +221,7 @@ class Model:
                 self.silent_s[row.node] = now_s + 10 * self.interval_s * refuted
             else:
                 self.silent_s[row.node] = min(now_s, self.silent_s[row.node])
-        changed = MemberChanged(row.node, known.status, row.status, silent_s)
+        changed = MemberStatusChange(row.node, known.status, row.status, silent_s)
         return [changed] if known.status != row.status else []
 
     def record_liveness_query(self, doubt, now_s):
@@ -247,7 +247,7 @@ class Model:
             if silent_s >= 4 * self.interval_s:
                 status = DEAD if silent_s >= 30 * self.interval_s else SUSPECT
                 if status > known.status:
-                    changes.append(MemberChanged(node, known.status, status, silent_s))
+                    changes.append(MemberStatusChange(node, known.status, status, silent_s))
                     self.known[node] = msgspec.structs.replace(known, status=status)
         return changes
 
@@ -333,10 +333,10 @@ def test_membership_matches_the_reference_model(seed, interval_s):
         doubtful = membership.due_liveness_queries(now_s)
         assert {doubt.node for doubt in doubtful} == model.asked_about(now_s)
         assert all(membership.answer_liveness_queries([doubt]) == () for doubt in doubtful)
-        assert membership.digest() == tuple(MemberVersion(*astuple(one)[:4]) for one in known)
+        assert membership.digest() == tuple(GossipDigestEntry(*astuple(one)[:4]) for one in known)
         summaries[membership.digest()] = membership.state_hash()
         theirs = [
-            MemberVersion(
+            GossipDigestEntry(
                 one.node, one.incarnation, one.heartbeat + random.choice([-1, 0, 1]), ALIVE
             )
             for one in random.sample(known, random.randrange(len(known) + 1))

@@ -18,7 +18,7 @@ from kvnode.admin.metrics.node import (
     rpc_durations,
 )
 from kvnode.admin.metrics.requests import (
-    BUCKET_BOUNDS_S,
+    DURATION_BUCKET_BOUNDS_S,
     CoordinatorMetrics,
     DurationHistogram,
     HttpMetrics,
@@ -50,7 +50,7 @@ def test_histogram_buckets_are_cumulative(some, others):
     buckets, total_s = merge_histograms([count, other])
     assert buckets == [
         (str(bound) if bound < inf else "+Inf", sum(span_s <= bound for span_s in some + others))
-        for bound in [*BUCKET_BOUNDS_S, inf]
+        for bound in [*DURATION_BUCKET_BOUNDS_S, inf]
     ]
     assert total_s == pytest.approx(sum(some + others))
     assert (count.count_by_outcome["ok"], other.count_by_outcome["ok"]) == (len(some), 0)

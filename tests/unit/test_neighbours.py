@@ -15,11 +15,11 @@ from kvnode.services.membership.neighbours import NeighbourMonitor, StartupDialD
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import (
+    MONITORING_RING_COUNT,
     MONITORS_PER_REMOTE_REGION,
-    NEIGHBOUR_HASH_CIRCLE_COUNT,
+    choose_remote_region_monitors,
     neighbours_to_monitor,
     rank_remote_nodes_to_monitor,
-    remote_region_monitors,
 )
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -53,7 +53,7 @@ def test_number_of_neighbours_is_bounded_for_any_cluster_size(size):
     """Monitoring is mutual, so one frame per second serves both nodes."""
     watched = graph(names(size))
     for node, chosen in watched.items():
-        assert min(size - 1, 2) <= len(chosen) <= min(size - 1, 2 * NEIGHBOUR_HASH_CIRCLE_COUNT)
+        assert min(size - 1, 2) <= len(chosen) <= min(size - 1, 2 * MONITORING_RING_COUNT)
         assert all(node in watched[other] for other in chosen)
         assert node not in chosen
 
@@ -92,13 +92,13 @@ def test_remote_contact_nodes_are_spread_evenly(own, other):
 def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
     """Each node monitors few regions, and all nodes agree on the choice."""
     nodes, regions = names(100), "bcdefgh"
-    chosen = {region: remote_region_monitors(region, nodes) for region in regions}
+    chosen = {region: choose_remote_region_monitors(region, nodes) for region in regions}
     assert all(len(set(found)) == MONITORS_PER_REMOTE_REGION for found in chosen.values())
     assert max(Counter(one for found in chosen.values() for one in found).values()) <= 3
     for region, (first, *others) in chosen.items():
         left = [one for one in reversed(nodes) if one != first]
-        assert [*remote_region_monitors(region, left)][: len(others)] == others
-    assert [*remote_region_monitors("b", nodes[:2])] in (nodes[:2], nodes[1::-1])
+        assert [*choose_remote_region_monitors(region, left)][: len(others)] == others
+    assert [*choose_remote_region_monitors("b", nodes[:2])] in (nodes[:2], nodes[1::-1])
 
 
 def test_each_node_has_a_failover_order_of_remote_nodes_to_monitor():
@@ -134,12 +134,12 @@ class Node:
         context = context_of(name, rings=RINGS, transport=self, clock=clock, entropy=entropy)
         self.neighbours = NeighbourMonitor(context)
 
-    def has_usable_link(self, node):
-        return node in self.peers_with_usable_link()
+    def has_open_connection(self, node):
+        return node in self.peers_with_open_connection()
 
-    connected = has_usable_link
+    connected = has_open_connection
 
-    def peers_with_usable_link(self):
+    def peers_with_open_connection(self):
         return [node for node in HERE + THERE if node not in {self.name, *self.gone}]
 
     def set_monitored_peers(self, nodes):

@@ -131,7 +131,7 @@ def test_error_suggests_a_fix_if_the_nodes_use_tls_but_the_cluster_file_does_not
         (socket.gaierror(-2, "unknown"), "unknown-host"),
         (OSError(errno.EHOSTUNREACH, "no route"), "no-route"),
         (ConnectionResetError(), "broken-off"),
-        (api.WrongNode("a2 answers"), "moved"),
+        (api.NodeCertificateMismatch("a2 answers"), "moved"),
         (None, "silent"),
     ],
 )

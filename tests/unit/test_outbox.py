@@ -195,7 +195,7 @@ def test_all_partitions_are_scheduled_for_repair_with_a_newly_added_region():
     )
     others = Outbox(engine, residue_of(engine), wall, ["d"], PARTITIONS, BYTES_MAX)
     others.load_from_disk(is_new=False)
-    others.trim()
+    others.delete_acknowledged_entries()
     loop.run_all()
     assert not any(key.startswith(OUTBOX_PREFIX) for key in disk.values), "nobody wants them"
 
@@ -247,7 +247,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
         # Regression: entries that remained at a restart were never removed.
         outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
         outbox.load_from_disk(is_new=False)
-        outbox.trim()
+        outbox.delete_acknowledged_entries()
     assert (outbox.largest_backlog_bytes, outbox.exceeds_size_limit) == (0, False)
     outbox.acknowledge("c", last)
     assert engine.is_all_durable(), "that is known"

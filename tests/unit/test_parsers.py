@@ -36,7 +36,7 @@ from kvnode.rpc.batches import (
     CODEC_ZLIB,
     RECORDS_MAX,
     parse_record_pairs,
-    unpack,
+    unpack_batch,
 )
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION, Handshake
@@ -194,12 +194,12 @@ PARSERS = {
     "frame": Parser(frame_of, (ProtocolError,), [frame[8:] for frame in FRAMES]),
     "handshake": Parser(handshaken, (ProtocolError,), [encode_frame([HELLO])[8:]]),
     "batch": Parser(
-        lambda batch: parse_record_pairs(unpack(CODEC_UNCOMPRESSED, batch), RECORDS_MAX),
+        lambda batch: parse_record_pairs(unpack_batch(CODEC_UNCOMPRESSED, batch), RECORDS_MAX),
         (ValueError, TypeError),
         [msgpack.packb([ID, b"record", ID, b"other"])],
     ),
     "packed batch": Parser(
-        lambda batch: parse_record_pairs(unpack(CODEC_ZLIB, batch), RECORDS_MAX),
+        lambda batch: parse_record_pairs(unpack_batch(CODEC_ZLIB, batch), RECORDS_MAX),
         (ValueError, TypeError),
         [zlib.compress(msgpack.packb([ID, b"record" * 50, ID, b"other"]), 1)],
     ),

@@ -14,7 +14,7 @@ from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.layout import phases
-from kvnode.services.layout.phases import PROGRESS_CHECK_INTERVAL_S, LayoutProtocol
+from kvnode.services.layout.phases import PROGRESS_CHECK_INTERVAL_S, LayoutPhaseService
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import (
@@ -88,7 +88,7 @@ class Node:
         self.asked = set()
         #: The largest number of layouts in one message.
         self.told_at_once = 0
-        self.layouts = LayoutProtocol(
+        self.layouts = LayoutPhaseService(
             context_of(
                 name,
                 replica=replica,
@@ -149,7 +149,7 @@ class Node:
     def connected_peers(self):
         return [one for one in self.net.nodes if one != self.name and self.connected(one)]
 
-    peers_with_usable_link = persistent_peers = connected_peers
+    peers_with_open_connection = peers_kept_connected = connected_peers
 
     def request(self, peer, op, _, fields, __, on_outcome):
         """Implement ``Transport``. A node acknowledges a layout only once it is on its disk."""

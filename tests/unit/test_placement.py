@@ -150,7 +150,7 @@ def test_cached_plans_are_recomputed_only_when_placement_is_notified_of_a_peer_c
             region.placement.on_peer_status_changed(one)
         assert plans_of(region.placement) == plans_of(region.new_placement())
     region.up ^= set(region.nodes)
-    region.placement.refresh_cached_plans()
+    region.placement.drop_stale_routing_plans()
     assert plans_of(region.placement) == plans_of(region.new_placement())
 
 
@@ -177,7 +177,7 @@ def test_read_plan_prefers_the_local_zone_then_low_latency():
     order = region.placement.read_plan(partition, sloppy=True)
     assert [target.node for target in order] == [near, fast, slow]
     region.latency_s[fast] = 1.0
-    region.placement.refresh_cached_plans()
+    region.placement.drop_stale_routing_plans()
     order = region.placement.read_plan(partition, sloppy=True)
     assert [target.node for target in order] == [near, slow, fast]
 
@@ -193,7 +193,9 @@ def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
         ((a1, a3), 1),
     ):
         assert (
-            WritePlan(targets, (), (), bootstrapping_nodes=bootstrapping_nodes).quorum_target_count
+            WritePlan(
+                targets, (), (), bootstrapping_nodes=bootstrapping_nodes
+            ).quorum_eligible_node_count
             == quorum_target_count
         )
 

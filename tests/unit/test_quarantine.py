@@ -118,11 +118,11 @@ def test_conflict_log_keeps_the_newest_conflicts_without_duplicates(taken):
         assert (met is None) == (pair in model)
         model = model if pair in model else [*model, pair][-ROWS_MAX:]
 
-        held = [(one.document_id, one.lost_created_at_ms) for one in conflicts.newest(9)]
+        held = [(one.document_id, one.lost_created_at_ms) for one in conflicts.newest_conflicts(9)]
         assert held == model[::-1]
         assert (
             len(conflicts)
             == len(list(scan_prefix(engine, IDEMPOTENCY_CONFLICT_PREFIX)))
             == len(model)
         )
-        assert conflicts.newest(1) == conflicts.newest(9)[:1]
+        assert conflicts.newest_conflicts(1) == conflicts.newest_conflicts(9)[:1]

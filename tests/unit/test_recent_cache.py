@@ -5,7 +5,7 @@ from copy import deepcopy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.recent import RecentCache
+from kvnode.recent import ApproximateLruCache
 
 BYTES_MAX = 20
 KEYS = [b"a", b"b", b"c", b"d", b"e"]
@@ -19,7 +19,7 @@ steps = st.lists(
 
 @given(steps)
 def test_cache_returns_the_latest_value_or_nothing_and_is_bounded(steps):
-    recent = RecentCache(BYTES_MAX)
+    recent = ApproximateLruCache(BYTES_MAX)
     model = {}
     sizes = {}
     for number, (action, key, size) in enumerate(steps):
@@ -36,7 +36,7 @@ def test_cache_returns_the_latest_value_or_nothing_and_is_bounded(steps):
 
 def test_frequently_used_entry_is_not_evicted():
     """A popular document is not evicted by documents that are read only once."""
-    recent = RecentCache(BYTES_MAX)
+    recent = ApproximateLruCache(BYTES_MAX)
     recent.put(b"popular", "x", 1)
     for number in range(100):
         recent.put(b"%d" % number, "y", 1)

@@ -288,7 +288,7 @@ def test_tree_rebuild_skips_corrupt_records():
         store.loop.run_all()
         interrupted = RecordStore(store.engine, residue_of(store.engine), PARTITIONS, BUCKET_MS)
         assert not interrupted.load_from_disk(), "the next start begins again"
-        store.engine.set_before_commit_hook(store.records._write_batch_metadata)
+        store.engine.set_before_commit_hook(store.records._write_digests_and_totals)
     assert store.records.count == len(store.ids)
     leaves, buckets = store.digests()
     assert store.records.forest.total_digest == reduce(xor, [*leaves.values(), *buckets.values()])

@@ -92,7 +92,7 @@ class Regions:
         }
         region, rows = fields
         answer = asyncio.get_running_loop().create_future()
-        said = [self.incarnations[node], *self.ledgers[node].repair_status(region, rows)]
+        said = [self.incarnations[node], *self.ledgers[node].poll_repairs_with_region(region, rows)]
         answer.set_result(LOST if node in self.down else said)
         return answer
 

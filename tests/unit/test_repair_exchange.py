@@ -160,7 +160,9 @@ async def test_replica_learns_of_a_missed_tombstone_purge_from_the_first_repair_
     assert two.here.replica.lifecycle.purge_state(0) == PurgeState(5, 5, 99)
     assert found.repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
-    assert found._compare_root([0, 4, 99, 0, False], 0) == (0, False), "both must be purged alike"
+    assert found._compare_merkle_root([0, 4, 99, 0, False], 0) == (0, False), (
+        "both must be purged alike"
+    )
 
 
 async def test_former_replica_pushes_records_and_pulls_none():
@@ -219,7 +221,7 @@ async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
     found = await two.compare(first_expiring=over - 1)
     assert [op for _, op in two.wire.sent].count(Op.PAGE) == found.stats.pushed == 1
     with pytest.raises(ValueError, match="partition"):
-        found._compare_root([-1, 9, 9, 0, False], 0)
+        found._compare_merkle_root([-1, 9, 9, 0, False], 0)
 
 
 async def test_records_held_only_by_a_fenced_replica_are_quarantined():

@@ -31,18 +31,18 @@ def test_cross_region_repair_completes_once_every_remote_replica_is_repaired(rep
     """A repair that started before the request may have missed writes, so it does not count."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(B1)
-    now, done = ledger.repair_status("b", [[P, None]])
+    now, done = ledger.poll_repairs_with_region("b", [[P, None]])
     assert done == [False]
     assert ledger.partitions_awaiting_repair(B1) == ledger.partitions_awaiting_repair(B2) == [P]
     ledger.finish_attempt(early, [P])
     ledger.finish_attempt(ledger.start_attempt(B2), [P])
-    assert ledger.repair_status("b", [[P, now]])[1] == [False]
+    assert ledger.poll_repairs_with_region("b", [[P, now]])[1] == [False]
     assert (ledger.partitions_awaiting_repair(B1), ledger.partitions_awaiting_repair(B2)) == (
         [P],
         [],
     )
     ledger.finish_attempt(ledger.start_attempt(B1), [P])
-    assert ledger.repair_status("b", [[P, now]])[1] == [True]
+    assert ledger.poll_repairs_with_region("b", [[P, now]])[1] == [True]
 
 
 def test_fenced_partition_is_neither_queued_for_repair_nor_counted_as_repaired(replica):
@@ -113,7 +113,7 @@ def test_dropping_hints_for_a_node_that_is_no_longer_a_replica_triggers_no_repai
 def test_malformed_repair_status_query_is_rejected(replica, region, row):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     with pytest.raises((TypeError, ValueError), match=r"."):
-        ledger.repair_status(region, [row])
+        ledger.poll_repairs_with_region(region, [row])
     assert not any(ledger.partitions_awaiting_repair(peer) for peer in (A1, A2, B1, B2))
 
 
@@ -124,7 +124,7 @@ def test_completed_repair_counts_only_for_repair_requests_made_before_it_started
         assert (
             comparison.sequence_number,
             ledger.latest_attempt_number,
-            ledger.repair_status("b", []),
+            ledger.poll_repairs_with_region("b", []),
         ) == (
             number,
             number,

@@ -345,7 +345,7 @@ def test_repeated_conflict_between_two_creates_is_recorded_once(life, earlier_fi
     stored = life.stored(ID)
     assert stored.create == LIVE.create
     life.restart()
-    (conflict,) = life.replica.conflicts.newest(9)
+    (conflict,) = life.replica.conflicts.newest_conflicts(9)
     assert (conflict.document_id, conflict.kept_created_at_ms) == (ID, 1)
     assert (conflict.kept_fingerprint, conflict.lost_fingerprint) == (b"f" * 8, b"g" * 8)
 
@@ -628,7 +628,7 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
     context.merge_locally = partial(CoordinatorContext.merge_locally, context)
     write = Write(
         context,
-        EncodedRecords.of([(ID, LIVE)]),
+        EncodedRecords.from_pairs([(ID, LIVE)]),
         WritePlan(
             targets=(ReplicaTarget(NodeId("a1")),),
             down_replicas_without_fallback=(A2,),

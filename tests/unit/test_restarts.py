@@ -61,7 +61,7 @@ def known_to(replica):
         "hint bytes": (book.stored_count, book.held_bytes),
         "debts": {(debt.target_node, debt.partition) for debt in book.pending_repairs()},
         "quarantine": replica.quarantine.counts,
-        "conflicts": replica.conflicts.newest(1000),
+        "conflicts": replica.conflicts.newest_conflicts(1000),
         # Sequence numbers do not matter while the outbox has no regions.
         "outbox": outbox.regions and (outbox.last_sequence, outbox.regions),
         "waiting": [

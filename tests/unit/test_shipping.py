@@ -20,7 +20,7 @@ from kvnode.rpc.batches import (
     UNPACKED_BYTES_MAX,
     BatchPacker,
     parse_record_pairs,
-    unpack,
+    unpack_batch,
 )
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
@@ -43,7 +43,7 @@ pairs = st.lists(st.tuples(st.binary(min_size=16, max_size=16), st.binary(max_si
 def test_batches_round_trip_through_packing(batches):
     packer = BatchPacker()
     for batch in batches:
-        assert parse_record_pairs(unpack(*packer.pack(batch)), 1024) == batch
+        assert parse_record_pairs(unpack_batch(*packer.pack(batch)), 1024) == batch
 
 
 def test_only_compressible_batches_are_compressed():
@@ -60,7 +60,7 @@ def test_only_compressible_batches_are_compressed():
 @given(codec=st.integers(-1, 3) | st.none(), batch=st.binary(max_size=60) | st.none())
 def test_malformed_batch_raises_only_value_or_type_error(codec, batch):
     try:
-        parse_record_pairs(unpack(codec, batch), 1024)
+        parse_record_pairs(unpack_batch(codec, batch), 1024)
     except (ValueError, TypeError):
         return
 
@@ -78,7 +78,7 @@ def test_malformed_batch_raises_only_value_or_type_error(codec, batch):
 def test_rejects_oversized_or_truncated_compressed_batches(batch):
     """A few bytes must not expand to gigabytes, and half a batch must not pass as complete."""
     with pytest.raises(ValueError, match="batch"):
-        unpack(CODEC_ZLIB, batch)
+        unpack_batch(CODEC_ZLIB, batch)
 
 
 def test_rejects_a_batch_with_too_many_records():
@@ -162,7 +162,7 @@ class Regions:
                 0.01, answer.set_result, RpcFailure("timeout", "", may_have_executed=True)
             )
         else:
-            pairs = parse_record_pairs(unpack(*fields), RECORDS_MAX)
+            pairs = parse_record_pairs(unpack_batch(*fields), RECORDS_MAX)
             self.sizes.append(len(pairs))
             self.arrived += pairs
             self._loop.call_later(0.01, answer.set_result, [])

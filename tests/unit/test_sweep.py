@@ -303,7 +303,7 @@ class Removed:
 
     def remove(self, family, ids):
         for one in ids:
-            self.sweep.sample_id_for_removal_check(family, one, BEFORE_MS)
+            self.sweep.remember_removed_id_to_verify(family, one, BEFORE_MS)
 
     def _ask(self, document_id):
         outcome = asyncio.get_running_loop().create_future()

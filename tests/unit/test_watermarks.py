@@ -102,7 +102,7 @@ class Cluster:
             self.sent[node] += 1
             assert node not in self.undurable, "it is never taken back"
             if op is Op.WATERMARK:
-                self.known[peer].update_node(node, *fields)
+                self.known[peer].update_node_watermark(node, *fields)
                 on_answer(
                     [7] if reached(peer) else RpcFailure("unreachable", "", may_have_executed=False)
                 )
@@ -313,7 +313,7 @@ def test_region_watermark_is_that_of_its_slowest_node(told):
     """A node that has not reported yet may have any backlog, but earlier reports remain valid."""
     watermarks = Watermarks(RINGS, NodeId("a1"))
     for node, watermark_ms in told:
-        watermarks.update_node(node, watermark_ms)
+        watermarks.update_node_watermark(node, watermark_ms)
 
     latest = {node: max((ms for one, ms in told if one == node), default=0) for node in B}
     assert (
@@ -329,9 +329,9 @@ def test_node_rejects_replication_watermarks_from_its_own_region_and_from_unknow
 
     for name in ("a1", "c1"):
         with pytest.raises(ValueError, match=name):
-            watermarks.update_node(NodeId(name), 5)
+            watermarks.update_node_watermark(NodeId(name), 5)
     assert watermarks.regions == ["b"]
-    watermarks.update_region(RegionWatermark("a", 9, 9, 9, NodeId("a1")))
+    watermarks.update_region_watermark(RegionWatermark("a", 9, 9, 9, NodeId("a1")))
     assert watermarks.region_watermarks() == ()
 
 
@@ -339,21 +339,21 @@ def test_replication_watermark_of_a_new_member_starts_at_that_of_its_region():
     b1, b2, b3 = *B, NodeId("b3")
     rings = rings_with({"a": [(NodeId("a1"),)], "b": [(b1, b2)]})
     watermarks = Watermarks(rings, NodeId("a1"))
-    watermarks.update_node(b1, 50)
-    watermarks.update_node(b2, 70)
+    watermarks.update_node_watermark(b1, 50)
+    watermarks.update_node_watermark(b2, 70)
     (later,) = rings_with({"b": [(b2, b3)]}).layouts.values()
     rings.region_of[b3] = "b"
-    watermarks.update_node(b3, 90)
+    watermarks.update_node_watermark(b3, 90)
     assert watermarks.node_watermark_ms(b3) == 0, "it is no member yet"
     rings.install_layout(replace(later, epoch=2))
-    watermarks.update_members()
+    watermarks.refresh_tracked_nodes()
     assert (
         watermarks.node_watermark_ms(b1),
         watermarks.node_watermark_ms(b2),
         watermarks.node_watermark_ms(b3),
     ) == (0, 70, 50)
     assert (watermarks.region_watermark_ms("b"), watermarks.slowest_node("b")) == (50, b3)
-    watermarks.update_node(b3, 90)
+    watermarks.update_node_watermark(b3, 90)
     assert (watermarks.region_watermark_ms("b"), watermarks.slowest_node("b")) == (70, b2)
 
 
@@ -361,7 +361,9 @@ def test_brief_clock_jump_does_not_freeze_the_region_watermark():
     watermarks = Watermarks(RINGS, NodeId("a1"))
     epoch = RINGS.layouts["b"].epoch
     for computed_at_ms, until_ms in ((1 << 48, 50), (100, 70), (101, 60)):
-        watermarks.update_region(RegionWatermark("b", epoch, computed_at_ms, until_ms, B[0]))
+        watermarks.update_region_watermark(
+            RegionWatermark("b", epoch, computed_at_ms, until_ms, B[0])
+        )
     assert watermarks.region_watermark_ms("b") == 70
 
 

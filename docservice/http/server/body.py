@@ -60,7 +60,7 @@ class Body:
         self.is_complete = True
         self._flow_control.resume_after_full_body_buffer()
 
-    def finish_with_last_bytes(self, rest: bytes) -> None:
+    def append_and_finish(self, rest: bytes) -> None:
         """Append the last bytes, and pass the complete body to a waiting callback at once."""
         self._buffer += rest
         self.finish()

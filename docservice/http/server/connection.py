@@ -150,7 +150,7 @@ class Connection(FlowControl):
                     self._start_request(request, False)
                     return
                 if missing and not request.body:
-                    self._arriving_body = parser.expect_body(request, missing)
+                    self._arriving_body = parser.start_reading_body(request, missing)
                     self._body_started_s = self._listener.now_s
                     self._start_request(request, True)
                     return
@@ -161,7 +161,7 @@ class Connection(FlowControl):
         ):
             body, self._arriving_body = self._arriving_body, None
             parser.reset_after_body()
-            body.finish_with_last_bytes(data)
+            body.append_and_finish(data)
             return
         self._parse_and_enqueue(data, parsed)
 

@@ -159,7 +159,7 @@ class Parser:
             else:
                 data, at = self._feed_llhttp(data, at)
 
-    def expect_body(self, request: Request, length: int) -> Body:
+    def start_reading_body(self, request: Request, length: int) -> Body:
         """Treat the next ``length`` bytes of input as the body of ``request``.
 
         This is used after the native core has parsed the request's headers.
@@ -182,7 +182,7 @@ class Parser:
         if missing:
             arrived = request.body
             assert isinstance(arrived, bytes)
-            self.expect_body(request, len(arrived) + missing).add(arrived)
+            self.start_reading_body(request, len(arrived) + missing).add(arrived)
             self.missing_body_bytes = missing
         self._requests.append(request)
         return surplus

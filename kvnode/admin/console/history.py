@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import TrafficSample
-from kvnode.views.rates import Rates, Traffic, sum_traffic
+from kvnode.views.rates import RequestRates, Traffic, sum_traffic
 
 HISTORY_INTERVAL_S: Final = 10
 HISTORY_SAMPLES_KEPT: Final = 360
@@ -33,7 +33,7 @@ class PlotPoint(NamedTuple):
 
     timestamp_s: float
     #: The rates of the whole cluster, or None before any node has responded twice.
-    traffic_rates: Rates | None
+    traffic_rates: RequestRates | None
     #: The largest replication lag between any two regions.
     replication_lag_s: float | None
 

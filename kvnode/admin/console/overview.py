@@ -17,7 +17,7 @@ from kvnode.views.doctor import diagnose
 from kvnode.views.findings import Finding, Severity, describe_finding
 from kvnode.views.nodes import NodeStatusSnapshot
 from kvnode.views.poller import Poller
-from kvnode.views.rates import Rates
+from kvnode.views.rates import RequestRates
 
 
 class NodeSummary(msgspec.Struct, frozen=True):
@@ -25,7 +25,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
 
     node_view: NodeView
     status_snapshot: NodeStatusSnapshot | None
-    traffic_rates: Rates | None
+    traffic_rates: RequestRates | None
     #: The URL of the node's console, without a path.
     console_url: str
     #: Whether a page may fail over to this node.

@@ -52,7 +52,7 @@ OPEN_BROWSER_TABS_MAX: Final = 16
 _SHORT_CLUSTER_ID_DIGITS: Final = 8
 #: If the history timer fires at most this long before an interval ends, that interval counts as
 #: complete. The timer's clock can run slightly faster than the wall clock.
-_HISTORY_TIMER_TOLERANCE_S: Final = 0.5
+_EARLY_WAKEUP_TOLERANCE_S: Final = 0.5
 _HISTORY_INTERVAL_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,15}")
 #: The timeout of a request to the node's HTTP API, whose own deadline is shorter.
 _DOCUMENT_REQUEST_TIMEOUT_S: Final = 15.0
@@ -218,7 +218,7 @@ class Console:
             # The timer's clock may be faster than the wall clock. If it fired a little early, the
             # step counts as over, and the next sleep covers the rest of it too.
             await asyncio.sleep(
-                left_s if left_s > _HISTORY_TIMER_TOLERANCE_S else left_s + HISTORY_INTERVAL_S
+                left_s if left_s > _EARLY_WAKEUP_TOLERANCE_S else left_s + HISTORY_INTERVAL_S
             )
 
     async def _redirect_to_console(self, _: web.Request) -> web.Response:

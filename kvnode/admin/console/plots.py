@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from kvnode.admin.console.history import HISTORY_INTERVAL_S, PlotPoint
-from kvnode.views.rates import Rates
+from kvnode.views.rates import RequestRates
 
 MISSING_VALUE_TEXT: Final = "—"
 _SVG_HEIGHT: Final = 100
@@ -26,7 +26,7 @@ Curve = Sequence[tuple[float, float | None]]
 def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) -> dict[str, str]:
     """Render all plots, and return their HTML keyed by the id of the page element to fill."""
 
-    def curve(value: Callable[[Rates], float | None]) -> Curve:
+    def curve(value: Callable[[RequestRates], float | None]) -> Curve:
         """Build a curve from the rate or percentile that ``value`` selects at each point."""
         return [
             (point.timestamp_s, value(point.traffic_rates) if point.traffic_rates else None)

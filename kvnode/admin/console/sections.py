@@ -129,7 +129,10 @@ def render_nodes(overview: Overview) -> str:
     In a large cluster, only unhealthy nodes get a tile, up to ROWS_MAX per region. All nodes are
     then shown in a compact list, grouped by zone.
     """
-    is_large, html = sum(map(len, overview.nodes_by_region.values())) > LARGE_CLUSTER_THRESHOLD, ""
+    is_large, html = (
+        sum(map(len, overview.nodes_by_region.values())) > LARGE_CLUSTER_THRESHOLD,
+        "",
+    )
     for region, nodes in overview.nodes_by_region.items():
         ready = sum(node.node_view.state is NodeState.READY for node in nodes)
         tally = f'<span class="aside">{ready} of {len(nodes)} ready</span>'
@@ -183,7 +186,7 @@ def _render_node_tile(summary: NodeSummary) -> str:
         layout = snapshot.status.layout
         for member in layout.own_region_layout.members if layout else ():
             if member.id == node.id and member.joining:
-                facts.append(("joining with", f"{member.partitions_after} partitions"))
+                facts.append(("joining with", f"{member.partitions_after_change} partitions"))
             elif member.id == node.id and member.leaving:
                 facts.append(("leaving with", f"{member.partitions_now} partitions"))
         p99_s = rates.p99_s if rates else None

@@ -15,7 +15,7 @@ from kvnode.ports import Clock
 from kvnode.views.rates import Traffic
 
 #: The upper bounds of histogram buckets, in seconds.
-BUCKET_BOUNDS_S: Final = (
+DURATION_BUCKET_BOUNDS_S: Final = (
     0.0005,
     0.001,
     0.0025,
@@ -30,7 +30,7 @@ BUCKET_BOUNDS_S: Final = (
     2.5,
     5.0,
 )
-REQUEST_BUCKET_BOUNDS_S: Final = (*BUCKET_BOUNDS_S, 10.0)
+REQUEST_DURATION_BUCKET_BOUNDS_S: Final = (*DURATION_BUCKET_BOUNDS_S, 10.0)
 _HTTP_DURATION_METRIC: Final = "http_server_request_duration_seconds"
 _BUFFERED_DURATIONS_MAX: Final = 256
 #: The consistency label of calls that need a quorum in every region.
@@ -51,7 +51,7 @@ class DurationHistogram:
         "bounds_s",
     )
 
-    def __init__(self, bounds_s: tuple[float, ...] = BUCKET_BOUNDS_S) -> None:
+    def __init__(self, bounds_s: tuple[float, ...] = DURATION_BUCKET_BOUNDS_S) -> None:
         self.bounds_s = bounds_s
         self._bucket_counts = [0] * (len(bounds_s) + 1)
         self._total_s = 0.0
@@ -133,7 +133,7 @@ class HttpMetrics(Collector):
     ) -> None:
         """Count a request. ``method`` and ``route`` must be from a small fixed set."""
         labels = method, route, status
-        (self._series.get(labels) or self._new_series(labels))[0].add(seconds)
+        (self._series.get(labels) or self._add_duration_histogram(labels))[0].add(seconds)
         self._native_request_count += native
 
     def observe_native_core_requests(
@@ -141,11 +141,16 @@ class HttpMetrics(Collector):
     ) -> None:
         """Count several requests that the native core has served."""
         labels = method, route, status
-        (self._series.get(labels) or self._new_series(labels))[0].add_all(durations_s)
+        (self._series.get(labels) or self._add_duration_histogram(labels))[0].add_all(durations_s)
         self._native_request_count += len(durations_s)
 
-    def _new_series(self, labels: tuple[str, str, int]) -> tuple[DurationHistogram, int]:
-        series = self._series[labels] = DurationHistogram(REQUEST_BUCKET_BOUNDS_S), self._wall_ms()
+    def _add_duration_histogram(
+        self, labels: tuple[str, str, int]
+    ) -> tuple[DurationHistogram, int]:
+        series = self._series[labels] = (
+            DurationHistogram(REQUEST_DURATION_BUCKET_BOUNDS_S),
+            self._wall_ms(),
+        )
         return series
 
     def document_request_totals(self) -> Traffic:

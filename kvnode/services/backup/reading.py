@@ -23,7 +23,7 @@ from kvnode.codec import NEWEST_RECORD_VERSION, LifetimeFamily, decode, encode, 
 from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest
 from kvnode.record import merge
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
-from kvnode.rpc.batches import check_id, check_partition, check_time_bucket_number
+from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -43,7 +43,7 @@ from kvnode.views.backup import (
     MerkleTreeRange,
     MerkleTreesRequest,
     MerkleTreesResponse,
-    RecordsRequest,
+    RecordsByIdRequest,
 )
 
 #: Records read for one page, which takes a few milliseconds.
@@ -73,10 +73,10 @@ class BackupReader(ServiceBase):
         try:
             request = msgspec.msgpack.decode(body, type=BackupRequest)
             response = await self.handle_decoded_request(request)
-            if isinstance(request, BackupPageRequest | RecordsRequest) and isinstance(
+            if isinstance(request, BackupPageRequest | RecordsByIdRequest) and isinstance(
                 response, BackupPage
             ):
-                _check_record_version(response, request.record_version)
+                _reject_outdated_backup_client(response, request.record_version)
             return msgspec.msgpack.encode(response)
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
             raise MalformedAdminRequest(f"invalid backup request: {error}") from error
@@ -99,10 +99,10 @@ class BackupReader(ServiceBase):
                 return await self._read_throttled(lambda: self._read_records_page(request))
             case HintedWritesRequest():
                 return await self._read_throttled(lambda: self._read_hints_page(request))
-            case RecordsRequest(raw_ids, existed_at_ms, record_version):
-                ids = [DocumentId(check_id(raw)) for raw in raw_ids]
+            case RecordsByIdRequest(raw_ids, existed_at_ms, record_version):
+                ids = [DocumentId(check_raw_document_id(raw)) for raw in raw_ids]
                 count = self._count_ids_that_fit_in_page(ids) if record_version > 1 else len(ids)
-                rows = await self._merge_from_replicas(ids[:count], existed_at_ms)
+                rows = await self._fetch_merged_records(ids[:count], existed_at_ms)
                 return replace(rows, skipped_id_count=len(ids) - count)
 
     async def _read_throttled(self, read: Callable[[], _Response]) -> _Response:
@@ -154,7 +154,7 @@ class BackupReader(ServiceBase):
     def _read_records_page(self, request: BackupPageRequest) -> BackupPage:
         after = request.after
         if after:
-            check_id(after)
+            check_raw_document_id(after)
         rows: list[BackupRow] = []
         places, left = deque(request.tree_ranges), PAGE_RECORDS
         size = 0
@@ -203,7 +203,7 @@ class BackupReader(ServiceBase):
         partition, after, left = request.partition, request.after, PAGE_RECORDS
         check_partition(partition, self._tree_reader.partition_count)
         if after:
-            check_id(after)
+            check_raw_document_id(after)
         rows: list[BackupRow] = []
         store = self._replica.hints
         for target in sorted(
@@ -265,7 +265,7 @@ class BackupReader(ServiceBase):
                 return count
         return len(ids)
 
-    async def _merge_from_replicas(
+    async def _fetch_merged_records(
         self, ids: Sequence[DocumentId], existed_at_ms: int
     ) -> BackupPage:
         """Fetch documents from all their replicas, and return the merged records."""
@@ -349,7 +349,7 @@ class BackupReader(ServiceBase):
         )
 
 
-def _check_record_version(response: BackupPage, record_version: int) -> None:
+def _reject_outdated_backup_client(response: BackupPage, record_version: int) -> None:
     """Raise AdminRequestRefused if ``stele backup`` is too old for the records in a response.
 
     An older command would store them in backup format 1. Restoring that backup would silently lose
@@ -362,7 +362,7 @@ def _check_record_version(response: BackupPage, record_version: int) -> None:
         for row in response.rows
         if row.json_line
     )
-    if any(line.record_version > record_version for line in lines):
+    if any(line.required_record_version > record_version for line in lines):
         raise AdminRequestRefused(
             "this cluster has erased, binary or large documents, which this release of `stele "
             "backup` can't store; upgrade the `stele` command"

@@ -124,7 +124,7 @@ class Restorer(ServiceBase):
         try:
             records = [line_to_record(line) for line in batch.lines]
             for _, encoded in records:
-                self._replica.format.require_supported(encoded)
+                self._replica.format.require_record_version_allowed(encoded)
         except UpgradeNotFinalized as error:
             raise AdminRequestRefused(str(error)) from error
         except ValueError as error:

@@ -1,4 +1,4 @@
-"""``LayoutChanges`` lets operators stage, plan and commit layout changes, and monitor them.
+"""``LayoutChangeService`` lets operators stage, plan and commit layout changes, and monitor them.
 
 A *layout* assigns a region's partitions to nodes. A change adds nodes, removes nodes or changes
 their weights. To *stage* a change is to prepare it without starting it.
@@ -22,7 +22,7 @@ from typing import Final
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job, JobState
-from kvnode.services.layout.phases import LayoutProtocol
+from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import RunOutcome
@@ -47,7 +47,7 @@ _CANNOT_CANCEL_REBUILD_MESSAGE: Final = (
 )
 
 
-class LayoutChanges(ServiceBase):
+class LayoutChangeService(ServiceBase):
     """Handles operators' layout and rebuild requests, and updates the jobs that track them."""
 
     name = "changing"
@@ -56,7 +56,7 @@ class LayoutChanges(ServiceBase):
     def __init__(
         self,
         context: ServiceContext,
-        layouts: LayoutProtocol,
+        layouts: LayoutPhaseService,
         transfer: PartitionTransfer,
         ledger: RepairLedger,
         connect: Callable[[NodeSettings], None],

@@ -1,4 +1,4 @@
-"""``LayoutProtocol`` moves all nodes of a region through the phases of a layout change together.
+"""``LayoutPhaseService`` moves a region's nodes through the phases of a layout change together.
 
 A *layout* assigns a region's partitions to nodes, which are its *members*. Its *epoch* is its
 version number. Each phase of a change is a new layout. Nodes exchange layouts and their progress in
@@ -84,7 +84,7 @@ class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     member_progress: tuple[tuple[NodeId, PhaseProgress], ...]
 
 
-class LayoutProtocol(ServiceBase):
+class LayoutPhaseService(ServiceBase):
     """Exchanges layouts and phase progress with peers, and advances a layout change.
 
     Args:
@@ -239,13 +239,13 @@ class LayoutProtocol(ServiceBase):
             or now_s - self._last_announced_at_s >= _STABLE_LAYOUT_ANNOUNCE_INTERVAL_S
         ):
             self._last_announced_at_s = now_s
-            self._announce_to_next_peers()
+            self._announce_layout_round_robin()
         return RunOutcome.IDLE
 
-    def _announce_to_next_peers(self) -> None:
+    def _announce_layout_round_robin(self) -> None:
         """Send this node's layout versions and layout change progress to a few peers in turn."""
         transport, own = self._transport, self.own_region_layout
-        peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
+        peers = transport.peers_kept_connected() if own.is_stable else transport.connected_peers()
         # There can be hundreds of peers, and this loop is much of an idle node's work, so it avoids
         # a method call per peer.
         epochs, region, no_epochs = self._peer_epochs, self._region, dict[str, int]()
@@ -382,7 +382,7 @@ class LayoutProtocol(ServiceBase):
         """
         message = msgspec.convert(fields, _LayoutMessage)
         for encoded in message.encoded_layouts:
-            if layout := self._rings.decode_if_newer(encoded):
+            if layout := self._rings.decode_layout_if_newer(encoded):
                 self._adopt_layout(layout)
         # A sender that is in no region is a client.
         if peer in self._rings.region_of:
@@ -448,7 +448,7 @@ class LayoutProtocol(ServiceBase):
     def _on_layout_durable(self) -> None:
         self.versions = self._rings.layout_versions
         # Peers without an open connection learn of the layout from other nodes.
-        for peer in self._transport.peers_with_usable_link():
+        for peer in self._transport.peers_with_open_connection():
             self._announce_layout_state(peer)
 
 

@@ -39,7 +39,7 @@ from typing import Final
 from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.integrity import is_from_newer_release
+from kvnode.services.integrity import is_record_from_newer_release
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
@@ -279,7 +279,7 @@ class PartitionTransfer(ServiceBase):
         unsupported = [
             document_id
             for document_id, encoded in found
-            if is_from_newer_release(document_id, encoded)
+            if is_record_from_newer_release(document_id, encoded)
         ]
         rest = [pair for pair in found if pair[0] not in unsupported]
         removable = [

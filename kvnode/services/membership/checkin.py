@@ -278,7 +278,7 @@ class StaleDiskDetector(ServiceBase):
         try:
             raw_incarnations, purges, other_incarnations = outcome
             peer_incarnations = list(map(parse_incarnation_field, raw_incarnations))
-            self._record_peer_purges(peer, purges)
+            self._record_peer_purge_progress(peer, purges)
             for node, incarnation in other_incarnations:
                 if node != self._node:
                     self._replica.incarnations.store_gossiped_incarnation(
@@ -334,7 +334,7 @@ class StaleDiskDetector(ServiceBase):
             return not self._has_confirmed_checkin(peer)
         return peer not in self._confirmed_checkin_sent_at_s and now_s < self._startup_grace_until_s
 
-    def _record_peer_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
+    def _record_peer_purge_progress(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
         """Record how far a peer has purged the tombstones of each partition.
 
         If this node missed a purge, the partition is fenced until it has been rebuilt (module rule

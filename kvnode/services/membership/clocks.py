@@ -28,7 +28,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ProbeReply
+from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ClockProbeReply
 from kvnode.errors import AdminRequestRefused
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
@@ -120,7 +120,7 @@ class ClockSkewMonitor(ServiceBase):
         return before
 
     def _filter_connected(self, peers: Iterable[NodeId]) -> Iterable[NodeId]:
-        return filter(self._transport.has_usable_link, peers)
+        return filter(self._transport.has_open_connection, peers)
 
     def _probe_peer_clocks(self, peers: Iterable[NodeId]) -> None:
         for peer in list(peers):
@@ -133,7 +133,7 @@ class ClockSkewMonitor(ServiceBase):
         if isinstance(outcome, RpcFailure):
             return
         try:
-            reply = msgspec.convert(outcome, ProbeReply)
+            reply = msgspec.convert(outcome, ClockProbeReply)
         except msgspec.ValidationError as error:
             self._log.warning("gossip.refused", peer=peer, reason=str(error))
             return

@@ -89,7 +89,9 @@ class ReplacedNodeShutdown(ServiceBase):
         """
         now_s = self._clock.monotonic_s()
         if self.reason:
-            reached = self._transport.peers_with_usable_link() or self._transport.handshake_failures
+            reached = (
+                self._transport.peers_with_open_connection() or self._transport.handshake_failures
+            )
             if now_s - self._dismissed_at_s >= (
                 REPLACED_NODE_EXIT_DELAY_S if reached else EXIT_DELAY_WITHOUT_PEERS_S
             ):
@@ -112,7 +114,7 @@ class ReplacedNodeShutdown(ServiceBase):
         """
         # A node that is not a member yet may legitimately be unknown to its peers.
         is_member = self._node in self._rings.layouts[self._region].ids
-        if not is_member or self._transport.peers_with_usable_link():
+        if not is_member or self._transport.peers_with_open_connection():
             return ""
         refusals = self._transport.handshake_failures.values()
         return next((refusal.reason for refusal in refusals if refusal.is_node_name_rejection), "")

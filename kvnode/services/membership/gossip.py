@@ -33,8 +33,8 @@ from kvnode.topology.membership import (
     LivenessQueries,
     LivenessQuery,
     Member,
-    MemberChanged,
     Membership,
+    MemberStatusChange,
     MemberUpdates,
     Status,
     choose_gossip_peers,
@@ -255,7 +255,7 @@ class Gossip(ServiceBase):
         if missing := self.membership.updates_newer_than_digest(theirs):
             self._send_updates(node, missing)
 
-    def _log_changes(self, changes: Sequence[MemberChanged]) -> None:
+    def _log_changes(self, changes: Sequence[MemberStatusChange]) -> None:
         for change in changes:
             level = self._log.info if change.new_status is Status.ALIVE else self._log.warning
             level(

@@ -40,10 +40,10 @@ from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import LayoutVersion, Rings
 from kvnode.topology.watching import (
+    choose_remote_region_monitors,
     is_too_large_for_full_mesh,
     neighbours_to_monitor,
     rank_remote_nodes_to_monitor,
-    remote_region_monitors,
 )
 
 #: Connection changes within this time are reported to subscribers in one message.
@@ -119,7 +119,7 @@ class NeighbourMonitor(ServiceBase):
             return
         self.needs_refresh = False
         transport, region_of = self._transport, self._rings.region_of
-        linked = frozenset(transport.peers_with_usable_link())
+        linked = frozenset(transport.peers_with_open_connection())
         # Non-members are included, because a node that is about to join must detect failures too.
         local_peers = [
             peer for peer in region_of if region_of[peer] == self._region and peer in linked
@@ -134,7 +134,7 @@ class NeighbourMonitor(ServiceBase):
             monitored = tuple(
                 peer
                 for peer in self.remote
-                if self._node in remote_region_monitors(region_of[peer], local_nodes)
+                if self._node in choose_remote_region_monitors(region_of[peer], local_nodes)
             )
             kept = [*self.remote]
             for nodes in candidates:
@@ -224,7 +224,7 @@ class NeighbourMonitor(ServiceBase):
         return [
             node
             for node in local_nodes
-            if node == self._node or self._transport.has_usable_link(node)
+            if node == self._node or self._transport.has_open_connection(node)
         ]
 
     def _send_live_nodes_to_subscribers(self) -> None:
@@ -232,7 +232,7 @@ class NeighbourMonitor(ServiceBase):
         live = self._connected_nodes_in_region()
         # A disconnected subscriber has switched to another node.
         self._liveness_subscribers = dict.fromkeys(
-            filter(self._transport.has_usable_link, self._liveness_subscribers)
+            filter(self._transport.has_open_connection, self._liveness_subscribers)
         )
         for subscriber in self._liveness_subscribers:
             self._transport.request(
@@ -288,7 +288,7 @@ class NeighbourMonitor(ServiceBase):
             del self._liveness_reporter_by_region[region]
         if region in self._live_nodes_by_region:
             nodes = self._rings.nodes_of(region)
-            if not any(map(self._transport.has_usable_link, nodes)):
+            if not any(map(self._transport.has_open_connection, nodes)):
                 del self._live_nodes_by_region[region]
                 self._report_live_nodes_to_transport()
 

@@ -69,7 +69,7 @@ class RollingUpgrade(ServiceBase):
             self._transport.require_cluster_format(number)
             self._transport.broadcast(Op.FORMAT, [number], self._request_deadline_s())
 
-    async def finalize(self) -> UpgradeView:
+    async def enable_newest_format(self) -> UpgradeView:
         """Enable the newest data format if all nodes are up and support it.
 
         Returns the resulting upgrade status. Raises AdminRequestRefused if this node's disk is

@@ -23,7 +23,7 @@ from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceContext
 from kvnode.services.delivery import deliver_records_to_replicas
-from kvnode.services.integrity import is_from_newer_release
+from kvnode.services.integrity import is_record_from_newer_release
 from kvnode.services.regions.shipping import OutboxReader
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import RunOutcome
@@ -56,7 +56,7 @@ class RegionRepair(OutboxReader):
         self._repair_sequence_at_first_poll: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
 
     async def run_once(self) -> RunOutcome:
-        self._outbox.trim()
+        self._outbox.delete_acknowledged_entries()
         if self._outbox.exceeds_size_limit and await self._drop_oldest_outbox_entries():
             return RunOutcome.BUSY
         if any(map(self._outbox.pending_repairs, self._outbox.regions)):
@@ -88,7 +88,9 @@ class RegionRepair(OutboxReader):
         # A record that only the outbox has must reach a replica first.
         only_copies = []
         for entry in entries:
-            if entry.record is not None and is_from_newer_release(entry.document_id, entry.record):
+            if entry.record is not None and is_record_from_newer_release(
+                entry.document_id, entry.record
+            ):
                 self._save_unsupported_record(entry.document_id, entry.record)
             elif entry.record is not None:
                 only_copies.append((entry, entry.record))
@@ -143,7 +145,7 @@ class RegionRepair(OutboxReader):
             else:
                 response = [
                     b"",
-                    *self._ledger.repair_status(
+                    *self._ledger.poll_repairs_with_region(
                         region, self._build_repair_status_query(owner, owner_repairs)
                     ),
                 ]

@@ -220,7 +220,7 @@ class CrossRegionShipper(OutboxReader):
         """Log how many records were sent since the last log message, at most once a second."""
         if (
             not self._shipped_since_last_log
-            or self._log_sampler.admit(self._clock.monotonic_s()) is None
+            or self._log_sampler.try_admit_event(self._clock.monotonic_s()) is None
         ):
             return
         traces = list(self._trace_ids_since_last_log)[:_TRACE_IDS_PER_LOG_LINE_MAX]

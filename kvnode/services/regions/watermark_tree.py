@@ -283,7 +283,7 @@ class WatermarkAggregator(ServiceBase):
 
     def _record_watermarks(self, regions: Sequence[RegionWatermark]) -> None:
         for watermark in regions:
-            self._watermarks.update_region(watermark)
+            self._watermarks.update_region_watermark(watermark)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.REPORT: self._handle_report}

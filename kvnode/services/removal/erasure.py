@@ -39,7 +39,7 @@ from kvnode.topology.settings import LifecycleSettings
 KeyRange = tuple[bytes, bytes]
 
 #: The size limit for the key ranges that one call to the storage engine rewrites together.
-REWRITE_STEP_BYTES_MAX: Final = 256 * 1024 * 1024
+BYTES_PER_FILE_REWRITE_MAX: Final = 256 * 1024 * 1024
 #: Rewriting a gap of this size between two slots is cheaper than another step.
 GAP_BETWEEN_RANGES_BYTES_MAX: Final = 32 * 1024 * 1024
 #: A rewrite pass starts before this fraction of the erasure deadline has elapsed.
@@ -65,11 +65,14 @@ def count_ranges_to_rewrite_together(
 
     Nearby ranges are combined because each rewrite has a fixed cost. ``ranges`` must be sorted.
     Ranges are added while the gaps between them are small and their total size is within
-    REWRITE_STEP_BYTES_MAX. The result is at least 1.
+    BYTES_PER_FILE_REWRITE_MAX. The result is at least 1.
     """
     first = ranges[0][0]
     limit = bisect_right(
-        ranges, REWRITE_STEP_BYTES_MAX, lo=1, key=lambda key_range: size_bytes(first, key_range[1])
+        ranges,
+        BYTES_PER_FILE_REWRITE_MAX,
+        lo=1,
+        key=lambda key_range: size_bytes(first, key_range[1]),
     )
 
     def extend_over_small_gaps(length: int) -> int:
@@ -122,7 +125,7 @@ class DiskErasureService(ServiceBase):
         self.interval_s = self._check_interval_s
         now_s = self._clock.monotonic_s()
         if not self._ranges_to_rewrite:
-            if not self._is_rewrite_pass_due(now_s):
+            if not self._is_erasure_pass_due(now_s):
                 return RunOutcome.IDLE
             self._ranges_to_rewrite = self._key_ranges_from_start_keys(
                 self._erasure_marks.ranges_to_rewrite()
@@ -133,7 +136,7 @@ class DiskErasureService(ServiceBase):
             )
         before = len(self._ranges_to_rewrite)
         try:
-            size_bytes = await self._rewrite_next_ranges(self._ranges_to_rewrite)
+            size_bytes = await self._erase_next_key_ranges(self._ranges_to_rewrite)
         except DiskErasureFailed as error:
             self._log.warning("erasure.postponed", reason=str(error))
             return RunOutcome.IDLE
@@ -164,10 +167,10 @@ class DiskErasureService(ServiceBase):
         ranges.sort()
         size_bytes = 0
         while ranges:
-            size_bytes += await self._rewrite_next_ranges(ranges)
+            size_bytes += await self._erase_next_key_ranges(ranges)
         return size_bytes
 
-    def _is_rewrite_pass_due(self, now_s: float) -> bool:
+    def _is_erasure_pass_due(self, now_s: float) -> bool:
         if (
             now_s - self._pass_started_at_s
             < CHECK_INTERVAL_FRACTION_OF_DEADLINE * self._erasure_deadline_s
@@ -183,7 +186,7 @@ class DiskErasureService(ServiceBase):
     def _key_ranges_from_start_keys(self, slots: Sequence[bytes]) -> list[KeyRange]:
         return [(slot, self._erasure_marks.range_end_key(slot)) for slot in slots]
 
-    async def _rewrite_next_ranges(self, ranges: list[KeyRange]) -> int:
+    async def _erase_next_key_ranges(self, ranges: list[KeyRange]) -> int:
         """Erase deleted content from the next few key ranges, by rewriting their database files.
 
         ``ranges`` is the caller's list of key ranges that still need erasing. The finished ranges
@@ -191,7 +194,7 @@ class DiskErasureService(ServiceBase):
         bytes written.
         """
         async with self._rewrite_lock:
-            length = count_ranges_to_rewrite_together(ranges, self._replica.size_bytes)
+            length = count_ranges_to_rewrite_together(ranges, self._replica.key_range_size_bytes)
             slots = [start for start, _ in ranges[:length]]
             size_bytes = await self._replica.rewrite_files_to_erase_content(
                 slots, ranges[length - 1][1]

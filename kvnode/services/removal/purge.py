@@ -97,9 +97,9 @@ class PurgeVoter:
         region_states = self._replica.region_states
         active = (region_states.own_region, *region_states.other_active_regions)
         layouts = [list(version) for version in self._rings.layout_versions if version[0] in active]
-        return layouts if self.has_stable_layouts(layouts) else None
+        return layouts if self.has_same_stable_layouts(layouts) else None
 
-    def has_stable_layouts(self, layouts: Sequence[Sequence[object]]) -> bool:
+    def has_same_stable_layouts(self, layouts: Sequence[Sequence[object]]) -> bool:
         """Return whether this node has the given layout versions, with no change in progress."""
         versions = list(map(list, self._rings.layout_versions))
         return all(
@@ -361,7 +361,7 @@ class TombstonePurger(ServiceBase):
         check_time_bucket_number(proposal.purge_up_to_bucket)
         check_timestamp_ms(proposal.newest_tombstone_time_ms)
         veto: str | None
-        if not self._voter.has_stable_layouts(layouts):
+        if not self._voter.has_same_stable_layouts(layouts):
             veto = "layout"
         elif self._replica.owns(proposal.partition):
             veto = self._voter.vote_on_proposal(proposal)

@@ -1,4 +1,4 @@
-"""``EraseRequests`` removes a document from this node's files immediately, on an ERASE request.
+"""``EraseRequestQueue`` removes a document from this node's files immediately, on an ERASE request.
 
 Rules
 -----
@@ -23,11 +23,11 @@ from kvnode.codec import decode, is_erased
 from kvnode.errors import Overloaded, StoreError
 from kvnode.record import Tombstone
 from kvnode.replica.copies import pages_of_pending_document_copies
-from kvnode.rpc.batches import check_id
+from kvnode.rpc.batches import check_raw_document_id
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.integrity import is_valid
+from kvnode.services.integrity import is_record_valid
 from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.service import RunOutcome, wake
 from kvnode.storage.commit import DiskErasureFailed
@@ -41,7 +41,7 @@ class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True)
     """The state of one document's erasure on this node, as returned to an ERASE request."""
 
     #: When the work finished, on this node's clock, or None while it is in progress.
-    ended_ms: int | None = None
+    ended_at_ms: int | None = None
     #: The error message, or empty if the work has not failed.
     error_message: str = ""
     #: The kinds of rows that still had the content when the request arrived.
@@ -54,7 +54,7 @@ class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True)
 _EraseRequestKey = tuple[bytes, Tombstone]
 
 
-class EraseRequests(ServiceBase):
+class EraseRequestQueue(ServiceBase):
     """Queues ERASE requests, processes them in batches, and retains their results."""
 
     name = "erase"
@@ -73,7 +73,7 @@ class EraseRequests(ServiceBase):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         document_id, encoded = fields
-        check_id(document_id)
+        check_raw_document_id(document_id)
         if not isinstance(encoded, bytes):
             raise TypeError(
                 f"the record in an ERASE request must be bytes, not {type(encoded).__name__}"
@@ -96,7 +96,9 @@ class EraseRequests(ServiceBase):
         request = document_id, tombstone
         if request not in self._requests:
             if len(self._requests) >= RETAINED_REQUESTS_MAX:
-                ended = (key for key, state in self._requests.items() if state.ended_ms is not None)
+                ended = (
+                    key for key, state in self._requests.items() if state.ended_at_ms is not None
+                )
                 if (oldest := next(ended, None)) is None:
                     raise Overloaded(
                         f"the limit of {RETAINED_REQUESTS_MAX} concurrent erasures was reached: "
@@ -109,7 +111,7 @@ class EraseRequests(ServiceBase):
         return self._requests[request]
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
-        batch = {key: state for key, state in self._requests.items() if state.ended_ms is None}
+        batch = {key: state for key, state in self._requests.items() if state.ended_at_ms is None}
         if not batch:
             self._wake_on_request_future = asyncio.get_running_loop().create_future()
             return self._wake_on_request_future
@@ -120,7 +122,7 @@ class EraseRequests(ServiceBase):
         except (DiskErasureFailed, StoreError, OSError) as error:
             failure = str(error)
         for progress in batch.values():
-            progress.ended_ms = self._clock.wall_ms()
+            progress.ended_at_ms = self._clock.wall_ms()
             progress.error_message, progress.old_database_directories = failure, old_directories
         return RunOutcome.BUSY
 
@@ -172,4 +174,4 @@ class EraseRequests(ServiceBase):
 
 
 def _is_erased(document_id: bytes, encoded: bytes) -> bool:
-    return is_valid(document_id, encoded) and is_erased(encoded)
+    return is_record_valid(document_id, encoded) and is_erased(encoded)

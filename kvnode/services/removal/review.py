@@ -69,18 +69,18 @@ class ErasedCopyCleaner(ServiceBase):
         if self._remaining_copy_pages is None:
             if self._clock.monotonic_s() < self._next_round_at_s:
                 return RunOutcome.IDLE
-            self._start_round()
+            self._start_cleanup_round()
             self._remaining_copy_pages = pages_of_pending_document_copies(self._replica)
         page = next(self._remaining_copy_pages, None)
         if page is not None:
             await self._drop_erased_or_expired_copies(page)
         elif not self._drop_unowned_idempotency_votes():
-            self._end_round()
+            self._end_cleanup_round()
             return RunOutcome.IDLE
         await self._replica.wait_until_durable()
         return RunOutcome.BUSY
 
-    def _start_round(self) -> None:
+    def _start_cleanup_round(self) -> None:
         self._round_started_at_s = self._clock.monotonic_s()
         self._round_expiry_cutoff_ms = self._lifecycle.time_passed_on_all_clocks_ms()
         self._round_has_checked_all_copies = self._round_expiry_cutoff_ms > 0
@@ -93,7 +93,7 @@ class ErasedCopyCleaner(ServiceBase):
             lambda conflict: conflict.met_at_ms < conflict_cutoff_ms
         )
 
-    def _end_round(self) -> None:
+    def _end_cleanup_round(self) -> None:
         self._remaining_copy_pages = None
         share = (
             SCAN_INTERVAL_FRACTION_OF_DEADLINE

@@ -73,7 +73,7 @@ class Sweep(ServiceBase):
         if left < _RECORDS_PER_RUN:
             await self._replica.wait_until_durable()
             return RunOutcome.BUSY
-        self._log_progress()
+        self._log_removal_counts()
         return RunOutcome.IDLE
 
     @property
@@ -134,7 +134,7 @@ class Sweep(ServiceBase):
                 expiring=first_kept_buckets[EXPIRING],
                 deleted=first_kept_buckets[DELETED],
             )
-            self.sample_id_for_removal_check(
+            self.remember_removed_id_to_verify(
                 bucket.family, document_id, self._replica.lifecycle.time_passed_on_all_clocks_ms()
             )
         corrected = not found and records.correct_bucket_digest(bucket, 0)
@@ -153,7 +153,7 @@ class Sweep(ServiceBase):
             self.removed_count_by_partition.get(partition, 0) + count
         )
 
-    def _log_progress(self) -> None:
+    def _log_removal_counts(self) -> None:
         purged, expired = (
             self.purged_count - self._last_logged_counts[0],
             self.expired_count - self._last_logged_counts[1],
@@ -164,7 +164,7 @@ class Sweep(ServiceBase):
             self._log.info("document.expired", documents=expired)
         self._last_logged_counts = (self.purged_count, self.expired_count)
 
-    def sample_id_for_removal_check(
+    def remember_removed_id_to_verify(
         self, family: LifetimeFamily, document_id: DocumentId, removal_time_ms: int
     ) -> None:
         """Add a removed document's id to the sample that ``RemovalVerifier`` checks.

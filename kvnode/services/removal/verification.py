@@ -11,7 +11,7 @@ from kvnode.codec import DELETED, LASTING, lifetime_of
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
-from kvnode.services.integrity import is_valid
+from kvnode.services.integrity import is_record_valid
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import DocumentId, format_document_id, partition_of
@@ -58,7 +58,7 @@ class RemovalVerifier(ServiceBase):
             elif all(map(response_confirms_record_absent, responses.values())):
                 self.verified_count += 1
             else:
-                self._sweep.sample_id_for_removal_check(family, document_id, removal_time_ms)
+                self._sweep.remember_removed_id_to_verify(family, document_id, removal_time_ms)
         return RunOutcome.IDLE
 
     def _has_surviving_copy(
@@ -70,7 +70,7 @@ class RemovalVerifier(ServiceBase):
         the same key.
         """
         encoded = record_from_response(response)
-        if encoded is None or not is_valid(document_id, encoded):
+        if encoded is None or not is_record_valid(document_id, encoded):
             # A corrupt copy proves nothing, so the replica is queried again later.
             return False
         lifetime = lifetime_of(encoded)

@@ -35,7 +35,7 @@ _ATTEMPTS_PER_PARTITION_MAX: Final = 3
 _POLL_INTERVAL_S: Final = 0.25
 
 
-class RepairRound(msgspec.Struct):
+class PeerRepairSchedule(msgspec.Struct):
     """The schedule and progress of the repair rounds with one peer."""
 
     #: The partitions that both nodes replicate.
@@ -45,9 +45,9 @@ class RepairRound(msgspec.Struct):
     #: The partitions that the current round has yet to repair.
     remaining_partitions: deque[int]
     #: For each partition, the attempts in this round after which it still differed.
-    failed_attempts: dict[int, int]
+    failed_attempts_by_partition: dict[int, int]
     #: When the current round started, in Unix milliseconds, or 0 if it has not started.
-    started_ms: int = 0
+    current_round_start_ms: int = 0
     backoff: Backoff = msgspec.field(default_factory=Backoff)
     #: When the last complete round started, in Unix milliseconds, or 0 if there was none.
     last_complete_round_start_ms: int = 0
@@ -76,7 +76,7 @@ class AntiEntropy(ServiceBase):
         self._get_rebalancing_peers = transfer_peers
         # A random delay keeps the nodes from repairing simultaneously after a full restart.
         self._initial_delay_fraction = context.entropy.uniform(0.0, 1.0)
-        self.rounds: dict[NodeId, RepairRound] = {}
+        self.rounds: dict[NodeId, PeerRepairSchedule] = {}
         #: The combined statistics of all repair sessions since this node started.
         self.totals = RepairStats()
         self._repair_job: Job | None = None
@@ -101,7 +101,9 @@ class AntiEntropy(ServiceBase):
         for peer, partitions in sorted(shared.items()):
             interval_s = local_s if self._rings.region_of[peer] == self._region else remote_s
             first_s = now_s + self._initial_delay_fraction * interval_s
-            round_ = self.rounds.get(peer) or RepairRound((), interval_s, first_s, deque(), {})
+            round_ = self.rounds.get(peer) or PeerRepairSchedule(
+                (), interval_s, first_s, deque(), {}
+            )
             round_.shared_partitions = tuple(partitions)
             kept = frozenset(partitions)
             round_.remaining_partitions = deque(
@@ -119,7 +121,7 @@ class AntiEntropy(ServiceBase):
         for peer in self._active_peers():
             round_ = self.rounds[peer]
             round_.remaining_partitions.clear()
-            round_.started_ms = 0
+            round_.current_round_start_ms = 0
             round_.next_round_at_s = now_s
             round_.backoff.reset()
             self._peers_left_in_repair_job[peer] = None
@@ -188,17 +190,17 @@ class AntiEntropy(ServiceBase):
                 return RunOutcome.BUSY
         return RunOutcome.IDLE
 
-    async def _continue_round(self, peer: NodeId, round_: RepairRound) -> None:
+    async def _continue_round(self, peer: NodeId, round_: PeerRepairSchedule) -> None:
         if not round_.remaining_partitions:
             round_.remaining_partitions.extend(round_.shared_partitions)
-            round_.failed_attempts.clear()
-            round_.started_ms = self._clock.wall_ms()
+            round_.failed_attempts_by_partition.clear()
+            round_.current_round_start_ms = self._clock.wall_ms()
         batch = [
             round_.remaining_partitions.popleft()
             for _ in range(min(_PARTITIONS_PER_RUN, len(round_.remaining_partitions)))
         ]
         session = await self._run_session(peer, round_, batch)
-        if round_.backoff.wait_s or not round_.started_ms:
+        if round_.backoff.wait_s or not round_.current_round_start_ms:
             # The peer stopped responding, or an operator has restarted the round.
             return
         round_.remaining_partitions.extendleft(reversed(session.unfinished_partitions))
@@ -207,8 +209,8 @@ class AntiEntropy(ServiceBase):
                 partition not in session.repaired_partitions
                 and partition not in session.unfinished_partitions
             ):
-                round_.failed_attempts[partition] = failed_attempts = (
-                    round_.failed_attempts.get(partition, 0) + 1
+                round_.failed_attempts_by_partition[partition] = failed_attempts = (
+                    round_.failed_attempts_by_partition.get(partition, 0) + 1
                 )
                 if failed_attempts < _ATTEMPTS_PER_PARTITION_MAX:
                     round_.remaining_partitions.append(partition)
@@ -217,12 +219,12 @@ class AntiEntropy(ServiceBase):
             round_.next_round_at_s = self._clock.monotonic_s() + round_.interval_s
             if all(
                 failed_attempts < _ATTEMPTS_PER_PARTITION_MAX
-                for failed_attempts in round_.failed_attempts.values()
+                for failed_attempts in round_.failed_attempts_by_partition.values()
             ):
-                round_.last_complete_round_start_ms = round_.started_ms
+                round_.last_complete_round_start_ms = round_.current_round_start_ms
 
     async def _run_session(
-        self, peer: NodeId, round_: RepairRound, partitions: Sequence[int]
+        self, peer: NodeId, round_: PeerRepairSchedule, partitions: Sequence[int]
     ) -> RepairSession:
         session = RepairSession(self._context, peer, self.name)
         attempt = self._ledger.start_attempt(peer)

@@ -42,7 +42,7 @@ from kvnode.codec import (
 from kvnode.errors import StoreError, UnsupportedFormat
 from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.replica.hashtree import digest_of, digests_from_bytes
-from kvnode.rpc.batches import check_id, check_partition, check_time_bucket_number
+from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -185,7 +185,7 @@ class RepairSession(ServiceBase):
             self._count_transferred_bytes(_TREE_DIGEST_WIRE_BYTES * len(differing))
             complete = dict.fromkeys(partitions)
             for row in differing:
-                partition, equal = self._compare_root(row, first_unexpired_bucket)
+                partition, equal = self._compare_merkle_root(row, first_unexpired_bucket)
                 succeeded = equal or await self._repair_partition(partition, first_unexpired_bucket)
                 if not succeeded or partition in self.partitions_fenced_on_peer:
                     del complete[partition]
@@ -194,7 +194,7 @@ class RepairSession(ServiceBase):
         except (TypeError, ValueError, IndexError) as error:
             raise RepairAborted(f"the peer sent a malformed repair response: {error}") from error
 
-    def _compare_root(self, row: Fields, first_unexpired_bucket: int) -> tuple[int, bool]:
+    def _compare_merkle_root(self, row: Fields, first_unexpired_bucket: int) -> tuple[int, bool]:
         """Compare a partition's Merkle tree root with the peer's.
 
         ``row`` is the peer's response for one partition. Besides the root, it reports how far the
@@ -259,7 +259,7 @@ class RepairSession(ServiceBase):
                 )
             segment, after, pending = prefetched.popleft()
             rows, *is_truncated = _require_response(await pending)
-            theirs = {DocumentId(check_id(raw_id)): digest for raw_id, digest in rows}
+            theirs = {DocumentId(check_raw_document_id(raw_id)): digest for raw_id, digest in rows}
             self._count_transferred_bytes(_RECORD_ID_AND_DIGEST_BYTES * len(theirs))
             upto = list(theirs)[-1] if is_truncated or len(theirs) == PAGE_ENTRIES else None
             ours, stopped_at = self._tree_reader.read_record_page(segment, after, upto)

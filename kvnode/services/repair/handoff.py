@@ -39,7 +39,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import deliver_records_to_replicas
-from kvnode.services.integrity import is_corrupt
+from kvnode.services.integrity import is_record_corrupt
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 
@@ -103,7 +103,7 @@ class Handoff(ServiceBase):
         return max(0.0, state.backoff.retry_at_s - self._clock.monotonic_s()) if state else 0.0
 
     async def run_once(self) -> RunOutcome:
-        work = self._start_batches()
+        work = self._start_hint_deliveries()
         in_flight = {
             target: state.delivery_task
             for target, state in self._target_states.items()
@@ -137,11 +137,11 @@ class Handoff(ServiceBase):
             task.cancel()
         await asyncio.gather(*in_flight, return_exceptions=True)
 
-    def _start_batches(self) -> RunOutcome:
+    def _start_hint_deliveries(self) -> RunOutcome:
         work = RunOutcome.IDLE
         ready = [
             target
-            for target in self._targets_round_robin()
+            for target in self._targets_in_round_robin_order()
             if self._should_process_hints_for(target)
         ]
         for number, target in enumerate(ready):
@@ -161,7 +161,7 @@ class Handoff(ServiceBase):
                 )
         return work
 
-    def _targets_round_robin(self) -> list[NodeId]:
+    def _targets_in_round_robin_order(self) -> list[NodeId]:
         targets = [target for target, _ in self._hints.target_nodes_with_stats()]
         for target in targets:
             self._target_states.setdefault(target, _TargetDeliveryState())
@@ -217,7 +217,7 @@ class Handoff(ServiceBase):
             removal_reason: HintRemovalReason = (
                 "expired" if is_expired and not is_moved else "delivered"
             )
-            if is_corrupt(document_id, record):
+            if is_record_corrupt(document_id, record):
                 # Check locally, because a target's "corrupt record" error may refer to its own
                 # copy.
                 removal_reason = "corrupt"
@@ -242,7 +242,7 @@ class Handoff(ServiceBase):
         else:
             if is_last_page(found, HINTS_PER_BATCH):
                 state.resume_after_id = b""
-        self._log_results(target, dropped, kept_count)
+        self._log_hint_outcomes(target, dropped, kept_count)
         if kept_count and not batch:
             state.backoff.record_failure(self._clock.monotonic_s())
         return batch
@@ -297,7 +297,7 @@ class Handoff(ServiceBase):
             delivery.receiver != target for delivery, _ in lost
         )
         moved = any(delivery.receiver != target for delivery in batch)
-        self._log_results(
+        self._log_hint_outcomes(
             target,
             arrived,
             sum(delivery.hint_removal_reason == "expired" for delivery, _ in lost),
@@ -310,7 +310,7 @@ class Handoff(ServiceBase):
             reason, wait_s = lost[-1][1].code, state.backoff.wait_s
             self._log.info("handoff.postponed", target=target, reason=reason, wait_s=wait_s)
 
-    def _log_results(
+    def _log_hint_outcomes(
         self,
         target: NodeId,
         removed_counts: Counter[HintRemovalReason],

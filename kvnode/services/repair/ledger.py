@@ -108,10 +108,12 @@ class RepairLedger(ServiceBase):
         # Sequence numbers restart with each incarnation.
         incarnation_id = self._context.incarnation.incarnation_id
         connection.reply(
-            request_id, [incarnation_id, *self.repair_status(region, rows)], 2 * len(rows)
+            request_id,
+            [incarnation_id, *self.poll_repairs_with_region(region, rows)],
+            2 * len(rows),
         )
 
-    def repair_status(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
+    def poll_repairs_with_region(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
         """Report which partitions have been repaired with a region, and schedule missing repairs.
 
         Raises ValueError if the request is invalid.
@@ -130,13 +132,13 @@ class RepairLedger(ServiceBase):
         for partition, since in msgspec.convert(rows, list[tuple[int, int | None]]):
             check_partition(partition, self._rings.partitions)
             done.append(
-                self._check_and_request_repairs(
+                self._ensure_repaired_with_region(
                     region, partition, self.latest_attempt_number if since is None else since
                 )
             )
         return [self.latest_attempt_number, done]
 
-    def _check_and_request_repairs(self, region: str, partition: int, since: int) -> bool:
+    def _ensure_repaired_with_region(self, region: str, partition: int, since: int) -> bool:
         """Return whether a partition was repaired with a region, and request missing repairs."""
         owners = self._rings.owners_in_region(region, partition)
         missing = [peer for peer in owners if not self.was_repaired_since(partition, peer, since)]

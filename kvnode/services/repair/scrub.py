@@ -31,7 +31,7 @@ from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import DIGEST_BYTES, LeafRange, digest_of, leaf_number_of
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response
-from kvnode.services.integrity import is_corrupt, is_valid
+from kvnode.services.integrity import is_record_corrupt, is_record_valid
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket
 from kvnode.topology.ids import DocumentId, format_document_id
@@ -93,7 +93,7 @@ class Scrub(ServiceBase):
             )
         corrupt: list[DocumentId] = []
         first = self._next_leaf
-        size_bytes = self._check_leaves(corrupt)
+        size_bytes = self._verify_next_merkle_leaves(corrupt)
         self._budget.spend_bytes(self.name, size_bytes + self._next_leaf - first)
         for document_id in corrupt:
             await self._replace_corrupt_record(document_id)
@@ -157,7 +157,7 @@ class Scrub(ServiceBase):
             self._log.warning("bucket.corrected", partition=bucket.partition)
         return count
 
-    def _check_leaves(self, corrupt: list[DocumentId]) -> int:
+    def _verify_next_merkle_leaves(self, corrupt: list[DocumentId]) -> int:
         """Verify the next Merkle tree leaves, and add the ids of corrupt records to ``corrupt``.
 
         Returns the number of bytes read.
@@ -169,8 +169,8 @@ class Scrub(ServiceBase):
         size_bytes = 0
         for document_id, encoded in page:
             size_bytes += len(encoded)
-            if not is_valid(document_id, encoded):
-                if is_corrupt(document_id, encoded):
+            if not is_record_valid(document_id, encoded):
+                if is_record_corrupt(document_id, encoded):
                     corrupt.append(document_id)
                 else:
                     self._log.warning(

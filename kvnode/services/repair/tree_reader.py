@@ -36,10 +36,10 @@ from kvnode.errors import CorruptRecord
 from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import LeafRange, digest_of, digests_to_bytes
 from kvnode.replica.replica import Replica
-from kvnode.rpc.batches import check_id, check_partition, check_time_bucket_number
+from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.integrity import is_valid
+from kvnode.services.integrity import is_record_valid
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, record_key
 from kvnode.topology.ids import DocumentId
 
@@ -133,7 +133,7 @@ class MerkleTreeReader:
     ) -> None:
         segment, after = fields
         if after:
-            check_id(after)
+            check_raw_document_id(after)
         found, stopped_at = self.read_record_page(self.decode_tree_segment(segment), after, None)
         rows = [
             [document_id, digest_of(document_id, encoded)] for document_id, encoded in found.items()
@@ -218,7 +218,7 @@ class MerkleTreeReader:
                 size_bytes += len(rows[-1][1])
                 if size_bytes >= SCAN_PAGE_BYTES:
                     break
-        found = [row for row in rows if self._is_valid_record_of_segment(segment, *row)]
+        found = [row for row in rows if self._is_valid_and_in_tree_segment(segment, *row)]
         return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
 
     def _read_record_or_empty(self, document_id: bytes) -> bytes:
@@ -228,10 +228,10 @@ class MerkleTreeReader:
         except CorruptRecord:
             return b""
 
-    def _is_valid_record_of_segment(
+    def _is_valid_and_in_tree_segment(
         self, segment: LeafRangeOrBucket, document_id: bytes, encoded: bytes
     ) -> bool:
-        if not is_valid(document_id, encoded):
+        if not is_record_valid(document_id, encoded):
             return False
         lifetime = lifetime_of(encoded)
         if isinstance(segment, LeafRange):

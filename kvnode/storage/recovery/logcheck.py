@@ -99,7 +99,7 @@ def find_invalid_batch(log: BinaryIO) -> InvalidBatch | None:
                 at = offset + position if batch_start is None else batch_start
                 if _has_corrupt_length(block, position) or _has_flipped_bit(block, position):
                     return InvalidBatch(at, is_corruption=True, has_missing_sector=False)
-                is_followed = _has_later_batch(
+                is_followed = _is_followed_by_valid_batch(
                     block, position, log, _next_sequence_number(earlier, latest), at
                 )
                 return InvalidBatch(at, is_followed, _has_unwritten_sector(block, position))
@@ -140,7 +140,7 @@ def _next_sequence_number(earlier: bytes, latest: bytes) -> int | None:
     return number + count if sum(_BATCH_HEADER.unpack(earlier)) == number else None
 
 
-def _has_later_batch(
+def _is_followed_by_valid_batch(
     block: bytes, position: int, log: BinaryIO, number: int | None, at: int
 ) -> bool:
     """Return whether a valid batch follows the invalid record at ``position``.
@@ -168,15 +168,15 @@ def _has_later_batch(
         for candidate in candidates:
             start = candidate + _RECORD_HEADER.size
             numbered = int.from_bytes(block[start : start + 8], "little")
-            if (number is None or number <= numbered <= number + log.tell() - at) and _starts_batch(
-                block, candidate
-            ):
+            if (
+                number is None or number <= numbered <= number + log.tell() - at
+            ) and _is_valid_batch_start(block, candidate):
                 return True
         block, position = log.read(_BLOCK_BYTES), 0
     return False
 
 
-def _starts_batch(block: bytes, position: int) -> bool:
+def _is_valid_batch_start(block: bytes, position: int) -> bool:
     if position + _RECORD_HEADER.size > len(block):
         return False
     crc, length, kind = _RECORD_HEADER.unpack_from(block, position)
@@ -254,7 +254,7 @@ def _has_unwritten_sector(block: bytes, position: int) -> bool:
     )
 
 
-class ManifestFiles(NamedTuple):
+class FilesListedInManifest(NamedTuple):
     """The files that a LevelDB manifest lists, after all its edits have been applied."""
 
     #: The number of the oldest log that has not been flushed to tables; None if there is none.
@@ -263,7 +263,7 @@ class ManifestFiles(NamedTuple):
     table_numbers: frozenset[int]
 
 
-def parse_manifest(manifest: bytes) -> ManifestFiles | None:
+def parse_manifest(manifest: bytes) -> FilesListedInManifest | None:
     """Parse the intact part of a manifest. Returns None if the file is not a manifest."""
     log_number, live = None, set()
     try:
@@ -285,7 +285,7 @@ def parse_manifest(manifest: bytes) -> ManifestFiles | None:
                     live.add(values[1])
     except (ValueError, LookupError):
         return None
-    return ManifestFiles(log_number, frozenset(live))
+    return FilesListedInManifest(log_number, frozenset(live))
 
 
 class SequenceRange(NamedTuple):

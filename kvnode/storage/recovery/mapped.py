@@ -23,7 +23,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from kvnode.storage.recovery.powercut import manifest_tables
+from kvnode.storage.recovery.powercut import table_files_in_manifest
 
 #: The fault handler's output file. It is empty unless there was a fault.
 FATAL_SIGNAL_FILE_NAME: Final = "FAULT"
@@ -56,8 +56,8 @@ def describe_unreadable_table(directory: Path) -> str | None:
 
     Raises OSError for any error other than EIO.
     """
-    for table in manifest_tables(directory):
-        if is_unreadable(table):
+    for table in table_files_in_manifest(directory):
+        if has_io_error_on_read(table):
             return f"{table.name} can't be read: {os.strerror(errno.EIO)}"
         with table.open("rb") as opened:
             opened.seek(max(0, table.stat().st_size - len(_TABLE_MAGIC)))
@@ -66,7 +66,7 @@ def describe_unreadable_table(directory: Path) -> str | None:
     return None
 
 
-def is_unreadable(path: Path) -> bool:
+def has_io_error_on_read(path: Path) -> bool:
     """Return whether reading a file fails with EIO. Raises OSError on other errors."""
     buffer = bytearray(_READ_CHUNK_BYTES)
     try:

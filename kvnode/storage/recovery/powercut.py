@@ -34,8 +34,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvnode.storage.recovery.logcheck import (
+    FilesListedInManifest,
     InvalidBatch,
-    ManifestFiles,
     find_invalid_batch,
     parse_manifest,
     sequence_range_of,
@@ -55,7 +55,7 @@ class TornWrite(NamedTuple):
         )
 
 
-class FileCheckResult(NamedTuple):
+class DatabaseIntegrityReport(NamedTuple):
     """The corruption or the torn writes that were found in a database's files."""
 
     #: A description of the corruption; None if there is none.
@@ -64,7 +64,9 @@ class FileCheckResult(NamedTuple):
     torn_writes: Sequence[TornWrite] = ()
 
 
-def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> FileCheckResult:
+def find_corruption_and_torn_writes(
+    directory: Path, *, synced: bool = True
+) -> DatabaseIntegrityReport:
     """Check a closed database for corruption and torn writes. Raises OSError.
 
     Args:
@@ -74,7 +76,7 @@ def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> 
     """
     manifest = _current_manifest(directory)
     if manifest is None:
-        return FileCheckResult("its CURRENT file does not name a manifest")
+        return DatabaseIntegrityReport("its CURRENT file does not name a manifest")
     content = manifest.read_bytes()
     truncations = []
     if broken := find_invalid_batch(BytesIO(content)):
@@ -86,10 +88,10 @@ def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> 
         or tables.oldest_unflushed_log_number is None
         or (broken and broken.is_corruption)
     ):
-        return FileCheckResult(damaged)
+        return DatabaseIntegrityReport(damaged)
     missing = _describe_missing_file(directory, tables)
     if missing is not None:
-        return FileCheckResult(damaged if broken else f"{missing} is missing")
+        return DatabaseIntegrityReport(damaged if broken else f"{missing} is missing")
     logs = _unflushed_logs(directory, tables.oldest_unflushed_log_number)
     for index, log in enumerate(logs):
         with log.open("rb") as opened:
@@ -97,7 +99,7 @@ def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> 
         if broken is None and (synced or _continues_in_next_log(log, logs[index + 1 :])):
             continue
         if broken and not _is_torn_write(broken, is_last=log == logs[-1], synced=synced):
-            return FileCheckResult(f"{log.name} is damaged at byte {broken.offset}")
+            return DatabaseIntegrityReport(f"{log.name} is damaged at byte {broken.offset}")
         # Truncate the newest log first, so that the next start can finish after an interruption.
         sizes = [(later, later.stat().st_size) for later in reversed(logs[index + 1 :])]
         truncations += [
@@ -106,7 +108,7 @@ def find_corruption_and_torn_writes(directory: Path, *, synced: bool = True) -> 
         if broken:
             truncations.append(TornWrite(log, broken.offset, log.stat().st_size))
         break
-    return FileCheckResult(None, truncations)
+    return DatabaseIntegrityReport(None, truncations)
 
 
 def truncate_torn_batches(directory: Path, *, synced: bool) -> Sequence[TornWrite]:
@@ -119,7 +121,7 @@ def truncate_torn_batches(directory: Path, *, synced: bool) -> Sequence[TornWrit
     return truncations
 
 
-def manifest_tables(directory: Path) -> Sequence[Path]:
+def table_files_in_manifest(directory: Path) -> Sequence[Path]:
     """Return the table files that the intact part of the manifest lists. Raises OSError.
 
     The directory may hold further tables that were being written when the process died.
@@ -156,7 +158,7 @@ def _current_manifest(directory: Path) -> Path | None:
     return manifest if known and "/" not in name and manifest.is_file() else None
 
 
-def _describe_missing_file(directory: Path, tables: ManifestFiles) -> str | None:
+def _describe_missing_file(directory: Path, tables: FilesListedInManifest) -> str | None:
     """Describe the first missing file that the manifest lists. Returns None if all exist."""
     log = f"{tables.oldest_unflushed_log_number:06d}.log"
     if tables.oldest_unflushed_log_number and not (directory / log).exists():

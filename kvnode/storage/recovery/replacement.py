@@ -95,7 +95,7 @@ def mark_corrupt(directory: Path, reason: str) -> None:
     sync_directory(directory)
 
 
-def has_unrecovered_database(directory: Path) -> bool:
+def has_unrecovered_old_database(directory: Path) -> bool:
     """Return whether ``directory`` holds an old database whose data was never recovered.
 
     An old database is one that was moved to a subdirectory because it seemed corrupt.

@@ -7,7 +7,7 @@ import msgspec
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.idempotency import election_verdict
 from kvnode.replica.replica import Replica
-from kvnode.services.layout.phases import LayoutProtocol
+from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
@@ -66,7 +66,7 @@ def level_phase_repair_skipped(patch):
     _without_work(patch, RebalancePhase.LEVEL)
 
 
-@instead(Coordinator, "_write_back_to_quorum", "a later one misses", first_failing(_SHOWN))
+@instead(Coordinator, "_write_read_result_to_quorum", "a later one misses", first_failing(_SHOWN))
 async def read_write_back_skipped(self, *_):
     """A read during a layout change does not write its result to the other quorum."""
 
@@ -81,7 +81,7 @@ def non_replica_accepts_writes(self, original, *args, **named):
         self._owns_partition = owned
 
 
-@instead(LayoutProtocol, "is_layout_recent_enough_for", "I1: absent", first_failing(_OLD))
+@instead(LayoutPhaseService, "is_layout_recent_enough_for", "I1: absent", first_failing(_OLD))
 def stale_layout_used_after_restart(self, peer):
     """A node on an old copy of its disk uses the layout that it finds there."""
     return True

@@ -135,7 +135,7 @@ def shipped_writes_forwarded(self, original, *args, **named):
 
 @instead(
     CrossRegionReader,
-    "regions_that_may_have_created",
+    "regions_that_may_have_document",
     "is absent in the other",
     first_failing(_FOUND),
 )

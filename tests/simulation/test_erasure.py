@@ -1,6 +1,6 @@
 """Content that was erased, has expired or was dropped leaves every running node by the deadline.
 
-Simulated disks keep deleted and replaced values, as LevelDB does, until the engine expunges them.
+Simulated disks keep deleted and replaced values, as LevelDB does, until the engine erases them.
 """
 
 import asyncio

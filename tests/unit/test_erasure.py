@@ -255,15 +255,15 @@ async def test_erase_removes_all_local_copies_even_if_the_partition_is_untrusted
 
 async def test_erase_also_removes_a_hint_that_arrives_while_it_runs():
     node = Node()
-    expunge = node.engine.erase_deleted_from_disk
+    erase = node.engine.erase_deleted_from_disk
 
-    async def expunge_and_receive(start, stop):
+    async def erase_and_receive(start, stop):
         del node.engine.erase_deleted_from_disk
-        size_bytes = await expunge(start, stop)
+        size_bytes = await erase(start, stop)
         await node.hint(SECRET)
         return size_bytes
 
-    node.engine.erase_deleted_from_disk = expunge_and_receive
+    node.engine.erase_deleted_from_disk = erase_and_receive
     assert (await node.erase_now()).locations_with_content == ["hint"]
     assert node.holds(SECRET.content) == ""
 

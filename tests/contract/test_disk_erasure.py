@@ -1,4 +1,4 @@
-"""After ``expunge``, no file of LevelDB has a value that was deleted or replaced before."""
+"""After ``erase_deleted_from_disk``, no LevelDB file has a deleted or replaced value."""
 
 import asyncio
 import shutil
@@ -48,7 +48,7 @@ def test_file_search_finds_content_in_compressed_tables_and_across_log_blocks(tm
     ]
 
 
-def test_expunge_removes_an_old_value_that_normal_compaction_keeps(bench):
+def test_disk_erasure_removes_an_old_value_that_normal_compaction_keeps(bench):
     replace_secret(bench)
     assert holders(bench) == [".log"]
     for _ in range(2):
@@ -59,7 +59,7 @@ def test_expunge_removes_an_old_value_that_normal_compaction_keeps(bench):
     assert bench.engine.get(b"m") == b"erased"
 
 
-def test_expunge_removes_an_old_table_once_its_reader_closes(bench):
+def test_disk_erasure_removes_an_old_table_once_its_reader_closes(bench):
     replace_secret(bench)
     bench.reopen()
     engine = bench.engine
@@ -75,7 +75,7 @@ def test_expunge_removes_an_old_table_once_its_reader_closes(bench):
     assert holders(bench) == []
 
 
-def test_expunge_fails_while_a_reader_keeps_an_old_table_open(bench):
+def test_disk_erasure_fails_while_a_reader_keeps_an_old_table_open(bench):
     replace_secret(bench)
     bench.reopen()
     with (
@@ -90,7 +90,7 @@ def test_expunge_fails_while_a_reader_keeps_an_old_table_open(bench):
 @pytest.mark.parametrize(
     ("skips", "reason"), [(lambda _: True, "flush"), (lambda start: start == b"a", "rewrite")]
 )
-def test_expunge_fails_if_leveldb_silently_skips_the_compaction(bench, skips, reason):
+def test_disk_erasure_fails_if_leveldb_silently_skips_the_compaction(bench, skips, reason):
     """After a background error, LevelDB returns from a compaction as if it had succeeded."""
     replace_secret(bench)
     engine = bench.engine
@@ -108,7 +108,7 @@ def test_expunge_fails_if_leveldb_silently_skips_the_compaction(bench, skips, re
     assert holders(bench) == []
 
 
-def test_expunge_does_not_rewrite_tables_outside_its_range(bench):
+def test_disk_erasure_does_not_rewrite_tables_outside_its_range(bench):
     for key in (b"a", b"x"):
         bench.engine.put(key, b"value")
         bench.settle()
@@ -134,7 +134,7 @@ def test_engine_lists_the_directories_where_corrupt_databases_were_kept(bench):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_expunge_leaves_only_current_values_after_any_write_sequence(bench, seed):
+def test_disk_erasure_leaves_only_current_values_after_any_write_sequence(bench, seed):
     chance, current, dropped = Random(seed), {}, {}
 
     def change():
@@ -147,7 +147,7 @@ def test_expunge_leaves_only_current_values_after_any_write_sequence(bench, seed
             current[key] = chance.randbytes(24)
             bench.engine.put(key, current[key])
 
-    async def expunge_while_writing(start, stop):
+    async def erase_while_writing(start, stop):
         expunging = asyncio.ensure_future(bench.engine.erase_deleted_from_disk(start, stop))
         while not expunging.done():
             change()
@@ -159,14 +159,14 @@ def test_expunge_leaves_only_current_values_after_any_write_sequence(bench, seed
             change()
             bench.settle()
         start, stop = sorted(bytes((one,)) for one in chance.sample(range(0x70, 0x91), 2))
-        step = chance.choice(["reopen", "compact", "expunge"])
+        step = chance.choice(["reopen", "compact", "erase"])
         if step == "reopen":
             bench.reopen()
         elif step == "compact":
             bench.run(bench.engine.compact(start, stop))
         else:
             due = {value.hex(): value for value, key in dropped.items() if start <= key < stop}
-            bench.run(expunge_while_writing(start, stop))
+            bench.run(erase_while_writing(start, stop))
             assert search(bench.directory, due) == []
     bench.settle()
     assert dict(bench.engine.scan(b"\x70", b"\x90", 100)) == current

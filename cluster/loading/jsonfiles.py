@@ -256,7 +256,7 @@ def _document_from_object(
         hint = (
             f"did you mean {suggestions[0]}?"
             if suggestions
-            else "pass --column content to ignore it"
+            else "pass --column content to ignore unknown fields"
         )
         if suggestions or "content" in value:
             return RejectedInput(position, f"unknown field {format_value(others[0])}; {hint}")

@@ -237,7 +237,7 @@ def _check_column_names(header: Header, *, has_column_option: bool) -> None:
     if others and not has_column_option:
         raise UnreadableFileError(
             f"unknown column {format_value(others[0])}: only {', '.join(DOCUMENT_FIELDS)} can "
-            "be stored; pass --column content to ignore it",
+            "be stored; pass --column content to ignore unknown columns",
             header.line_number,
         )
 

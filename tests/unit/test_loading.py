@@ -406,7 +406,7 @@ def test_column_option_selects_the_json_field_to_load_as_content(content):
     assert 'there is no field body; the fields are "id"' in str(
         _read(content, content_column="body")[0]
     )
-    assert "pass --column content to ignore it" in _reason(_read('{"content": "a", "by": 1}'))
+    assert "pass --column content to ignore unknown" in _reason(_read('{"content": "a", "by": 1}'))
 
 
 def _dump(name, columns, *rows):

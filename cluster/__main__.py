@@ -253,7 +253,12 @@ def main() -> None:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     try:
+        # The container image starts this program with SIGTERM blocked.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
         _build_app_with_gc_paused(_find_command_name(sys.argv[1:]))()
+    except KeyboardInterrupt:
+        # Typer handles interrupts only once the command runs.
+        _exit_with_error("interrupted", Interrupted.default_exit_code)
     except CommandError as error:
         reasons = ["interrupted"] if isinstance(error, Interrupted) else []
         _exit_with_error("; ".join([*reasons, *map(str, error.args)]), error.exit_code)

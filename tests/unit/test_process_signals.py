@@ -3,9 +3,12 @@
 import asyncio
 import json
 import os
+import re
+import shlex
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -162,6 +165,16 @@ def test_first_process_of_a_container_receives_sigterm_sent_during_its_start():
         pytest.skip("this user cannot create a PID namespace")
     command = [*as_init, sys.executable, "-c", SIGNALS_ITSELF_AFTER_EXEC]
     assert subprocess.check_output(command, text=True, timeout=LONG_S) == "SIGTERM\nready\n"
+
+
+def test_image_entrypoint_keeps_sigterm_until_stele_can_handle_it():
+    """The signal is sent before Python has started."""
+    containerfile = (Path(__file__).parents[2] / "deploy" / "Containerfile").read_text()
+    *wrapper, _ = json.loads(re.findall(r"(?m)^ENTRYPOINT (.*)", containerfile)[0])
+    script = f"kill -TERM $$; exec {shlex.quote(sys.executable)} -m cluster --version"
+    command = [*wrapper, "bash", "-c", script]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=LONG_S, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (130, "", "stele: interrupted.\n")
 
 
 def test_node_that_restarts_itself_is_safe_from_log_rotation_signals(tmp_path, monkeypatch):

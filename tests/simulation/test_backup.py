@@ -367,7 +367,7 @@ async def hints_left_out(self):
 @instead(
     BackupReader,
     "_is_absent_on_majority",
-    r"\[Line\(.* == \[\]",
+    r"\[BackupLine\(.* == \[\]",
     partial(test_incremental_backups_together_equal_the_cluster_state, 0),
 )
 def purges_left_out(*_):

@@ -278,6 +278,30 @@ class Lives(RuleBasedStateMachine):
         self.delete(data, others[0], others)
         self.month(others[0], told, without, levelled=True)
 
+    @rule(data=st.data(), told=several, without=owners)
+    def month_without_and_rebuild(self, data, told, without):
+        """Purge while a replica is offline, and then rebuild that replica with its stale copy."""
+        self.month_without(data, told, without)
+        self.come_back()
+        self.rebuild()
+
+    @rule(data=st.data(), told=several, missed_by=owners)
+    def month_after_missed_delete(self, data, told, missed_by):
+        """Try to purge a tombstone that one replica never received, before any repair."""
+        others = [one for one in OWNERS if one != missed_by]
+        self.delete(data, others[0], others)
+        self.month(others[0], told, None, levelled=False)
+
+    @rule(data=st.data(), via=owners)
+    def delete_and_redeliver_creates(self, data, via):
+        """Deliver old creates after a delete, because ``deliver`` rarely picks that order."""
+        self.delete(data, via, OWNERS)
+        self.loop.run_all()
+        for document_id, record in self.sent:
+            if record.tombstone is None:
+                self._arrive(document_id, record, OWNERS)
+        self.loop.run_all()
+
     @precondition(lambda self: self.away)
     @rule()
     def come_back(self):

@@ -67,7 +67,8 @@ _SECURE_CLUSTER_ONLY_TABLES: Final = frozenset({"tls", "auth"})
 
 SETTING_DESCRIPTIONS: Final = {
     "replication.copies": (
-        "Replication factor (N): replicas of each document in each region, each on its own node."
+        "Replication factor (N): replicas of each document in each region, each on its own node. "
+        "Cannot be changed later."
     ),
     "replication.read_quorum": (
         "Replicas that must respond to a read (R): one, quorum, all (in quotation marks) or a "

@@ -115,6 +115,7 @@ DEFAULT_TENANT: Final = ""
 _CACHED_TENANTS_MAX: Final = 1024
 #: The UUID version of ids that are derived from a key (``id_from_idempotency_key``).
 _KEY_DERIVED_ID_UUID_VERSION: Final = 8
+_DELETED_OR_EXPIRED_REASON: Final = "a client removed it, or it has expired"
 
 
 class DocumentNotFound(StoreError):
@@ -135,7 +136,7 @@ class DocumentDeleted(StoreError):
 
     def __init__(
         self,
-        reason: str = "a client removed it, or it has expired",
+        reason: str = _DELETED_OR_EXPIRED_REASON,
         *,
         acked: int | None = None,
         required: int | None = None,
@@ -740,7 +741,7 @@ class DocumentService:
         If the document has an idempotency key, the message says when the key can be reused.
         """
         if document_id[6] >> 4 != _KEY_DERIVED_ID_UUID_VERSION:
-            return "a client removed it, or it has expired"
+            return _DELETED_OR_EXPIRED_REASON
         return deleted_or_expired_message(until_ms, self._clock.wall_ms())
 
     def _may_have_been_purged(self, entry: SessionEntry) -> bool:

@@ -125,8 +125,8 @@ def export(
         print_stderr(f"{format_count(written, 'document')} written")
     if left_out:
         print_stderr(
-            f"stele: left out {format_count(left_out, 'document')}, because {export_format} "
-            "cannot hold blank or binary documents, nor some characters and attributes. Use "
+            f"stele: left out {format_count(left_out, 'document')} that {export_format} cannot "
+            "hold: blank or binary content, or unsupported characters or attributes. Use "
             "--format jsonl to export all."
         )
     if left_out or incomplete:

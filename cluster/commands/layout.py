@@ -28,7 +28,7 @@ from cluster.terminal import print_json, print_stderr, watch
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NODE_WEIGHT_MAX, ClusterSettings, NodeSettings
 from kvnode.views.doctor import LAYOUT_STUCK_AFTER_S
-from kvnode.views.formatting import format_duration, format_list
+from kvnode.views.formatting import format_count, format_duration, format_list
 from kvnode.views.layout import (
     LayoutPlanView,
     LayoutView,
@@ -426,4 +426,5 @@ def _describe_joins_and_leaves(members: Sequence[_MemberCounts]) -> str:
 
 def _describe_rebalance_plan(view: LayoutPlanView) -> str:
     steps = "one step" if view.step_count == 1 else f"{view.step_count} steps"
-    return f"{view.replica_move_count} replicas of {view.partitions} partitions in {steps}"
+    replicas = format_count(view.replica_move_count, "replica")
+    return f"{replicas} of {view.partitions} partitions in {steps}"

@@ -395,7 +395,7 @@ class Read:
             detail = f"{responses} of {required} required replicas responded"
         else:
             detail = (
-                f"{tally.absent_count} replicas lack the document; 'not found' needs {required}"
+                f"'not found' needs {required} replicas to confirm it, but got {tally.absent_count}"
             )
         kind = ReadTimeout if self._has_request_timed_out else Unavailable
         self.result.set_exception(kind(detail, acked=responses, required=required))

@@ -129,7 +129,7 @@ class WriteStarter:
             return NotActiveMember(detail, required=required)
         elif plan.quorum_eligible_node_count < required:
             reachable = plan.quorum_eligible_node_count
-            detail = f"{reachable} replicas can be reached, {required} are required"
+            detail = f"{reachable} of the {required} required replicas can be reached"
         else:
             return None
         return Unavailable(detail, required=required)

@@ -55,7 +55,7 @@ def test_power_loss_loses_at_most_the_batch_in_flight(*, begun):
             for size_bytes in chance.choices(SIZES_BYTES, k=chance.randint(0, 5))
         }
         found = found_after_power_cut(rows, batch, chance, begun=begun)
-        assert REPLACED_DATABASE_MARKER_KEY not in found, f"seed {seed}: the database was put aside"
+        assert REPLACED_DATABASE_MARKER_KEY not in found, f"seed {seed}: the database was replaced"
         if changed(rows, batch) != rows:
             kept += found != rows
             lost += found == rows

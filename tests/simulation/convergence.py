@@ -161,9 +161,11 @@ def wrong_books(cluster):
         counted, there = records.count, machine.disk.record_count()
         if counted != there:
             found.append(f"{machine.name} counts {counted} records and has {there}")
-        anew = forest_of(machine, records.forest)
-        if anew.total_digest != records.forest.total_digest or differing(anew, records.forest):
-            wrong = differing(anew, records.forest)
+        rebuilt = forest_of(machine, records.forest)
+        if rebuilt.total_digest != records.forest.total_digest or differing(
+            rebuilt, records.forest
+        ):
+            wrong = differing(rebuilt, records.forest)
             found.append(f"{machine.name}'s trees are wrong, in partitions {wrong}")
     return found
 

@@ -353,10 +353,10 @@ class Lives(RuleBasedStateMachine):
         """The incrementally updated trees equal freshly built ones, and distinguish records."""
         for owner in self.owners:
             forest = owner.replica.records.forest
-            anew = MerkleForest(forest.partitions, forest.bucket_ms)
+            rebuilt = MerkleForest(forest.partitions, forest.bucket_ms)
             for document_id, encoded in owner.records.items():
-                anew.add_or_remove_record(document_id, encoded, lifetime_of(encoded))
-            assert (anew.total_digest, anew.root_digest(0, 0, 0)) == (
+                rebuilt.add_or_remove_record(document_id, encoded, lifetime_of(encoded))
+            assert (rebuilt.total_digest, rebuilt.root_digest(0, 0, 0)) == (
                 forest.total_digest,
                 forest.root_digest(0, 0, 0),
             )

@@ -211,8 +211,8 @@ def _resurrections(document_id, operations, evidence):
         if not isinstance(op.answer, FoundDocument) or gone_s is None or op.invoked_s <= gone_s:
             continue
         purged_s = evidence.purged_s.get(document_id, gone_s)
-        anew = created_after(op.answer.stored_document, purged_s, evidence.bounds)
-        if not (anew or evidence.is_misled(op.via, op.invoked_s)):
+        is_recreated = created_after(op.answer.stored_document, purged_s, evidence.bounds)
+        if not (is_recreated or evidence.is_misled(op.via, op.invoked_s)):
             yield "I4", f"back after it was purged: {op}"
 
 

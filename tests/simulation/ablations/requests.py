@@ -399,7 +399,7 @@ def repair_stops_after_one_page(self, original, op, fields, size_bytes=0):
     return nothing
 
 
-@instead(Placement, "switch_to_ring", "3 are required", partial(_STANDS_IN, 0))
+@instead(Placement, "switch_to_ring", "of the 3 required replicas", partial(_STANDS_IN, 0))
 def stale_fallbacks_kept_after_layout_change(self, original, *new):
     """The coordinator keeps using the fallback nodes of the previous layout."""
     before = getattr(self, "_fallbacks_by_partition", {})

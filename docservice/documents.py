@@ -658,7 +658,8 @@ class DocumentService:
         A delete of such an id writes no tombstone, because the tombstone would slow down creates.
         Normally a replica stores a new document without first looking for its id on disk, but only
         if the id is later than every id that the replica had at start-up. A tombstone with a future
-        id would disable this shortcut for a while after each restart (``kvnode.replica.presence``).
+        id would disable this shortcut for a while after each restart
+        (``kvnode.replica.id_filter``).
 
         The timestamp alone is not enough to skip the tombstone, because a node with a wrong clock
         may have given a future id to a real document. So this method also reads from the replicas.

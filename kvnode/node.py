@@ -49,21 +49,21 @@ from kvnode.rpc.transport import Transport
 from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S, Certificates
 from kvnode.security.tokens import TokenSigner
 from kvnode.services.access import AccessRegistrySync
-from kvnode.services.background import BackgroundServices, create_background_rate_limiter
+from kvnode.services.background import BackgroundServices, create_background_throttle
 from kvnode.services.context import ServiceContext
 from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChangeService
 from kvnode.services.layout.phases import LayoutPhaseService
-from kvnode.services.membership.checkin import (
-    LEASE_FRACTION_OF_RETENTION,
-    StaleDiskDetector,
-)
 from kvnode.services.membership.clocks import ClockSkewMonitor
-from kvnode.services.membership.dismissal import ReplacedNodeShutdown
 from kvnode.services.membership.gossip import Gossip
+from kvnode.services.membership.lease_manager import (
+    LEASE_FRACTION_OF_RETENTION,
+    LeaseManager,
+)
 from kvnode.services.membership.neighbours import StartupDialDelayPolicy
+from kvnode.services.membership.replaced_node_shutdown import ReplacedNodeShutdown
 from kvnode.services.membership.upgrade import RollingUpgrade
-from kvnode.services.regions.links import GoneRegionTracker
+from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.reachability import ReachabilityTracker
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
@@ -150,6 +150,7 @@ class Node:
         self._timer_coalescing = coalescing
         self._engine = engine
         self.disk = disk
+        self.background_throttle = create_background_throttle(settings)
         self._service_runner = Runner(clock, entropy, coalescing)
         # A key conflict discards a document's content, so a sample of conflicts is logged even if
         # document logging is off.
@@ -213,14 +214,14 @@ class Node:
         gone = self.replica.region_states.gone_regions
         self.replica.outbox.load_from_disk(is_new=identity.incarnation == 1, gone=gone)
         await self._fence_if_database_replaced()
-        self.dismissal.check_if_node_was_replaced()
+        self.replaced_node_shutdown.check_if_node_was_replaced()
         self._started_at_s = self.clock.monotonic_s()
         await self.transport.listen(self.listen_host, self.own_settings.rpc_port)
         self.transport.dial_all()
         services: list[Service] = [
             self.gossip,
             self.clocks,
-            self.checkin,
+            self.lease_manager,
             self.layouts,
             self.layout_changes,
             *self.background.services(),
@@ -228,7 +229,7 @@ class Node:
             PeriodicService(
                 "dismissal",
                 NODE_REPLACED_CHECK_INTERVAL_S,
-                self.dismissal.exit_if_replaced_or_rejected,
+                self.replaced_node_shutdown.exit_if_replaced_or_rejected,
             ),
             PeriodicService(
                 "placement",
@@ -246,7 +247,7 @@ class Node:
             )
         self._check_disk()
         self._services_task = asyncio.get_running_loop().create_task(
-            self._service_runner.run(services, self.background.budget), name="services"
+            self._service_runner.run(services, self.background_throttle), name="services"
         )
         if self._release:
             # A client's token may have been revoked while this node was down.
@@ -269,7 +270,8 @@ class Node:
         if self._services_task is not None:
             await asyncio.gather(self._services_task, return_exceptions=True)
             await self.background.flush_hints(
-                HINT_FLUSH_TIMEOUT_S, self.peers_in_region if self.dismissal.reason else []
+                HINT_FLUSH_TIMEOUT_S,
+                self.peers_in_region if self.replaced_node_shutdown.reason else [],
             )
             await self._request_tasks.close()
             await self.transport.close()
@@ -359,13 +361,13 @@ class Node:
         self.upgrade = RollingUpgrade(context)
         ledger = RepairLedger(context)
         #: Blocks communication with regions that an operator has declared permanently lost.
-        self.region_links = GoneRegionTracker(context, fence_all=ledger.fence_all)
+        self.gone_region_tracker = GoneRegionTracker(context, fence_all=ledger.fence_all)
         #: Stops this node if another host has replaced it, or if its peers reject its id.
-        self.dismissal = ReplacedNodeShutdown(
+        self.replaced_node_shutdown = ReplacedNodeShutdown(
             context, self.access, self.certificates, fence_all=ledger.fence_all
         )
-        #: Has other replicas confirm that this node's disk is not an old copy.
-        self.checkin = StaleDiskDetector(
+        #: Obtains this node's leases from the other replicas, and grants theirs.
+        self.lease_manager = LeaseManager(
             context,
             increase_incarnation=increase_incarnation,
             lease_s=LEASE_FRACTION_OF_RETENTION * self.settings.lifecycle.tombstone_retention_s,
@@ -377,7 +379,7 @@ class Node:
             adopted=self._on_layout_adopted,
             is_done=self._is_partition_transfer_done,
             neighbours=lambda: self.gossip.neighbours.monitored_peers,
-            accepts_from=self.region_links.accepts_requests_from,
+            accepts_from=self.gone_region_tracker.accepts_requests_from,
         )
         self.background = BackgroundServices(
             context,
@@ -385,8 +387,8 @@ class Node:
             ledger=ledger,
             clocks=self.clocks,
             neighbours=self.gossip.neighbours,
-            checkin=self.checkin,
-            region_links=self.region_links,
+            lease_manager=self.lease_manager,
+            gone_region_tracker=self.gone_region_tracker,
             layouts=self.layouts,
         )
         #: Handles operators' requests to change the layout or to rebuild a node.
@@ -403,7 +405,13 @@ class Node:
                 MerkleTreeReader(self.replica),
                 coordinated,
             ),
-            *(self.gossip, self.checkin, self.region_links, self.access_sync, self.layouts),
+            *(
+                self.gossip,
+                self.lease_manager,
+                self.gone_region_tracker,
+                self.access_sync,
+                self.layouts,
+            ),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
             self.upgrade,
             self.background.erase_requests,
@@ -427,7 +435,7 @@ class Node:
             on_peer_change=self._on_peer_change,
             on_linked=self._on_handshake_completed,
             may_communicate=lambda peer: (
-                self.region_links.may_communicate(peer)
+                self.gone_region_tracker.may_communicate(peer)
                 and self.layouts.is_layout_recent_enough_for(peer)
             ),
             on_refused=lambda peer, why: self.log.warning(
@@ -451,7 +459,7 @@ class Node:
             transport=self.transport,
             merge_batcher=self.coordinator.context.merges,
             requester=Requester(self.transport, self.clock),
-            background_throttle=create_background_rate_limiter(self.settings),
+            background_throttle=self.background_throttle,
             jobs=self.jobs,
             tracer=self.tracer,
             clock=self.clock,
@@ -463,7 +471,7 @@ class Node:
         )
 
     def _set_writes_allowed(self, allowed: bool) -> None:
-        self.coordinator.writes.may_coordinate = allowed and not self.dismissal.reason
+        self.coordinator.writes.may_coordinate = allowed and not self.replaced_node_shutdown.reason
 
     def _connect_to_new_node(self, newcomer: NodeSettings) -> None:
         self.rings.region_of.setdefault(newcomer.node_id, newcomer.region)
@@ -498,7 +506,7 @@ class Node:
 
     def _on_handshake_completed(self, peer: NodeId, versions: list[LayoutVersion]) -> None:
         self.upgrade.send_data_format_to_new_peer(peer)
-        self.region_links.send_region_states_to_new_peer(peer)
+        self.gone_region_tracker.send_region_states_to_new_peer(peer)
         self.layouts.record_handshake_layout_versions(peer, versions)
         self.access_sync.send_registry_to_new_peer(peer)
 
@@ -512,7 +520,7 @@ class Node:
                 )
                 self.clocks.peer_connected(peer)
                 self.gossip.peer_connected(peer)
-                self.checkin.peer_connected(peer)
+                self.lease_manager.peer_connected(peer)
                 self.layouts.peer_connected(peer)
                 self.background.handoff.peer_connected(peer)
         else:
@@ -585,7 +593,7 @@ class Node:
         self.placement.switch_to_ring(self.rings.by_region[self.region], layout.zones)
         for partition in suspect:
             self.replica.set_fenced(partition, True)
-        self.checkin.layout_changed()
+        self.lease_manager.layout_changed()
         self.background.ledger.fence(
             partition for partition in owned_now if partition not in owned_before
         )

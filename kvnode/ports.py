@@ -29,7 +29,7 @@ class Clock(Protocol):
         """Return monotonic time that includes periods in which the machine was suspended.
 
         Use it for intervals in which other nodes may act, such as a lease
-        (``kvnode.services.membership.checkin``).
+        (``kvnode.services.membership.lease_manager``).
         """
 
 

@@ -72,7 +72,7 @@ def call_hot_functions() -> None:
         [(database, mask, _NOW_MS, document_id, None, b"") for document_id in records],
     )
     measure("build a new document's record", core.new_documents, creates)
-    terms = _PARTITIONS, lambda _: True, -1, core.Presence(0), False, None, 1, 0, int
+    terms = _PARTITIONS, lambda _: True, -1, core.IdFilter(0), False, None, 1, 0, int
     measure("merge the record", core.merge_plain, [([pair], *terms) for pair in records.items()])
     trees = array("Q", bytes(8 << 16)), array("Q", bytes(8 * _PARTITIONS))
     measure(

@@ -243,7 +243,7 @@ def recoverable_damaged_databases(var: ClusterDirectory, node: str) -> tuple[str
     """Return the node's old databases whose records can be recovered, or () if that is unknown.
 
     When a node considers its database corrupt, it moves the files into a ``damaged-*`` directory.
-    ``kvnode.replica.takeback`` decides which of these directories are recoverable.
+    ``kvnode.replica.old_databases`` decides which of these directories are recoverable.
     """
     set_aside = var.node_directory(node).glob("damaged-*")
     if all((aside / "TAKEN-BACK").exists() for aside in set_aside):

@@ -13,7 +13,7 @@ Rules
 5. On a host of a secure cluster, the supervisor creates an empty database for a node that has none,
    as a new cluster requires. If the database is missing because the disk was lost, the node's peers
    detect the loss and rebuild the node before it serves requests
-   (``kvnode.services.membership.checkin``).
+   (``kvnode.services.membership.lease_manager``).
 6. If a host of a secure cluster has only one node, the supervisor replaces itself with that node
    (``exec``). Then systemd, a container runtime or a terminal controls the node directly.
 """

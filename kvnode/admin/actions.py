@@ -120,6 +120,6 @@ async def declare_region_gone_or_back(node: Node, region: str, *, gone: bool) ->
     region is unknown. It is also raised if a node is asked to declare its own region lost, or to
     declare another region lost while its own region is declared lost.
     """
-    node.region_links.declare_region_state(region, gone=gone)
+    node.gone_region_tracker.declare_region_state(region, gone=gone)
     await node.replica.wait_until_durable()
     return reports.report_regions(node)

@@ -87,7 +87,7 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
     """Run all health checks of a node."""
     joining = sum(
         node.placement.serves_reads_by_partition[partition]
-        for partition in node.checkin.partitions_without_lease
+        for partition in node.lease_manager.partitions_without_lease
     )
     fenced = sum(
         node.placement.serves_reads_by_partition[partition]
@@ -146,7 +146,8 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         replica.quarantine.counts[state]
         for state in (QuarantineState.ORPHAN, QuarantineState.AWAITING_CHECK)
     )
-    lag_s, contradicted = background.budget.lag_s, background.removal_verifier.surviving_copy_count
+    lag_s = node.background_throttle.lag_s
+    contradicted = background.removal_verifier.surviving_copy_count
     corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
     damage: FindingCode = "damage" if healed >= corrupt else "damage-left"
     why = certificates.identity_provider_warning() if certificates else ""

@@ -94,7 +94,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         },
         gone_regions=region_view.gone_regions,
         nodes_unaware_of_gone_regions=region_view.nodes_unaware_of_gone_regions,
-        background_work_speed_ratio=round(node.background.budget.speed_factor, 3),
+        background_work_speed_ratio=round(node.background_throttle.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
         copied_files_detected_at_ms=node.replica.incarnations.copy_detected_ms,
         backup_age_s=(
@@ -402,7 +402,7 @@ def report_regions(node: Node) -> nodes.RegionsView:
         regions={region: _region_link_view(node, region) for region in others},
         gone_regions=region_states.gone_regions,
         state_version_by_region=dict(sorted(region_states.state_counters.items())),
-        nodes_unaware_of_gone_regions=[*node.region_links.nodes_with_outdated_region_states],
+        nodes_unaware_of_gone_regions=[*node.gone_region_tracker.nodes_with_outdated_region_states],
     )
 
 

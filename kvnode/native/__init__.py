@@ -11,7 +11,7 @@
     responses.cc       formats the responses to a read and to a create
     documents.cc       builds the ids and the records of new documents
     records.cc         merges a batch's ordinary creates and tombstones with stored records
-    presence.cc        an in-memory index that tells when an id is certainly not stored
+    id_filter.cc       an in-memory index that tells when an id is certainly not stored
     hashtree.cc        adds the digests of new records to the Merkle trees
     python.h, bytes.h  helpers for the Python C API, and for reading and writing bytes
     arguments.h        converts arguments for the functions that run for every request

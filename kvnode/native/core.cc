@@ -6,7 +6,7 @@
 #include "documents.h"
 #include "hashtree.h"
 #include "http.h"
-#include "presence.h"
+#include "id_filter.h"
 #include "python.h"
 #include "reads.h"
 #include "records.h"
@@ -44,7 +44,7 @@ PyMODINIT_FUNC PyInit_core() {
       std::to_string(leveldb::kMajorVersion) + "." + std::to_string(leveldb::kMinorVersion);
   if (module != nullptr &&
       (!AddDatabase(module) || !AddHeadParser(module) || !AddCreateResponder(module) ||
-       !AddReadResponder(module) || !AddTokens(module) || !AddPresence(module) ||
+       !AddReadResponder(module) || !AddTokens(module) || !AddIdFilter(module) ||
        !AddWriter(module) || PyModule_AddIntConstant(module, "INTERFACE", kInterface) < 0 ||
        PyModule_AddStringConstant(module, "__leveldb_version__", version.c_str()) < 0)) {
     Py_DECREF(module);

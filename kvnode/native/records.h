@@ -7,7 +7,7 @@
 
 namespace stele {
 
-// merge_plain(pairs, partitions, is_open, created_after_ms, presence, is_sound, latest, bucket_ms,
+// merge_plain(pairs, partitions, is_open, created_after_ms, id_filter, is_sound, latest, bucket_ms,
 //             first_bucket, first_kept) -> (others, changes, rows, deleted, expiring)
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to

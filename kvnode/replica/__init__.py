@@ -3,20 +3,20 @@
     replica.py         the entry point for every read and change of a record
     records.py         records on disk             hashtree.py   a Merkle tree for each partition
     lifecycle.py       decides when records expire and tombstones are purged
-    presence.py        proves without a disk read that a new id is absent
+    id_filter.py       proves without a disk read that a new id is absent
     hints.py           hinted handoff: writes that are stored for other nodes
     outbox.py          writes that other regions have yet to receive
     watermarks.py      how far each other region's writes have been replicated to this one
     quarantine.py      stale copies of documents that may have been purged
     copies.py          one view of hints, outbox entries and quarantined copies, for erasure
-    residue.py         the key ranges whose files may still contain deleted content
+    erasure_marks.py   the key ranges whose files may still contain deleted content
     votes.py           votes on which request body wins an idempotency key
     conflicts.py       idempotency keys that were used with two bodies
     reservations.py    reserves documents for takes (read-once requests)
     probation.py       the partitions in which this replica may not vote in takes
     cluster_state.py   durable cluster state: node starts, region states, layouts, data format
     access.py          the replicated registry of tokens, quotas and node addresses
-    takeback.py        recovers data from a database that was wrongly replaced as corrupt
+    old_databases.py   recovers data from a database that was wrongly replaced as corrupt
     handlers.py        the handlers of MERGE, FETCH, VOTE and INSPECT
 
 Invariant: a stored record changes only through ``merge``, in any order and any number of times.

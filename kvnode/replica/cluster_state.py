@@ -35,7 +35,7 @@ Rules for region states
    arrive late, twice, out of order or not at all, and one operator cannot accidentally undo
    another's later decision.
 7. A state is stored in the same batch as all changes that follow from it
-   (``kvnode.services.regions.links``).
+   (``kvnode.services.regions.gone_region_tracker``).
 
 Rule for the data format
 ------------------------

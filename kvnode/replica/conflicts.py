@@ -17,7 +17,7 @@ import msgspec
 
 from kvnode.ports import Clock
 from kvnode.record import Create
-from kvnode.replica.residue import PendingErasureRanges
+from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     IDEMPOTENCY_CONFLICT_PREFIX,
@@ -72,12 +72,12 @@ class IdempotencyConflictLog:
     def __init__(
         self,
         engine: Engine,
-        residue: PendingErasureRanges,
+        erasure_marks: ErasureMarks,
         clock: Clock,
         rows_max: int = STORED_CONFLICTS_MAX,
     ) -> None:
         self._engine = engine
-        self._residue = residue
+        self._erasure_marks = erasure_marks
         self._clock = clock
         self._rows_max = rows_max
         #: The conflicts by row number, oldest first.
@@ -127,7 +127,7 @@ class IdempotencyConflictLog:
                 self._conflicts_by_row_number.pop(oldest).deduplication_key, None
             )
             self._engine.delete(idempotency_conflict_key(oldest))
-            self._residue.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX)
+            self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX)
         return conflict
 
     def erase_fingerprints(self, is_due: Callable[[IdempotencyConflict], bool]) -> int:
@@ -142,7 +142,9 @@ class IdempotencyConflictLog:
             self._engine.put(
                 idempotency_conflict_key(number), _encode_conflict_row(number, conflict)
             )
-            self._residue.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms)
+            self._erasure_marks.mark_range_for_rewrite(
+                IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms
+            )
         return len(due)
 
     def newest_conflicts(self, limit: int) -> list[IdempotencyConflict]:

@@ -21,7 +21,7 @@ _COPIES_PER_PAGE: Final = 64
 
 CopyLocation = Literal["hint", "outbox", "quarantine"]
 #: For each kind of copy, the key range that must be rewritten to erase such a copy from the
-#: database files (``kvnode.replica.residue``).
+#: database files (``kvnode.replica.erasure_marks``).
 KEY_PREFIX_BY_COPY_LOCATION: Final[dict[CopyLocation, bytes]] = {
     "hint": HINT_PREFIX,
     "outbox": OUTBOX_PREFIX,

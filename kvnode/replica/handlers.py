@@ -14,7 +14,7 @@ from kvnode.capacity.capacity import Capacity, MemoryReservation
 from kvnode.codec import decode, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Record
-from kvnode.replica.replica import MergeDiscrepancies, Replica
+from kvnode.replica.replica import LocalMergeDiscrepancies, Replica
 from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
@@ -142,7 +142,7 @@ def _reply_with_merge_result(
     connection: Responder,
     request_id: int,
     _: MemoryReservation | None,
-    discrepancies: MergeDiscrepancies,
+    discrepancies: LocalMergeDiscrepancies,
 ) -> None:
     """Respond to a merge. The records' memory is released together with this callback."""
     rows: list[Fields] = [

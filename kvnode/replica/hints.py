@@ -40,7 +40,7 @@ from kvnode.codec import decode, encode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.ports import SCAN_PAGE_BYTES, Clock, is_last_page
 from kvnode.record import merge
-from kvnode.replica.residue import PendingErasureRanges
+from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     HINT_PREFIX,
@@ -106,14 +106,14 @@ class Hints:
     def __init__(
         self,
         engine: Engine,
-        residue: PendingErasureRanges,
+        erasure_marks: ErasureMarks,
         clock: Clock,
         settings: HintSettings,
         partitions: int,
         owned: Callable[[int], bool],
     ) -> None:
         self._engine = engine
-        self._residue = residue
+        self._erasure_marks = erasure_marks
         self._clock = clock
         self._settings = settings
         self._partitions = partitions
@@ -200,7 +200,7 @@ class Hints:
                     return True
                 stored_at_ms, record = earlier_at_ms, encode(document_id, merged)
                 if ours.create is not None and merged.create is not ours.create:
-                    self._residue.mark_range_for_rewrite(HINT_PREFIX)
+                    self._erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
                     capped = capped and merged.create is not None
         value = encode_hint(stored_at_ms, record)
         target_bytes = self._stats_by_target.get(target, TargetHintStats()).size_bytes
@@ -232,7 +232,7 @@ class Hints:
             # The current value is unreadable. ``page_for_target`` will count it as lost.
             return False
         self._engine.delete(key)
-        self._residue.mark_range_for_rewrite(HINT_PREFIX)
+        self._erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
         self._adjust_target_stats(target, -1, -len(value))
         if reason == "delivered":
             self.delivered_count += 1

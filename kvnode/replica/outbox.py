@@ -37,7 +37,7 @@ import msgspec
 
 from kvnode.errors import CorruptRecord
 from kvnode.ports import SCAN_PAGE_BYTES, Clock, CorruptionTolerantScanResult
-from kvnode.replica.residue import PendingErasureRanges
+from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     OUTBOX_CURSOR_PREFIX,
@@ -128,14 +128,14 @@ class Outbox:
     def __init__(
         self,
         engine: Engine,
-        residue: PendingErasureRanges,
+        erasure_marks: ErasureMarks,
         clock: Clock,
         regions: Sequence[str],
         partitions: int,
         bytes_max: int,
     ) -> None:
         self._engine = engine
-        self._residue = residue
+        self._erasure_marks = erasure_marks
         self._clock = clock
         self._partitions = partitions
         self._bytes_max = bytes_max
@@ -211,7 +211,7 @@ class Outbox:
         if entry.sequence > self._last_deleted_sequence:
             head = ENTRY_ROW.pack(entry.cumulative_bytes, entry.appended_at_ms, entry.document_id)
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
-            self._residue.mark_range_for_rewrite(OUTBOX_PREFIX)
+            self._erasure_marks.mark_range_for_rewrite(OUTBOX_PREFIX)
 
     def oldest_entries(self, size_bytes: int) -> list[OutboxEntry]:
         return self.read(self._last_deleted_sequence, size_bytes)
@@ -232,7 +232,7 @@ class Outbox:
             self._last_deleted_sequence + _DELETES_PER_TRIM_MAX,
         )
         if self._last_deleted_sequence < min(last, self._last_sequence_with_record):
-            self._residue.mark_range_for_rewrite(OUTBOX_PREFIX)
+            self._erasure_marks.mark_range_for_rewrite(OUTBOX_PREFIX)
         while self._last_deleted_sequence < last:
             self._last_deleted_sequence += 1
             self._engine.delete(outbox_key(self._last_deleted_sequence))

@@ -15,7 +15,7 @@ import msgspec
 
 from kvnode.errors import CorruptBlock
 from kvnode.ports import SCAN_PAGE_BYTES, Clock
-from kvnode.replica.residue import PendingErasureRanges
+from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_key, quarantine_key
 from kvnode.storage.rows import FixedSizeRowStruct
@@ -50,9 +50,9 @@ class QuarantinedCopy(msgspec.Struct, frozen=True):
 class Quarantine:
     """The durable store of quarantined copies."""
 
-    def __init__(self, engine: Engine, residue: PendingErasureRanges, clock: Clock) -> None:
+    def __init__(self, engine: Engine, erasure_marks: ErasureMarks, clock: Clock) -> None:
         self._engine = engine
-        self._residue = residue
+        self._erasure_marks = erasure_marks
         self._clock = clock
         #: The number of copies in each state.
         self.counts = dict.fromkeys(QuarantineState, 0)
@@ -109,7 +109,7 @@ class Quarantine:
             return False
         _, state, _ = _decode_copy(value)
         self._engine.delete(key)
-        self._residue.mark_range_for_rewrite(QUARANTINE_PREFIX)
+        self._erasure_marks.mark_range_for_rewrite(QUARANTINE_PREFIX)
         self.counts[state] -= 1
         return True
 

@@ -30,9 +30,9 @@ from kvnode.codec import (
 from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.native import core
 from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
+from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.hashtree import LeafRange, MerkleForest, MerkleLeafStore, digest_of
-from kvnode.replica.presence import Presence
-from kvnode.replica.residue import PendingErasureRanges
+from kvnode.replica.id_filter import IdFilter
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
@@ -71,16 +71,16 @@ class RecordStore:
     """
 
     def __init__(
-        self, engine: Engine, residue: PendingErasureRanges, partitions: int, bucket_ms: int
+        self, engine: Engine, erasure_marks: ErasureMarks, partitions: int, bucket_ms: int
     ) -> None:
         self._engine = engine
-        self._residue = residue
+        self._erasure_marks = erasure_marks
         self.forest = MerkleForest(partitions, bucket_ms)
         #: The number of records in the database, including deleted and expired ones.
         self.count = 0
         #: The number of records that have a tombstone.
         self.deleted_count = 0
-        self._id_filter = Presence(0)
+        self._id_filter = IdFilter(0)
         #: The key up to which stored ids have been scanned into ``_id_filter``; None when complete.
         self._id_scan_position: bytes | None = RECORD_PREFIX
         #: Whether ``_id_filter`` may lack ids because part of the disk is unreadable.
@@ -193,7 +193,7 @@ class RecordStore:
         are still correct. Otherwise the background scrub corrects them later.
         """
         self._changed_record_count += 1
-        self._residue.mark_record_for_rewrite(document_id)
+        self._erasure_marks.mark_record_for_rewrite(document_id)
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
         bucket = None if lasting else self.forest.bucket_of(document_id, lifetime)
@@ -249,14 +249,14 @@ class RecordStore:
         self._engine.delete(record_key(document_id))
         lifetime = lifetime_of(encoded)
         if lifetime.family is LASTING:
-            self._residue.mark_record_for_rewrite(document_id)
+            self._erasure_marks.mark_record_for_rewrite(document_id)
         elif decode_without_verifying(encoded).create is not None:
             # Using the start of the bucket for all its records saves rewriting the mark.
             ended_ms = (
                 lifetime.expires_or_purge_at_ms
                 - lifetime.expires_or_purge_at_ms % self.forest.bucket_ms
             )
-            self._residue.mark_record_for_rewrite(document_id, ended_ms)
+            self._erasure_marks.mark_record_for_rewrite(document_id, ended_ms)
 
     def remove_corrupt(self, document_id: bytes, bucket: TimeBucket | None) -> None:
         """Delete a corrupt record.
@@ -273,13 +273,13 @@ class RecordStore:
         if bucket is not None:
             self._remove_corrupt_from_index(document_id, bucket)
         self._engine.delete(record_key(document_id))
-        self._residue.mark_record_for_rewrite(document_id)
+        self._erasure_marks.mark_record_for_rewrite(document_id)
 
     def delete_old_merkle_digests(self) -> None:
         """Delete the old Merkle leaf digests from disk, as they could reveal erased content.
 
         Someone could check guesses of the content against an old digest (see rule 3 in
-        ``kvnode.replica.residue``).
+        ``kvnode.replica.erasure_marks``).
         """
         self._leaf_log.must_delete_history = True
         self._changed_record_count += 1
@@ -424,7 +424,7 @@ class RecordStore:
                 f"was written with {bucket_ms / 1000:g}; the setting can't be changed, so restore "
                 "the old value"
             )
-        self._id_filter = Presence(newest_ms)
+        self._id_filter = IdFilter(newest_ms)
         for key, value in scan_prefix_skipping_corruption(self._engine, BUCKET_DIGEST_PREFIX):
             self.forest.load_bucket_digest(
                 parse_bucket_digest_key(key), int.from_bytes(value, "big")
@@ -482,7 +482,7 @@ class RecordStore:
         """Tell the id filter that timestamps after ``horizon_ms`` are implausible.
 
         The filter saves a disk lookup for each id that is newer than all stored ids
-        (``kvnode.replica.presence``). A single stored id with a future timestamp therefore defeats
+        (``kvnode.replica.id_filter``). A single stored id with a future timestamp therefore defeats
         it. In that case this method starts a rescan of all ids to fix the filter.
 
         Returns whether a rescan was started. If so, the caller must wait until all writes are
@@ -501,7 +501,7 @@ class RecordStore:
     def load_next_page_into_id_filter(self, limit: int) -> bool:
         """Add the next page of stored ids to the in-memory id filter. Returns whether more remain.
 
-        If part of the disk is unreadable, its ids stay unknown, and the filter (``Presence``) is
+        If part of the disk is unreadable, its ids stay unknown, and the filter (``IdFilter``) is
         never marked complete.
         """
         if self._id_scan_position is None:

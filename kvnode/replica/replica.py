@@ -21,7 +21,7 @@ Rules for data that may be wrong
    which come from an owner that has compared the partition with this node.
 7. A partition without a lease accepts writes but serves no reads. A *lease* is a peer's
    confirmation that this node's disk is current and that it has not missed a purge
-   (``kvnode.services.membership.checkin``).
+   (``kvnode.services.membership.lease_manager``).
 8. A record written by a later release is never changed or removed, and reads as "unknown".
 """
 
@@ -69,6 +69,7 @@ from kvnode.replica.conflicts import (
     IdempotencyConflictLog,
     without_fingerprints,
 )
+from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.hints import Hints
 from kvnode.replica.lifecycle import (
     ExpiryAndPurgePolicy,
@@ -80,7 +81,6 @@ from kvnode.replica.outbox import Outbox
 from kvnode.replica.probation import TakeVotingProbation
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
-from kvnode.replica.residue import PendingErasureRanges
 from kvnode.replica.votes import IdempotencyKeyVotes
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_time_bucket_number, check_timestamp_ms
 from kvnode.rpc.operations import FetchResult
@@ -108,16 +108,16 @@ MERGE_BYTES_PER_COMMIT_MAX: Final = 4 * 1024 * 1024
 
 #: The records of a batch that were not stored as sent, by position: the record that is now stored,
 #: or the error.
-MergeDiscrepancies = dict[int, bytes | StoreError]
+LocalMergeDiscrepancies = dict[int, bytes | StoreError]
 #: Called when a batch is durable.
-MergeDoneCallback = Callable[[MergeDiscrepancies], None]
+MergeDoneCallback = Callable[[LocalMergeDiscrepancies], None]
 
 
 class _MergeBatch(msgspec.Struct):
     """The arguments and results of one call of ``Replica.merge_all``."""
 
     id_record_pairs: list[tuple[bytes, bytes]]
-    discrepancies: MergeDiscrepancies
+    discrepancies: LocalMergeDiscrepancies
     on_durable: MergeDoneCallback
     sender_purged_up_to_bucket: int | None
     is_commit_deferrable: bool
@@ -168,25 +168,25 @@ class Replica:
         self._owns_partition = owned
         self._partitions = partitions = settings.replication.partitions
         deadline_s = settings.lifecycle.erasure_deadline_s
-        self.residue = residue = PendingErasureRanges(engine, clock, partitions, deadline_s)
-        self.hints = Hints(engine, residue, clock, settings.hints, partitions, owned)
+        self.erasure_marks = erasure_marks = ErasureMarks(engine, clock, partitions, deadline_s)
+        self.hints = Hints(engine, erasure_marks, clock, settings.hints, partitions, owned)
         self.clock_guard = ClockGuard(clock, settings.lifecycle)
         self.lifecycle = ExpiryAndPurgePolicy(self.clock_guard, settings.lifecycle, partitions)
-        self.records = RecordStore(engine, residue, partitions, self.lifecycle.bucket_ms)
-        self._votes = IdempotencyKeyVotes(engine, residue, self.clock_guard)
-        self.quarantine = Quarantine(engine, residue, clock)
-        self.conflicts = IdempotencyConflictLog(engine, residue, clock)
+        self.records = RecordStore(engine, erasure_marks, partitions, self.lifecycle.bucket_ms)
+        self._votes = IdempotencyKeyVotes(engine, erasure_marks, self.clock_guard)
+        self.quarantine = Quarantine(engine, erasure_marks, clock)
+        self.conflicts = IdempotencyConflictLog(engine, erasure_marks, clock)
         self.probation = TakeVotingProbation(engine, clock)
         self._on_conflict = on_conflict
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
         self.region_states = RegionStates(engine, region, regions)
         outbox_bytes_max = settings.regions.outbox_bytes_max
-        self.outbox = Outbox(engine, residue, clock, regions, partitions, outbox_bytes_max)
+        self.outbox = Outbox(engine, erasure_marks, clock, regions, partitions, outbox_bytes_max)
         #: For each partition, whether it is out of service until it is rebuilt.
         self.fenced = [False] * partitions
         #: For each partition, when its lease expires, as a reading of
-        #: ``Clock.monotonic_with_suspend_s`` (``kvnode.services.membership.checkin``).
+        #: ``Clock.monotonic_with_suspend_s`` (``kvnode.services.membership.lease_manager``).
         self.leased_until_s = [inf] * partitions
         #: Whether the disk is too full for new documents. The node sets this.
         self.disk_low = False
@@ -294,7 +294,7 @@ class Replica:
         sender_purged: int | None = None,
         deferrable: bool = False,
         checked: bool = False,
-    ) -> MergeDiscrepancies:
+    ) -> LocalMergeDiscrepancies:
         """Verify and merge (id, record) pairs, and call ``done`` once the result is durable.
 
         ``done`` receives a dict of the records that were not stored as sent. It maps an index in
@@ -313,7 +313,7 @@ class Replica:
             Overloaded: Nothing was merged.
         """
         self.require_write_capacity(pairs)
-        discrepancies: MergeDiscrepancies = {}
+        discrepancies: LocalMergeDiscrepancies = {}
         others = self._merge_fast_path(
             pairs, is_verified=checked, vouched=sender_purged is not None
         )
@@ -456,7 +456,7 @@ class Replica:
             dropped_ms = None
             if merged.create is None and merged.tombstone is not None:
                 dropped_ms = self.lifecycle.estimate_erasure_time_ms(ours.create, merged.tombstone)
-            self.residue.mark_record_for_rewrite(document_id, dropped_ms)
+            self.erasure_marks.mark_record_for_rewrite(document_id, dropped_ms)
         self._delete_key_vote_if_erased(document_id, held)
         return held
 
@@ -570,14 +570,14 @@ class Replica:
         """Rewrite the database files of a key range, so that deleted content leaves the disk.
 
         The range runs from ``slots[0]`` to ``stop``. ``slots`` lists the first key of each subrange
-        that is marked for rewriting (``kvnode.replica.residue``). Returns the number of bytes
+        that is marked for rewriting (``kvnode.replica.erasure_marks``). Returns the number of bytes
         written. Raises DiskErasureFailed, in which case the subranges stay marked.
         """
         if MERKLE_LEAF_SNAPSHOT_PREFIX in slots:
             self.records.delete_old_merkle_digests()
-        self.residue.mark_ranges_being_rewritten(slots)
+        self.erasure_marks.mark_ranges_being_rewritten(slots)
         size_bytes = await self._engine.erase_deleted_from_disk(slots[0], stop)
-        self.residue.mark_ranges_rewritten(slots)
+        self.erasure_marks.mark_ranges_rewritten(slots)
         return size_bytes
 
     def key_range_size_bytes(self, start: bytes, stop: bytes) -> int:
@@ -816,10 +816,10 @@ class Replica:
             "this replica did not vote for the record: it already has a record or another vote "
             "for the idempotency key, or cannot vote now"
         )
-        discrepancies: MergeDiscrepancies = dict.fromkeys(contested, error)
+        discrepancies: LocalMergeDiscrepancies = dict.fromkeys(contested, error)
         elected = [position for position in range(len(pairs)) if position not in discrepancies]
 
-        def on_merged(merge_discrepancies: MergeDiscrepancies) -> None:
+        def on_merged(merge_discrepancies: LocalMergeDiscrepancies) -> None:
             done(
                 discrepancies
                 | {elected[index]: held for index, held in merge_discrepancies.items()}
@@ -859,7 +859,7 @@ class Replica:
             )
         for key, value in scan_prefix(self._engine, PURGE_STATE_PREFIX):
             self._apply_purge_state(number_after_key_prefix(key), decode_purge_state(value))
-        self.residue.load_from_disk()
+        self.erasure_marks.load_from_disk()
         self.hints.load_from_disk()
         self.incarnations.load_from_disk()
         self.probation.load_from_disk()

@@ -25,7 +25,7 @@ from typing import Final
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import CorruptRecord
-from kvnode.replica.residue import PendingErasureRanges
+from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     IDEMPOTENCY_VOTE_PREFIX,
@@ -44,9 +44,9 @@ _DELETES_PER_BATCH_MAX: Final = 500
 class IdempotencyKeyVotes:
     """The durable store of this replica's votes on which body wins an idempotency key."""
 
-    def __init__(self, engine: Engine, residue: PendingErasureRanges, guard: ClockGuard) -> None:
+    def __init__(self, engine: Engine, erasure_marks: ErasureMarks, guard: ClockGuard) -> None:
         self._engine = engine
-        self._residue = residue
+        self._erasure_marks = erasure_marks
         self._clock_guard = guard
 
     def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
@@ -88,7 +88,7 @@ class IdempotencyKeyVotes:
                     start, partition_stop, _DELETES_PER_BATCH_MAX
                 ).key_value_pairs:
                     self._engine.delete(key)
-                self._residue.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
+                self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
                 return True
             start = partition_stop
         return False
@@ -114,5 +114,5 @@ class IdempotencyKeyVotes:
             return False
         self._engine.delete(idempotency_vote_key(document_id))
         self._engine.delete(idempotency_vote_time_key(document_id))
-        self._residue.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
+        self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
         return True

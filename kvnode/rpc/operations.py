@@ -96,7 +96,7 @@ class Op(IntEnum):
     #: Announces a tombstone purge to which the nodes have agreed.
     PURGED = 26
 
-    # Detecting an old or empty disk (kvnode.services.membership.checkin).
+    # Detecting an old or empty disk (kvnode.services.membership.lease_manager).
     #: Compares the sender's history of starts with the history that the receiver has stored.
     CHECKIN = 27
 

@@ -188,12 +188,11 @@ class Transport:
         #: The number of connections that were closed because of a protocol violation.
         self.protocol_errors = 0
 
-    def new_document_service_transport(
-        self, on_peer_change: PeerConnectivityCallback
-    ) -> "Transport":
-        """Create a transport for a document service, with this transport's nodes and credentials.
+    def new_client_transport(self, on_peer_change: PeerConnectivityCallback) -> "Transport":
+        """Create a transport that connects to this node's peers as a client, with its credentials.
 
-        The new transport does not connect until ``dial_all`` is called.
+        A replaced node uses it to deliver its last hints, because its peers reject its node id. The
+        new transport does not connect until ``dial_all`` is called.
         """
         return Transport(
             name=CLIENT_NAME_PREFIX + self.name,

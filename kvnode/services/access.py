@@ -15,7 +15,7 @@ Rules
 3. Entries are sent only over TLS, because a cluster without TLS uses no tokens.
 4. An operator can move a node to a new host. If the old host comes back, each node that it contacts
    sends it the entry with the new address. The old host stores that entry, so even after a restart
-   it knows that it was replaced (``kvnode.services.membership.dismissal``).
+   it knows that it was replaced (``kvnode.services.membership.replaced_node_shutdown``).
 """
 
 import asyncio

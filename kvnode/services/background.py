@@ -1,6 +1,6 @@
 """Builds the background services that client requests don't depend on.
 
-``kvnode.node`` builds the services that requests do depend on: gossip, check-in, layouts, the disk
+``kvnode.node`` builds the services that requests do depend on: gossip, leases, layouts, the disk
 space check and placement.
 """
 
@@ -13,30 +13,30 @@ import msgspec
 
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.merges import MergeBatcher
+from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.backup.restoring import Restorer
-from kvnode.services.budget import BackgroundThrottle
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.drain import NodeDrain
-from kvnode.services.indexing import StoredIdIndexBuilder
+from kvnode.services.id_filter_builder import IdFilterBuilder
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
-from kvnode.services.membership.checkin import StaleDiskDetector
 from kvnode.services.membership.clocks import ClockSkewMonitor
+from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.neighbours import NeighbourMonitor
-from kvnode.services.regions.links import GoneRegionTracker
+from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.compaction import Compaction
+from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
+from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.removal.receipts import EraseRequestQueue
-from kvnode.services.removal.review import ErasedCopyCleaner
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.removal.verification import RemovalVerifier
-from kvnode.services.removal.window import DeletedContentEraser
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
@@ -66,23 +66,22 @@ class BackgroundServices(ServiceBase):
         ledger: RepairLedger,
         clocks: ClockSkewMonitor,
         neighbours: NeighbourMonitor,
-        checkin: StaleDiskDetector,
-        region_links: GoneRegionTracker,
+        lease_manager: LeaseManager,
+        gone_region_tracker: GoneRegionTracker,
         layouts: LayoutPhaseService,
     ) -> None:
         super().__init__(context)
-        self.budget = context.background_throttle
         # Removal of expired records and old tombstones.
         self.sweep = Sweep(context)
         self.compaction = Compaction(context, self.sweep)
         self.purge = TombstonePurger(
-            context, knows_region_states=region_links.peer_agrees_on_region_states
+            context, knows_region_states=gone_region_tracker.peer_agrees_on_region_states
         )
         self.removal_verifier = RemovalVerifier(context, self.sweep)
         self.stale_copy_resolver = StaleCopyResolver(context)
         # Erasure of dropped content from all files.
-        self.recovery_window = DeletedContentEraser(context)
-        self.copy_review = ErasedCopyCleaner(context)
+        self.deleted_content_eraser = DeletedContentEraser(context)
+        self.erased_copy_cleaner = ErasedCopyCleaner(context)
         self.erasure = DiskErasureService(context)
         self.erase_requests = EraseRequestQueue(context, self.erasure)
         # Repair and rebalancing.
@@ -108,7 +107,7 @@ class BackgroundServices(ServiceBase):
             context,
             watermarks,
             neighbours=lambda: neighbours.monitored_peers,
-            checked_in_peers=checkin.peers_that_confirmed_our_disk,
+            checked_in_peers=lease_manager.peers_that_confirmed_our_disk,
             observe_clock=clocks.record_peer_clock_reading,
         )
         # Operations that an operator starts.
@@ -119,7 +118,7 @@ class BackgroundServices(ServiceBase):
     @property
     def erasure_overdue_s(self) -> float:
         """How many seconds this node is late in erasing deleted content; 0 if it is on time."""
-        scanners = self.sweep, self.recovery_window, self.copy_review
+        scanners = self.sweep, self.deleted_content_eraser, self.erased_copy_cleaner
         unchecked_s = (
             self._clock.wall_ms() - min(scanner.processed_until_ms for scanner in scanners)
         ) / 1000
@@ -144,7 +143,7 @@ class BackgroundServices(ServiceBase):
             if all(map(transport.connected, dismissed_by)):
                 all_connected.set()
 
-        transport = self._transport.new_document_service_transport(on_peer_change)
+        transport = self._transport.new_client_transport(on_peer_change)
         transport.dial_all()
         with suppress(TimeoutError):
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
@@ -174,7 +173,7 @@ class BackgroundServices(ServiceBase):
             self.removal_verifier,
             self.stale_copy_resolver,
         ]
-        local += [StoredIdIndexBuilder(self._context), self.drain]
+        local += [IdFilterBuilder(self._context), self.drain]
         local += [TakeVotingProbationReview(self._context, self.ledger)]
         cross_region: list[Service] = [
             *self.shipping_by_region.values(),
@@ -182,16 +181,16 @@ class BackgroundServices(ServiceBase):
             self.watermark_tree,
         ]
         erasing: list[Service] = [
-            self.recovery_window,
-            self.copy_review,
+            self.deleted_content_eraser,
+            self.erased_copy_cleaner,
             self.erasure,
             self.erase_requests,
         ]
         return [*local, *(cross_region if self.shipping_by_region else ()), *erasing]
 
 
-def create_background_rate_limiter(settings: ClusterSettings) -> BackgroundThrottle:
-    """Return the rate limiter for background services, with the configured byte rates."""
+def create_background_throttle(settings: ClusterSettings) -> BackgroundThrottle:
+    """Return the throttle for background services, with the configured byte rates."""
     repair_bytes_per_s = settings.antientropy.rate_bytes_per_s
     return BackgroundThrottle(
         {

@@ -21,7 +21,7 @@ from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.transport import Transport
-from kvnode.services.budget import BackgroundThrottle
+from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.integrity import is_record_corrupt
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
@@ -85,8 +85,7 @@ class ServiceBase:
         self._transport = context.transport
         self._merge_batcher = context.merge_batcher
         self._requester = context.requester
-        #: Throttles the bandwidth and event loop time of background work.
-        self._budget = context.background_throttle
+        self._background_throttle = context.background_throttle
         self._jobs = context.jobs
         self._clock = context.clock
         self._log = context.log

@@ -5,9 +5,9 @@ method returns a ``RunOutcome``, or a future to wait for before the next call. A
 only between calls. An exception in a service stops the entire node, because a bug must not leave a
 node half running.
 
-The runner reports two measurements to the rate limiter (``kvnode.services.budget``). One is how
-long each call occupied the event loop, excluding waits for a disk or a peer. The other is how late
-each pause ended, which shows how busy the event loop is.
+The runner reports two measurements to the throttle (``kvnode.services.background_throttle``). One
+is how long each call occupied the event loop, excluding waits for a disk or a peer. The other is
+how late each pause ended, which shows how busy the event loop is.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ import msgspec
 
 from kvnode.ports import Clock, Entropy
 from kvnode.rpc.timers import TimerCoalescer
-from kvnode.services.budget import BackgroundThrottle
+from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.service import RunOutcome, Service, wake
 
 #: The random variation of a pause, as a fraction of the service's interval.
@@ -88,13 +88,17 @@ class Runner:
         for pause in self._pause_futures:
             wake(pause)
 
-    async def run(self, services: Sequence[Service], budget: BackgroundThrottle) -> None:
+    async def run(
+        self, services: Sequence[Service], background_throttle: BackgroundThrottle
+    ) -> None:
         """Run services concurrently, and return once all have finished or been stopped."""
         async with asyncio.TaskGroup() as tasks:
             for service in services:
-                tasks.create_task(self._run_service(service, budget), name=service.name)
+                tasks.create_task(
+                    self._run_service(service, background_throttle), name=service.name
+                )
 
-    async def _run_service(self, service: Service, budget: BackgroundThrottle) -> None:
+    async def _run_service(self, service: Service, background_throttle: BackgroundThrottle) -> None:
         """Run one service, with jitter so that nodes don't all work at the same moment."""
         work: RunOutcome | asyncio.Future[None] = RunOutcome.IDLE
         required_pause_s = 0.0
@@ -122,11 +126,11 @@ class Runner:
             await self._pause(pause_s)
             if self.is_stopping:
                 return
-            budget.adjust_speed_to_event_loop_lag(self._clock.monotonic_s() - due_s)
+            background_throttle.adjust_speed_to_event_loop_lag(self._clock.monotonic_s() - due_s)
             timed_run = _TimedRun(service.run_once(), self._clock)
             work = await timed_run
             more = work is RunOutcome.BUSY or work is RunOutcome.THROTTLED
-            required_pause_s = budget.required_pause_s(
+            required_pause_s = background_throttle.required_pause_s(
                 service.name, timed_run.event_loop_busy_s, more=more
             )
 

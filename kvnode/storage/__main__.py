@@ -94,7 +94,7 @@ def _create_databases(arguments: argparse.Namespace) -> None:
 
 
 def _list_recoverable_databases(arguments: argparse.Namespace) -> None:
-    from kvnode.replica.takeback import find_recoverable_databases  # noqa: PLC0415
+    from kvnode.replica.old_databases import find_recoverable_databases  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)
     found = find_recoverable_databases(
@@ -108,7 +108,7 @@ def _recover_databases(arguments: argparse.Namespace) -> None:
 
     If the current database is corrupt, it is first replaced with an empty one, as at start-up.
     """
-    from kvnode.replica.takeback import recover_old_databases  # noqa: PLC0415
+    from kvnode.replica.old_databases import recover_old_databases  # noqa: PLC0415
     from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)

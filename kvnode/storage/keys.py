@@ -60,7 +60,7 @@ LAYOUT_PREFIX: Final = b"k"
 ACCESS_CONTROL_PREFIX: Final = b"u"
 #: The state that detects clock jumps across restarts.
 CLOCK_CHECKPOINT_KEY: Final = b"z"
-#: The key ranges whose files may still contain deleted content (``kvnode.replica.residue``).
+#: The key ranges whose files may still contain deleted content (``kvnode.replica.erasure_marks``).
 PENDING_ERASURE_PREFIX: Final = b"s"
 
 

@@ -44,7 +44,7 @@ _DATABASE: Final = (
 )
 _RECORDS: Final = (
     *("tests/native/test_merge.py", "tests/native/test_records.py"),
-    *("tests/unit/test_presence.py", "tests/unit/test_hashtree.py"),
+    *("tests/unit/test_id_filter.py", "tests/unit/test_hashtree.py"),
     *("tests/unit/test_batch_merge.py", "tests/native/test_caches.py", _MODEL),
 )
 _REQUESTS: Final = (
@@ -55,7 +55,7 @@ _REQUESTS: Final = (
 TESTS: Final = {
     **dict.fromkeys(("env", "pace"), _ENV),
     **dict.fromkeys(("database", "readonly", "writer"), _DATABASE),
-    **dict.fromkeys(("blake2b", "crc32c", "hashtree", "presence", "records"), _RECORDS),
+    **dict.fromkeys(("blake2b", "crc32c", "hashtree", "id_filter", "records"), _RECORDS),
     **dict.fromkeys(("bytes", "codec", "keys"), (*_RECORDS, *_REQUESTS)),
     "": _REQUESTS,
 }

@@ -114,7 +114,7 @@ def create_anything(random):
     """Fuzz creates with untrusted input."""
     body = b'{"content": "a\\n\\u00e9\\ud83d\\ude00/\xc3\xa9"}'
     deleted = 0
-    leaves, presence = array("Q", bytes(8 << 16)), core.Presence(0)
+    leaves, id_filter = array("Q", bytes(8 << 16)), core.IdFilter(0)
     for _ in range(300):
         sent = changed(random, body)
         assert core.strings_in(sent) <= sent.count(b'"')
@@ -129,13 +129,13 @@ def create_anything(random):
         others = (known_id, deletion), (bytes(16), b"")
         pairs = [(random.randbytes(16), changed(random, record)), *others]
         # Whatever is called may change the list.
-        terms = 256, lambda partition, pairs=pairs: pairs.clear() or partition, -1, presence, True
+        terms = 256, lambda partition, pairs=pairs: pairs.clear() or partition, -1, id_filter, True
         merged = core.merge_plain(pairs, *terms, stored.get, 9, 0, int)
         deleted += len(merged[3])
         rows = [random.randbytes(random.randrange(16, 129)) for _ in range(3)]
         assert core.add_leaves(rows, leaves, array("Q", bytes(64)), {})
     assert deleted
-    functions = core.merge_plain, core.new_documents, core.add_leaves, core.Presence
+    functions = core.merge_plain, core.new_documents, core.add_leaves, core.IdFilter
     for call in (*functions, core.strings_in):
         called(random, call)
 

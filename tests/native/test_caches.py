@@ -1,7 +1,7 @@
 """Everything that the core keeps between calls, checked against a model of the database.
 
     the record cache     database.cc; serves read_live, and ReadResponder's respond and prepare
-    the presence filter  presence.cc; lets merge_plain store a create without a lookup
+    the id filter  id_filter.cc; lets merge_plain store a create without a lookup
     in-memory tables     readonly.h; hold the log's rows while the database is open read-only
     read buffers         database.cc and reads.cc; still hold the last value that was read
     write batches        database.cc and writer.cc; are reused for the next write
@@ -49,16 +49,16 @@ class Model:
         self.written = os.eventfd(0)
         self.writer = core.Writer(self.written)
         self.responder = core.ReadResponder(b"key", REGION, KEPT_MS, PARTITIONS, *[""] * 6)
-        self.presence = core.Presence(0)
+        self.id_filter = core.IdFilter(0)
         self.open()
 
     def open(self):
         self.database = core.DB(self.directory, create_if_missing=True, lru_cache_size=1 << 16)
         self.batch = self.database.write_batch()
-        self.presence = core.Presence(self.presence.newest_ms, generation_ids=4, filter_ids=4)
+        self.id_filter = core.IdFilter(self.id_filter.newest_ms, generation_ids=4, filter_ids=4)
         for document_id in self.records:
-            self.presence.add_stored(document_id)
-        self.presence.complete = True
+            self.id_filter.add_stored(document_id)
+        self.id_filter.complete = True
 
     def close(self):
         self.writer.close()
@@ -101,7 +101,7 @@ class Model:
                 self.cases["removed a row"] += self.records.pop(document_id, None) is not None
             else:
                 if document_id not in self.records:
-                    self.presence.add(document_id)
+                    self.id_filter.add(document_id)
                 self.records[document_id] = record
         return {
             record_key(document_id): None if record is None else encode(document_id, record)
@@ -139,7 +139,7 @@ class Model:
         creates = {document_id: Record(self.new_create()) for document_id in self.some_ids()}
         pairs = [(name, encode(name, record)) for name, record in creates.items()]
         closed = self.random.randrange(2 * PARTITIONS)
-        admission = PARTITIONS, lambda partition: partition != closed, -1, self.presence, False
+        admission = PARTITIONS, lambda partition: partition != closed, -1, self.id_filter, False
         declined, rows, *_ = core.merge_plain(pairs, *admission, None, 1, 0, int)
         for at, (document_id, record) in enumerate(creates.items()):
             if at in declined:
@@ -196,7 +196,7 @@ class Model:
             body = create and document_json(document_id, create)
             wanted = self.database, MASK, NOW_MS, document_id, None
             assert self.database.get(key) == rows.get(key)
-            assert not (key in rows and self.presence.surely_absent(document_id))
+            assert not (key in rows and self.id_filter.surely_absent(document_id))
             # The second read of a record caches it, and the third finds it in the cache.
             for _ in range(self.random.randrange(1, 4)):
                 assert self.read_live(document_id) == create

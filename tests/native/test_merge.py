@@ -39,7 +39,7 @@ def is_merged(
     first_retained_ttl_bucket=0,
 ):
     """Whether the core merges one record. If it does not, it must change nothing."""
-    admission = 8, lambda _: True, created_after_ms, core.Presence(0), is_sound
+    admission = 8, lambda _: True, created_after_ms, core.IdFilter(0), is_sound
     left, changes, *_ = core.merge_plain(
         [(ID, record)],
         *admission,
@@ -101,6 +101,6 @@ def test_core_merges_a_delete_only_if_the_tombstone_purge_time_is_in_the_allowed
         *({"filter_ids": ids} for ids in (0, 3, 1 << 25)),
     ],
 )
-def test_presence_filter_rejects_sizes_that_are_not_powers_of_two(sizes):
+def test_id_filter_rejects_sizes_that_are_not_powers_of_two(sizes):
     with pytest.raises(ValueError, match="power of two"):
-        core.Presence(0, **sizes)
+        core.IdFilter(0, **sizes)

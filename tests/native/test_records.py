@@ -30,13 +30,13 @@ def test_core_and_python_compute_identical_merkle_leaves(rows):
     assert found[0] == found[1]
 
 
-def test_adversarial_ids_do_not_slow_down_the_presence_filter():
+def test_adversarial_ids_do_not_slow_down_the_id_filter():
     """Otherwise any client that may delete could stall all creates."""
     took_s = []
     for end in urandom, bytes:
-        ids, presence = [uuid7(number, end(10)) for number in range(1, 20_000)], core.Presence(0)
+        ids, id_filter = [uuid7(number, end(10)) for number in range(1, 20_000)], core.IdFilter(0)
         began_s = process_time()
         for one in ids:
-            presence.add(one)
+            id_filter.add(one)
         took_s.append(process_time() - began_s)
     assert took_s[1] < 10 * took_s[0]

@@ -133,7 +133,8 @@ async def events(cluster):
     def is_rebuilt():
         node = cluster.nodes[last].node
         return node not in {None, lost} and not (
-            node.checkin.partitions_without_lease or node.background.ledger.fenced_partitions()
+            node.lease_manager.partitions_without_lease
+            or node.background.ledger.fenced_partitions()
         )
 
     def documents(name):

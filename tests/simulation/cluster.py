@@ -336,10 +336,10 @@ class SimCluster(Clients):
     def _may_be_confirmed(self, machine):
         """Whether a machine's check-in is still waiting for a peer to confirm its disk."""
         running = [other.name for other in self.alive() if other is not machine]
-        checkin = machine.serving.checkin
-        return bool(checkin.peers_yet_to_confirm_our_disk) or any(
+        lease_manager = machine.serving.lease_manager
+        return bool(lease_manager.peers_yet_to_confirm_our_disk) or any(
             owner in running
-            for part in checkin.partitions_without_lease
+            for part in lease_manager.partitions_without_lease
             for owner in self.rings.owners(part)
         )
 

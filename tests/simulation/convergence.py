@@ -205,7 +205,7 @@ def fenced(cluster):
     for machine in cluster.alive():
         if machine.documents is not None:
             fenced = machine.serving.background.ledger.fenced_partitions()
-            joining = len(machine.serving.checkin.partitions_without_lease)
+            joining = len(machine.serving.lease_manager.partitions_without_lease)
             if fenced or joining:
                 found.append(f"{machine.name}: {len(fenced)} untrusted, {joining} joining")
     return found

@@ -10,7 +10,7 @@ Rules
    corruption. Then the same batch schedules a repair of the target, if the holder is an owner. A
    holder that has not heard that the target was replaced may give it to the former host. Then it
    remembers an incarnation that the target does not know, and so the target rebuilds its copy when
-   they meet (``kvnode.services.membership.checkin``).
+   they meet (``kvnode.services.membership.lease_manager``).
 3. A vote does not change before its document has ended, or two bodies could both be elected (I9).
 4. A record is stored only by owners of its partition (I19).
 5. A disk that was wiped or put back to an old copy is fenced once its node has found its peers

@@ -20,7 +20,7 @@ from functools import partial
 
 import pytest
 
-from kvnode.replica.presence import Presence
+from kvnode.replica.id_filter import IdFilter
 
 _FEW = (1, 2, 3)
 _BYTES = (1, 300)
@@ -36,13 +36,13 @@ SMALL = {
     "kvnode.replica.outbox": {"_ENTRIES_PER_READ_MAX": _FEW, "_DELETES_PER_TRIM_MAX": _FEW},
     "kvnode.replica.quarantine": {"_COPIES_PER_RESTORE_PAGE": _FEW},
     "kvnode.replica.records": {
-        "Presence": [partial(Presence, generation_ids=ids, filter_ids=4) for ids in _FEW]
+        "IdFilter": [partial(IdFilter, generation_ids=ids, filter_ids=4) for ids in _FEW]
     },
     "kvnode.rpc.batches": {"RECORDS_MAX": _FEW},
     "kvnode.rpc.connection": {"FLUSH_THRESHOLD_BYTES": _BYTES},
     "kvnode.rpc.merges": {"BATCH_BYTES_MAX": _BYTES, "MERGE_RECORDS_MAX": _FEW},
     "kvnode.rpc.operations": {"MERGE_RECORDS_MAX": _FEW},
-    "kvnode.services.indexing": {"_RECORDS_PER_RUN": _FEW},
+    "kvnode.services.id_filter_builder": {"_RECORDS_PER_RUN": _FEW},
     "kvnode.services.layout.transfer": {"_HANDOVER_RECORDS_PER_RUN": _FEW},
     "kvnode.services.regions.shipping": {
         "RECORDS_MAX": _FEW,

@@ -167,7 +167,7 @@ class Strikes(Trouble):
                 one.process.running and one.documents is not None
                 for one in self._cluster.nodes.values()
             )
-            and not machine.serving.checkin.peers_yet_to_confirm_our_disk
+            and not machine.serving.lease_manager.peers_yet_to_confirm_our_disk
             and all(
                 machine.serving.transport.connected(peer)
                 for peer in machine.serving.peers_in_region
@@ -333,7 +333,7 @@ def say(cluster, via, region, *, gone):
     machine = cluster.nodes[via]
     # Run it in the node's process, so that a power cut ends it.
     machine.process.context.copy().run(
-        partial(machine.serving.region_links.declare_region_state, region, gone=gone)
+        partial(machine.serving.gone_region_tracker.declare_region_state, region, gone=gone)
     )
     cluster.note(f"{via} is told that region {region} is {'gone' if gone else 'back'}")
     if gone:

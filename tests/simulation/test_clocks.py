@@ -402,8 +402,8 @@ async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
     cluster.kill("a1")
     await cluster.restart("a1", "a3")
     await asyncio.sleep(NOTICED_S)
-    presence = cluster.nodes["a1"].serving.replica.records._id_filter
-    assert presence.surely_absent(uuid7(cluster.nodes["a1"].clock.wall_ms(), b"\x55" * 10))
+    id_filter = cluster.nodes["a1"].serving.replica.records._id_filter
+    assert id_filter.surely_absent(uuid7(cluster.nodes["a1"].clock.wall_ms(), b"\x55" * 10))
     await is_deleted(cluster, future)
 
 

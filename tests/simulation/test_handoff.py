@@ -214,7 +214,7 @@ async def test_each_batch_is_logged_and_within_the_size_budget():
     region = Region()
     await region.miss(A2, 5)
     size_bytes = region.book.held_bytes // 5
-    region.handoff._budget = SimpleNamespace(
+    region.handoff._background_throttle = SimpleNamespace(
         allowed_bytes=lambda *_: 2 * size_bytes, spend_bytes=lambda *_: None
     )
     await region.run(0.5)

@@ -158,7 +158,7 @@ async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(clu
 
 @simulated(settings_of())
 async def test_node_drains_on_operator_request(cluster):
-    """Once drained, the node also has a complete presence filter, which makes misses fast."""
+    """Once drained, the node also has a complete id filter, which makes misses fast."""
     node = cluster.nodes["a2"].serving
     draining = node.background.drain
     draining.begin()

@@ -94,7 +94,7 @@ async def test_status_reports_event_loop_lag_and_identity_provider_errors_separa
     node.certificates = SimpleNamespace(
         identity_provider_warning=lambda: why, warnings=lambda _: []
     )
-    node.background.budget.lag_s = 9.0
+    node.background_throttle.lag_s = 9.0
     shown = report_status(node)
     assert "9" in shown.event_loop_lag_warning
     assert why in shown.identity_provider_warning

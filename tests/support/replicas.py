@@ -3,8 +3,8 @@
 import asyncio
 from types import SimpleNamespace
 
+from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.replica import Replica
-from kvnode.replica.residue import PendingErasureRanges
 from kvnode.topology.settings import (
     ClusterSettings,
     HintSettings,
@@ -53,6 +53,6 @@ def disk_failed(error):
     raise AssertionError("the disk does not fail in this test") from error
 
 
-def residue_of(engine):
-    """Return a ``PendingErasureRanges`` for testing a replica part that marks the data it drops."""
-    return PendingErasureRanges(engine, SimpleNamespace(wall_ms=int), partitions=1, deadline_s=1.0)
+def erasure_marks_of(engine):
+    """Return a ``ErasureMarks`` for testing a replica part that marks the data it drops."""
+    return ErasureMarks(engine, SimpleNamespace(wall_ms=int), partitions=1, deadline_s=1.0)

@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.record import Create, Record
 from kvnode.rpc.operations import Op
-from kvnode.services.budget import BURST_DURATION_S, BackgroundThrottle
+from kvnode.services.background_throttle import BURST_DURATION_S, BackgroundThrottle
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.exchange import RepairStats

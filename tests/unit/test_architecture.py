@@ -57,8 +57,8 @@ WORLD = """
     os random resource secrets signal socket subprocess threading time uuid uvloop
 """
 ADAPTERS = """
-    kvnode.system kvnode.log kvnode.process kvnode.capacity kvnode.storage kvnode.replica.takeback
-    kvnode.rpc.transport kvnode.security.listener docservice.standin
+    kvnode.system kvnode.log kvnode.process kvnode.capacity kvnode.storage
+    kvnode.replica.old_databases kvnode.rpc.transport kvnode.security.listener docservice.standin
     kvnode.config kvnode.coredumps kvnode.streams docservice.client cluster
 """
 #: Pure logic, which must not import any module in IO_MODULES.
@@ -69,7 +69,8 @@ PURE = """
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
     kvnode.replica.access kvnode.coordinator.quorum kvnode.coordinator.placement
     kvnode.clocks kvnode.coordinator.timestamps
-    kvnode.services.budget docservice.session docservice.documents cluster.sizing cluster.edge
+    kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
+    cluster.edge
 """
 #: Run in one worker, so that the source is parsed only once.
 pytestmark = pytest.mark.xdist_group("the source")

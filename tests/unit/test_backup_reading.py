@@ -19,10 +19,10 @@ from kvnode.errors import MalformedAdminRequest
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.lifecycle import PurgeState
+from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.services.backup.reading import BackupReader
-from kvnode.services.budget import BackgroundThrottle
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HttpSettings
 from kvnode.views.backup import (

@@ -10,7 +10,7 @@ from kvnode.codec import LifetimeFamily, encode, lifetime_of, verify
 from kvnode.errors import CorruptBlock, DiskLow, StoreError
 from kvnode.native import core
 from kvnode.record import Create, Record, Tombstone
-from kvnode.replica import hashtree, presence
+from kvnode.replica import hashtree, id_filter
 from kvnode.replica import records as stored
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult
@@ -140,7 +140,7 @@ def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_p
 
 #: Used when the native core is not built.
 test_batch_merge_equals_single_merges_without_the_native_core = patch.multiple(
-    stored, core=None, Presence=presence._StoredIdFilter
+    stored, core=None, IdFilter=id_filter._PythonIdFilter
 )(
     patch.object(hashtree, "add_leaves", hashtree._xor_records_into_leaves)(
         test_batch_merge_equals_merging_records_one_by_one
@@ -161,7 +161,7 @@ def test_native_fast_path_merges_only_new_documents_in_owned_partitions_that_hav
         )
     ]
     pairs[-1] = damaged, pairs[-1][1][:-1] + b"?"
-    terms = PARTITIONS, (0).__eq__, 1, presence.Presence(0), is_sound, None, 1, 0, lambda: 10
+    terms = PARTITIONS, (0).__eq__, 1, id_filter.IdFilter(0), is_sound, None, 1, 0, lambda: 10
     others, changes, *_ = core.merge_plain(pairs, *terms)
     assert [*others] == [1, 2, 3, 4] + [5] * (not is_sound)
     assert [*changes] == [record_key(new)] + [record_key(damaged)] * is_sound
@@ -184,7 +184,7 @@ LATER = 10**15
 DELETED = Record(tombstone=Tombstone(2, LATER))
 EXPIRING = Record(Create(b"x", 1, LATER, b"c" * 32))
 STATES = st.sampled_from([LIVE, EXPIRING, DELETED])
-#: These ids are not UUIDv7, so only the index of stored ids can show that one is absent.
+#: These ids are not UUIDv7, so only the filter of stored ids can show that one is absent.
 IDS = [b"%016d" % number for number in range(12)]
 
 
@@ -217,7 +217,7 @@ class Life:
 @given(stored=st.sets(st.sampled_from(IDS)), damaged=st.sets(st.sampled_from(IDS)))
 @settings(deadline=None)
 def test_record_in_an_unreadable_block_is_never_reported_absent(stored, damaged):
-    """The in-memory index of stored ids must track the blocks that it could not read."""
+    """The in-memory filter of stored ids must track the blocks that it could not read."""
     life = Life()
     for document_id in sorted(stored):
         life.join(document_id, LIVE)

@@ -32,10 +32,10 @@ from kvnode.rpc.operations import (
 )
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.layout.phases import LayoutPhaseService
-from kvnode.services.membership.checkin import StaleDiskDetector
 from kvnode.services.membership.gossip import Gossip
+from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.upgrade import RollingUpgrade
-from kvnode.services.regions.links import GoneRegionTracker
+from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.removal.purge import TombstonePurger
@@ -158,8 +158,8 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         watermarks = Watermarks(RINGS, A1)
         gossip = Gossip(context, lambda: None, lambda *_: None)
         gossip.membership.set_members([A1, A2], clock.monotonic_s())
-        region_links = GoneRegionTracker(context, fence_all=lambda: None)
-        checkin = StaleDiskDetector(
+        gone_region_tracker = GoneRegionTracker(context, fence_all=lambda: None)
+        lease_manager = LeaseManager(
             context, increase_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0
         )
         layouts = LayoutPhaseService(
@@ -167,7 +167,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             adopted=lambda *_: None,
             is_done=lambda: True,
             neighbours=list,
-            accepts_from=region_links.accepts_requests_from,
+            accepts_from=gone_region_tracker.accepts_requests_from,
         )
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         requests = RequestTasks()
@@ -175,9 +175,9 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **ReplicaHandlers(replica, new_capacity()).handlers(),
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
             **gossip.handlers(),
-            **checkin.handlers(),
+            **lease_manager.handlers(),
             **RollingUpgrade(context).handlers(),
-            **region_links.handlers(),
+            **gone_region_tracker.handlers(),
             **AccessRegistrySync(context, AccessRegistry(engine)).handlers(),
             **layouts.handlers(),
             **WatermarkAggregator(

@@ -11,10 +11,12 @@ from hypothesis import strategies as st
 from kvnode.codec import encode
 from kvnode.errors import Overloaded
 from kvnode.record import Create, Record, Tombstone
+from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.replica.residue import NON_RECORD_KEY_RANGES
 from kvnode.services.removal import receipts
+from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
+from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from kvnode.services.removal.erasure import (
     BYTES_PER_FILE_REWRITE_MAX,
     GAP_BETWEEN_RANGES_BYTES_MAX,
@@ -22,8 +24,6 @@ from kvnode.services.removal.erasure import (
     count_ranges_to_rewrite_together,
 )
 from kvnode.services.removal.receipts import EraseRequestQueue
-from kvnode.services.removal.review import ErasedCopyCleaner
-from kvnode.services.removal.window import DeletedContentEraser
 from kvnode.services.service import RunOutcome
 from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import HINT_PREFIX, IDENTITY_KEY, idempotency_vote_key, record_key
@@ -67,7 +67,10 @@ class Node:
         log = SimpleNamespace(info=lambda *_, **__: None)
         lifecycle = self._settings["lifecycle"]
         context = context_of(replica=replica, clock=self.clock, lifecycle=lifecycle, log=log)
-        self.window, self.review = DeletedContentEraser(context), ErasedCopyCleaner(context)
+        self.deleted_content_eraser, self.erased_copy_cleaner = (
+            DeletedContentEraser(context),
+            ErasedCopyCleaner(context),
+        )
         self.erasure = DiskErasureService(context)
         self.requests = EraseRequestQueue(context, self.erasure)
 
@@ -85,7 +88,7 @@ class Node:
 
     async def work(self, after_s=DAY_S / 2):
         self.passed_s += after_s
-        for service in (self.window, self.review, self.erasure):
+        for service in (self.deleted_content_eraser, self.erased_copy_cleaner, self.erasure):
             while await service.run_once() is RunOutcome.BUSY:
                 pass
         await self.replica.wait_until_durable()
@@ -197,21 +200,21 @@ async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_stil
 
 async def test_key_range_still_needs_erasure_after_a_crash_or_a_new_delete_during_its_compaction():
     node = Node()
-    residue = node.replica.residue
-    residue.mark_range_for_rewrite(HINT_PREFIX)
-    residue.mark_ranges_being_rewritten([HINT_PREFIX])
+    erasure_marks = node.replica.erasure_marks
+    erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
+    erasure_marks.mark_ranges_being_rewritten([HINT_PREFIX])
     node.passed_s = 5
-    residue.mark_range_for_rewrite(HINT_PREFIX)
+    erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
     await node.replica.wait_until_durable()
     crashed = dict(node.disk.values)
-    residue.mark_ranges_rewritten([HINT_PREFIX])
+    erasure_marks.mark_ranges_rewritten([HINT_PREFIX])
     await node.replica.wait_until_durable()
     node.start(2)
-    assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS + 5000
+    assert node.replica.erasure_marks.oldest_unerased_deletion_ms() == NOW_MS + 5000
     await node.replica.wait_until_durable()
     node.disk.apply(crashed)
     node.start(2)
-    assert node.replica.residue.oldest_unerased_deletion_ms() == NOW_MS
+    assert node.replica.erasure_marks.oldest_unerased_deletion_ms() == NOW_MS
 
 
 async def test_whole_database_is_marked_for_erasure_compaction_after_an_older_release_used_it():
@@ -219,12 +222,14 @@ async def test_whole_database_is_marked_for_erasure_compaction_after_an_older_re
     await node.replica.wait_until_durable()
     node.start(2)
     await node.replica.wait_until_durable()
-    assert node.replica.residue.ranges_to_rewrite() == []
+    assert node.replica.erasure_marks.ranges_to_rewrite() == []
     node.start(4)
-    residue = node.replica.residue
-    slots = [slot for slot in residue.ranges_to_rewrite() if slot not in NON_RECORD_KEY_RANGES]
-    assert len(slots) + len(NON_RECORD_KEY_RANGES) == len(residue.ranges_to_rewrite())
-    assert [*map(residue.range_end_key, slots)] == [*slots[1:], b"s"]
+    erasure_marks = node.replica.erasure_marks
+    slots = [
+        slot for slot in erasure_marks.ranges_to_rewrite() if slot not in NON_RECORD_KEY_RANGES
+    ]
+    assert len(slots) + len(NON_RECORD_KEY_RANGES) == len(erasure_marks.ranges_to_rewrite())
+    assert [*map(erasure_marks.range_end_key, slots)] == [*slots[1:], b"s"]
     assert slots[0] <= record_key(bytes(16))
 
 
@@ -285,11 +290,11 @@ async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s,
     node = Node(erasure_deadline_s=deadline_s)
     node.engine.size_bytes = lambda *_: BYTES_PER_FILE_REWRITE_MAX
     for slot in NON_RECORD_KEY_RANGES[:2]:
-        node.replica.residue.mark_range_for_rewrite(slot)
+        node.replica.erasure_marks.mark_range_for_rewrite(slot)
     node.passed_s = deadline_s / 2
     assert await node.erasure.run_once() is RunOutcome.IDLE
     assert node.erasure.interval_s == rest_s
-    assert node.replica.residue.ranges_to_rewrite() == [NON_RECORD_KEY_RANGES[1]]
+    assert node.replica.erasure_marks.ranges_to_rewrite() == [NON_RECORD_KEY_RANGES[1]]
 
 
 @given(

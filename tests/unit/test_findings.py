@@ -68,8 +68,8 @@ def node():
             hints=Fake(pending_repairs=list),
             incarnations=Fake(copy_detected_ms=0),
         ),
+        background_throttle=Fake(lag_s=0.0),
         background=Fake(
-            budget=Fake(lag_s=0.0),
             scrub=Fake(corrupt_count=0, healed_count=0),
             removal_verifier=Fake(surviving_copy_count=0),
             purge=Fake(vetoes={}),
@@ -103,7 +103,7 @@ def test_healthy_node_has_no_findings():
         ({"replica.commit_latency_s": 0.42}, "commits", "warning", {"commit_s": 0.42}),
         ({"replica.incarnations.copy_detected_ms": 7}, "copy", "warning", {"at_ms": 7}),
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),
-        ({"background.budget.lag_s": 2.0}, "lag", "warning", {"lag_s": 2.0}),
+        ({"background_throttle.lag_s": 2.0}, "lag", "warning", {"lag_s": 2.0}),
         ({"capacity.shortage_warnings": {Resource.MEMORY: "x"}}, "memory", "warning", {"why": "x"}),
         (
             {"background.removal_verifier.surviving_copy_count": 1},

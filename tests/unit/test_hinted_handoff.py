@@ -12,7 +12,7 @@ from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.operations import FetchResult
-from kvnode.services.budget import BackgroundThrottle
+from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.delivery import record_from_response
 from kvnode.services.repair import handoff
 from kvnode.services.repair.handoff import Handoff
@@ -357,7 +357,7 @@ async def test_delivery_at_shutdown_respects_the_rate_limit():
     assert 10 < region.having(A2, ids) < 60
     for node in (A3, A4):
         await region.miss(node, 1, SHARES[node])
-    region.handoff._budget = SimpleNamespace(
+    region.handoff._background_throttle = SimpleNamespace(
         allowed_bytes=lambda *_: 1, spend_bytes=lambda *_: None
     )
     await region.handoff.flush(9.0)

@@ -26,7 +26,7 @@ from kvnode.topology.settings import HintSettings
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
 from tests.support.records import records
-from tests.support.replicas import memory_engine, residue_of
+from tests.support.replicas import erasure_marks_of, memory_engine
 
 TARGETS = [NodeId("a2"), NodeId("a3"), NodeId("a4")]
 PARTITIONS = 2
@@ -55,7 +55,12 @@ class Disk:
         self.loop = HandCrankedLoop()
         self.engine = memory_engine(self.loop, self.disk, commit_s=1.0)
         self.store = Hints(
-            self.engine, residue_of(self.engine), self.loop, self._settings, PARTITIONS, self._owned
+            self.engine,
+            erasure_marks_of(self.engine),
+            self.loop,
+            self._settings,
+            PARTITIONS,
+            self._owned,
         )
         self.store.load_from_disk()
         self.loop.run_all()

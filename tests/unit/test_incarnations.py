@@ -22,7 +22,7 @@ from kvnode.replica.cluster_state import (
 )
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.checkin import StaleDiskDetector
+from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.storage.identity import DatabaseIdentity, begin_incarnation, increase_incarnation
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.ids import NodeId
@@ -91,7 +91,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         clock.run_all()
         self.replica = new_replica(engine, clock)
         self.replica.load_from_disk()
-        self.checkin = StaleDiskDetector(
+        self.lease_manager = LeaseManager(
             context_of(
                 NODE,
                 replica=self.replica,
@@ -128,7 +128,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         for _ in range(starts):
             self.start()
         self.messages_left, self.asked = messages, peer
-        self.checkin.peer_connected(peer)
+        self.lease_manager.peer_connected(peer)
         if commits:
             self.disk.loop.run_all()
 
@@ -173,7 +173,9 @@ class DisksThatAreLost(RuleBasedStateMachine):
         self.disk.engine.put(key, b"")
         self.disk.loop.run_all()
 
-    @precondition(lambda self: not self.checkin.partitions_without_lease and self.replica.fenced[0])
+    @precondition(
+        lambda self: not self.lease_manager.partitions_without_lease and self.replica.fenced[0]
+    )
     @rule()
     def is_rebuilt(self):
         for key in sorted(self.written):

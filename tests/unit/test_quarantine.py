@@ -16,7 +16,7 @@ from kvnode.storage.keys import IDEMPOTENCY_CONFLICT_PREFIX, quarantine_key, sca
 from kvnode.topology.ids import DocumentId, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine, residue_of
+from tests.support.replicas import erasure_marks_of, memory_engine
 from tests.unit.test_outbox import Wall
 
 #: Sorted by their keys, which start with the id's suffix.
@@ -30,7 +30,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
     random, disk, held, seen = Random(seed), MemoryDisk(), {}, []
     loop = HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    quarantine = Quarantine(engine, residue_of(engine), loop)
+    quarantine = Quarantine(engine, erasure_marks_of(engine), loop)
     for step in range(STEPS):
         document_id, encoded = random.choice(IDS), b"%d" % step
         deed = random.randrange(4)
@@ -64,7 +64,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
         states = {one: quarantine.state_of(one) for one in IDS}
         assert states == {one: held[one].state.label if one in held else None for one in IDS}
         engine = memory_engine(loop, disk)
-        again = Quarantine(engine, residue_of(engine), loop)
+        again = Quarantine(engine, erasure_marks_of(engine), loop)
         again.load_from_disk()
         counts = {state: sum(one.state is state for one in in_order) for state in QuarantineState}
         assert quarantine.counts == again.counts == counts
@@ -74,7 +74,7 @@ def test_unknown_quarantine_state_is_reported_as_corruption():
     """The node must not guess whether the copy was resolved."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    quarantine = Quarantine(engine, residue_of(engine), loop)
+    quarantine = Quarantine(engine, erasure_marks_of(engine), loop)
     disk.apply({quarantine_key(IDS[0]): bytes(8) + b"\2"})
     with pytest.raises(CorruptBlock, match="state code 2"):
         quarantine.load_from_disk()
@@ -103,7 +103,7 @@ def test_conflict_log_keeps_the_newest_conflicts_without_duplicates(taken):
     def start():
         loop = HandCrankedLoop()
         engine = memory_engine(loop, disk)
-        conflicts = IdempotencyConflictLog(engine, residue_of(engine), wall, ROWS_MAX)
+        conflicts = IdempotencyConflictLog(engine, erasure_marks_of(engine), wall, ROWS_MAX)
         conflicts.load_from_disk()
         return loop, engine, conflicts
 

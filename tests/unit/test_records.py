@@ -27,7 +27,7 @@ from kvnode.storage.keys import (
 from kvnode.topology.ids import DocumentId, partition_of, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine, residue_of
+from tests.support.replicas import erasure_marks_of, memory_engine
 
 PARTITIONS = 2
 BUCKET_MS = 10
@@ -51,7 +51,9 @@ class Store:
     def start(self):
         self.loop = HandCrankedLoop()
         self.engine = memory_engine(self.loop, self.disk)
-        self.records = RecordStore(self.engine, residue_of(self.engine), PARTITIONS, BUCKET_MS)
+        self.records = RecordStore(
+            self.engine, erasure_marks_of(self.engine), PARTITIONS, BUCKET_MS
+        )
         assert self.records.load_from_disk(), "the hash trees belong to the records"
 
     def drawn(self, document_id):
@@ -286,7 +288,9 @@ def test_tree_rebuild_skips_corrupt_records():
     for _ in store.records.rebuild_indexes():
         assert len(store.engine._pending) <= 1, "it waits in time if the disk is slow"
         store.loop.run_all()
-        interrupted = RecordStore(store.engine, residue_of(store.engine), PARTITIONS, BUCKET_MS)
+        interrupted = RecordStore(
+            store.engine, erasure_marks_of(store.engine), PARTITIONS, BUCKET_MS
+        )
         assert not interrupted.load_from_disk(), "the next start begins again"
         store.engine.set_before_commit_hook(store.records._write_digests_and_totals)
     assert store.records.count == len(store.ids)

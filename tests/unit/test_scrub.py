@@ -245,7 +245,7 @@ async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypa
         return found
 
     spent = []
-    disks.scrub._budget.spend_bytes = lambda _, size_bytes: spent.append(size_bytes)
+    disks.scrub._background_throttle.spend_bytes = lambda _, size_bytes: spent.append(size_bytes)
     records.records_in_leaf_range = lambda *what: counted(in_span(*what))
     records.expiry_entries_in_bucket = lambda *what: counted(in_bucket(*what), 1)
     units = []

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.services import background
-from kvnode.services.background import BackgroundServices, create_background_rate_limiter
-from kvnode.services.budget import (
+from kvnode.services.background import BackgroundServices, create_background_throttle
+from kvnode.services.background_throttle import (
     _COUNTED_RUN_TIME_MAX_S,
     BACKGROUND_SPEED_FRACTION_MIN,
     BURST_DURATION_S,
@@ -20,7 +20,7 @@ from kvnode.services.budget import (
     EVENT_LOOP_TIME_SHARE,
     BackgroundThrottle,
 )
-from kvnode.services.indexing import StoredIdIndexBuilder
+from kvnode.services.id_filter_builder import IdFilterBuilder
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.runner import PeriodicService, Runner
 from kvnode.services.service import RunOutcome
@@ -40,31 +40,31 @@ pauses_s = st.floats(0, 3, allow_nan=False)
 lateness_s = st.floats(0, 1, allow_nan=False)
 
 
-def spend_all(budget, kind, now_s, item_bytes):
-    left_bytes = allowed_bytes = budget.allowed_bytes(kind, now_s)
+def spend_all(throttle, kind, now_s, item_bytes):
+    left_bytes = allowed_bytes = throttle.allowed_bytes(kind, now_s)
     while left_bytes > 0:
         left_bytes -= item_bytes
-    budget.spend_bytes(kind, allowed_bytes - left_bytes)
+    throttle.spend_bytes(kind, allowed_bytes - left_bytes)
     return allowed_bytes - left_bytes
 
 
 def test_exhausted_bandwidth_budget_allows_no_bytes_until_it_refills():
-    budget = BackgroundThrottle({KIND: RATE})
+    throttle = BackgroundThrottle({KIND: RATE})
     burst_bytes = int(RATE * BURST_DURATION_S)
-    assert budget.allowed_bytes(KIND, 10.0) == burst_bytes
-    budget.spend_bytes(KIND, burst_bytes + 100)
-    left_bytes = [budget.allowed_bytes(KIND, 10.0 + after_s) for after_s in (0, 0.05, 0.1, 0.125)]
+    assert throttle.allowed_bytes(KIND, 10.0) == burst_bytes
+    throttle.spend_bytes(KIND, burst_bytes + 100)
+    left_bytes = [throttle.allowed_bytes(KIND, 10.0 + after_s) for after_s in (0, 0.05, 0.1, 0.125)]
     assert left_bytes == [0, 0, 0, 25]
-    assert budget.allowed_bytes(KIND, 99.0) == burst_bytes
+    assert throttle.allowed_bytes(KIND, 99.0) == burst_bytes
 
 
 def test_background_work_rate_adapts_to_event_loop_lag():
     """The speed rises by 0.1 without lag, is steady at the target lag, and halves on a stall."""
-    budget = BackgroundThrottle({})
+    throttle = BackgroundThrottle({})
     paces = []
     for late in (0.0, 1.5, 1.0, 99.0, 0.0, 0.5, 2.0, 99.0, 99.0, 99.0, 99.0):
-        budget.adjust_speed_to_event_loop_lag(late * EVENT_LOOP_LAG_TARGET_S)
-        paces.append(budget.speed_factor)
+        throttle.adjust_speed_to_event_loop_lag(late * EVENT_LOOP_LAG_TARGET_S)
+        paces.append(throttle.speed_factor)
     expected = [
         1.0,
         0.95,
@@ -79,22 +79,22 @@ def test_background_work_rate_adapts_to_event_loop_lag():
         BACKGROUND_SPEED_FRACTION_MIN,
     ]
     assert paces == pytest.approx(expected)
-    budget = BackgroundThrottle({})
-    budget.adjust_speed_to_event_loop_lag(1.0)
-    budget.adjust_speed_to_event_loop_lag(0.0)
-    assert budget.lag_s == pytest.approx(0.09)
+    throttle = BackgroundThrottle({})
+    throttle.adjust_speed_to_event_loop_lag(1.0)
+    throttle.adjust_speed_to_event_loop_lag(0.0)
+    assert throttle.lag_s == pytest.approx(0.09)
 
 
 @given(st.lists(st.tuples(pauses_s, st.integers(1, ITEM_BYTES_MAX), lateness_s), min_size=1))
 def test_bytes_sent_in_any_interval_stay_within_the_rate_plus_the_burst_size(turns):
     """Rule 1, checked between every pair of steps, including after a long idle period."""
-    budget = BackgroundThrottle({KIND: RATE})
+    throttle = BackgroundThrottle({KIND: RATE})
     now_s = 50.0
     sent = []
     for pause_s, item_bytes, late_s in turns:
         now_s += pause_s
-        budget.adjust_speed_to_event_loop_lag(late_s)
-        sent.append((now_s, spend_all(budget, KIND, now_s, item_bytes)))
+        throttle.adjust_speed_to_event_loop_lag(late_s)
+        sent.append((now_s, spend_all(throttle, KIND, now_s, item_bytes)))
     for first, (began_s, _) in enumerate(sent):
         total_bytes = 0
         for ended_s, size_bytes in sent[first:]:
@@ -107,22 +107,22 @@ def test_bytes_sent_in_any_interval_stay_within_the_rate_plus_the_burst_size(tur
 @given(st.integers(1, ITEM_BYTES_MAX), st.lists(lateness_s, min_size=1))
 def test_throttled_service_always_gets_a_minimum_bandwidth(item_bytes, late_s):
     """Rule 4: even at the lowest speed, a minimum share of the rate is available."""
-    budget = BackgroundThrottle({KIND: RATE})
+    throttle = BackgroundThrottle({KIND: RATE})
     for_s = 100.0
     sent_bytes = 0
     for tick in range(int(for_s * 10)):
-        budget.adjust_speed_to_event_loop_lag(late_s[tick % len(late_s)])
-        sent_bytes += spend_all(budget, KIND, tick / 10, item_bytes)
+        throttle.adjust_speed_to_event_loop_lag(late_s[tick % len(late_s)])
+        sent_bytes += spend_all(throttle, KIND, tick / 10, item_bytes)
     assert sent_bytes >= 0.99 * BACKGROUND_SPEED_FRACTION_MIN * RATE * for_s
 
 
 def test_each_kind_of_background_work_has_its_own_bandwidth_limit():
     """A backlog of hints must not starve repair, or vice versa."""
-    budget = BackgroundThrottle({KIND: RATE, "antientropy": 3 * RATE})
+    throttle = BackgroundThrottle({KIND: RATE, "antientropy": 3 * RATE})
     sent = {KIND: 0, "antientropy": 0}
     for tick in range(1000):
         for kind in sent:
-            sent[kind] += spend_all(budget, kind, tick / 10, 100)
+            sent[kind] += spend_all(throttle, kind, tick / 10, 100)
     assert sent[KIND] == pytest.approx(RATE * 100, rel=0.01)
     assert sent["antientropy"] == pytest.approx(3 * RATE * 100, rel=0.01)
 
@@ -133,7 +133,7 @@ def test_unknown_kind_of_background_work_raises_key_error():
         BackgroundThrottle({KIND: RATE}).allowed_bytes("scrub", 0.0)
 
 
-def run_busily(budget, held_s, until_s):
+def run_busily(throttle, held_s, until_s):
     """Run always-busy services, and return (seconds of loop time, steps) by kind.
 
     They share one event loop: a step runs when its pause is over and no other step is running.
@@ -144,7 +144,7 @@ def run_busily(budget, held_s, until_s):
     while now_s < until_s:
         kind = min(ready_s, key=lambda name: ready_s[name])
         now_s = max(now_s, ready_s[kind]) + held_s[kind]
-        ready_s[kind] = now_s + budget.required_pause_s(kind, held_s[kind], more=True)
+        ready_s[kind] = now_s + throttle.required_pause_s(kind, held_s[kind], more=True)
         seconds, units = used[kind]
         used[kind] = (seconds + held_s[kind], units + 1)
     return used
@@ -158,15 +158,15 @@ services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 @given(services, lateness_s)
 def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
     """Rule 2: however many services there are, the remaining time is left for clients."""
-    budget = BackgroundThrottle({})
+    throttle = BackgroundThrottle({})
     for _ in range(20):
-        budget.adjust_speed_to_event_loop_lag(late_s)
+        throttle.adjust_speed_to_event_loop_lag(late_s)
     for_s = 60.0
-    used = run_busily(budget, held_s, for_s)
+    used = run_busily(throttle, held_s, for_s)
     together_s = sum(seconds for seconds, _ in used.values())
     # Allow one extra step each, and a first step that ran before all services were known.
     beginning_s = (1 + len(held_s)) * sum(held_s.values())
-    assert together_s <= EVENT_LOOP_TIME_SHARE * budget.speed_factor * for_s + beginning_s + 1e-6
+    assert together_s <= EVENT_LOOP_TIME_SHARE * throttle.speed_factor * for_s + beginning_s + 1e-6
 
 
 @settings(max_examples=20)
@@ -184,20 +184,20 @@ def test_busy_services_get_equal_loop_time_regardless_of_step_length(held_s):
 
 def test_idle_service_leaves_its_time_share_to_the_others():
     """Scheduling is work-conserving: an idle scrub must not slow down a rebuild."""
-    budget = BackgroundThrottle({})
-    alone_s = budget.required_pause_s("a", 0.01, more=True)
-    both_s = budget.required_pause_s("b", 0.01, more=True)
+    throttle = BackgroundThrottle({})
+    alone_s = throttle.required_pause_s("a", 0.01, more=True)
+    both_s = throttle.required_pause_s("b", 0.01, more=True)
     assert both_s > 2 * alone_s
-    assert budget.required_pause_s("b", 0.01, more=False) == 0.0
-    assert budget.required_pause_s("a", 0.01, more=True) == alone_s
+    assert throttle.required_pause_s("b", 0.01, more=False) == 0.0
+    assert throttle.required_pause_s("a", 0.01, more=True) == alone_s
 
 
 @given(st.floats(0, 1e6))
 def test_process_suspension_does_not_cause_a_long_backoff(held_s):
     """After a suspension a step may seem to have taken an hour, which must not count as work."""
-    budget = BackgroundThrottle({})
-    longest_s = budget.required_pause_s("a", _COUNTED_RUN_TIME_MAX_S, more=True)
-    assert budget.required_pause_s("a", held_s, more=True) <= longest_s
+    throttle = BackgroundThrottle({})
+    longest_s = throttle.required_pause_s("a", _COUNTED_RUN_TIME_MAX_S, more=True)
+    assert throttle.required_pause_s("a", held_s, more=True) <= longest_s
 
 
 INTERVAL_S = 1.0
@@ -254,13 +254,13 @@ class Scripted:
         return [b - a for a, b in zip(self.ended_s, self.began_s[1:], strict=False)]
 
 
-def run_for(seconds, services, budget=None, coalescing=None):
+def run_for(seconds, services, throttle=None, coalescing=None):
     async def main():
         clock = VirtualTime(loop)
         runner = Runner(clock, Even(), coalescing)
         running = services(clock)
         loop.call_later(seconds, runner.stop)
-        await runner.run(running, budget or BackgroundThrottle({}))
+        await runner.run(running, throttle or BackgroundThrottle({}))
         return running
 
     with closing(SimLoop(0)) as loop:
@@ -282,10 +282,10 @@ def test_idle_services_wake_up_together_on_shared_timer_ticks():
         return [*running, Scripted(clock, [RunOutcome.BUSY] * 99)]
 
     coalescing = TimerCoalescer(phase_s=0.03)
-    budget = SimpleNamespace(
+    throttle = SimpleNamespace(
         adjust_speed_to_event_loop_lag=lambda _: None, required_pause_s=lambda *_, more: 0.27 * more
     )
-    *running, busy = run_for(30.0, services, budget, coalescing)
+    *running, busy = run_for(30.0, services, throttle, coalescing)
     assert busy.pauses_s() == pytest.approx([0.27] * len(busy.pauses_s()))
     began_s = [at_s for service in running for at_s in service.began_s]
     assert len(began_s) > 40
@@ -309,7 +309,7 @@ def test_pause_between_steps_is_proportional_to_event_loop_time_used():
 
 
 def test_event_loop_lag_slows_background_work():
-    budget = BackgroundThrottle({})
+    throttle = BackgroundThrottle({})
 
     class Hog(Scripted):
         async def run_once(self):
@@ -319,8 +319,8 @@ def test_event_loop_lag_slows_background_work():
         def _hold(self):
             self._clock.worked_s += 10 * INTERVAL_S
 
-    run_for(10.0, lambda clock: [Hog(clock, [])], budget)
-    assert budget.speed_factor < 0.2
+    run_for(10.0, lambda clock: [Hog(clock, [])], throttle)
+    assert throttle.speed_factor < 0.2
 
 
 def test_stop_waits_for_the_running_step_and_starts_no_new_one():
@@ -337,12 +337,12 @@ def test_stop_waits_for_the_running_step_and_starts_no_new_one():
 def test_throttled_service_keeps_its_share_of_event_loop_time_while_it_waits():
     """Otherwise the other services would take its share, and leave none when it resumes."""
     told = []
-    budget = SimpleNamespace(
+    throttle = SimpleNamespace(
         adjust_speed_to_event_loop_lag=lambda _: None,
         required_pause_s=lambda *_, more: told.append(more) or 0.0,
     )
     finds = [RunOutcome.BUSY, RunOutcome.THROTTLED, RunOutcome.IDLE, RunOutcome.FINISHED]
-    (service,) = run_for(99.0, lambda clock: [Scripted(clock, finds)], budget)
+    (service,) = run_for(99.0, lambda clock: [Scripted(clock, finds)], throttle)
     assert told == [True, True, False, False]
     assert len(service.began_s) == 4, "it is never called again"
 
@@ -451,9 +451,9 @@ def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
     """The scrub rereads all records continuously, and at the full rate would slow clients down."""
     hints, repair = HintSettings(rate_bytes_per_s=4000), AntiEntropySettings(rate_bytes_per_s=8000)
     settings = ClusterSettings(cluster_id="0" * 32, node=(), hints=hints, antientropy=repair)
-    budget = create_background_rate_limiter(settings)
+    throttle = create_background_throttle(settings)
     kinds = ("handoff", "anti-entropy", "reclaim", "scrub")
-    *allowed, reading = [budget.allowed_bytes(kind, 0.0) / BURST_DURATION_S for kind in kinds]
+    *allowed, reading = [throttle.allowed_bytes(kind, 0.0) / BURST_DURATION_S for kind in kinds]
     assert allowed == [4000, 8000, 8000]
     assert 4 * reading < 8000
 
@@ -502,7 +502,7 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
     node = SimpleNamespace(
         handoff=handing("itself"),
         _replica=SimpleNamespace(hints=SimpleNamespace(target_nodes_with_stats=lambda: hints)),
-        _transport=SimpleNamespace(new_document_service_transport=new_client_transport),
+        _transport=SimpleNamespace(new_client_transport=new_client_transport),
         _context=context_of(),
     )
     began_s = loop.time()
@@ -510,14 +510,14 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
     assert done == [handed, "closed"][: 1 + (handed[0] == "a client")]
 
 
-async def test_presence_filter_is_filled_in_the_background_after_startup():
+async def test_id_filter_is_filled_in_the_background_after_startup():
     left = [False, True, True]
     records = SimpleNamespace(load_next_page_into_id_filter=lambda _: left.pop())
     guard = SimpleNamespace(wall_ms=int, tolerance_ms=0, is_reliable=False)
-    indexing = StoredIdIndexBuilder(
+    builder = IdFilterBuilder(
         context_of(replica=SimpleNamespace(records=records, clock_guard=guard))
     )
-    assert [await indexing.run_once() for _ in range(3)] == [
+    assert [await builder.run_once() for _ in range(3)] == [
         RunOutcome.BUSY,
         RunOutcome.BUSY,
         RunOutcome.IDLE,

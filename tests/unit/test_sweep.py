@@ -192,7 +192,7 @@ class Compacted:
         self.sweep = SimpleNamespace(
             removed_count_by_partition=removed, has_removable_records=lambda _: False
         )
-        budget = SimpleNamespace(
+        throttle = SimpleNamespace(
             allowed_bytes=lambda *_: self.allowed_bytes,
             spend_bytes=lambda *what: self.spent.append(what),
         )
@@ -201,7 +201,7 @@ class Compacted:
                 A1,
                 replica=SimpleNamespace(records=SimpleNamespace(count=count, compact=self._note)),
                 rings=SimpleNamespace(region_of={}, partitions_of=lambda _: owned),
-                background_throttle=budget,
+                background_throttle=throttle,
                 clock=LoopClock(),
                 log=SimpleNamespace(debug=lambda _, removed, **__: self.told.append(removed)),
             ),

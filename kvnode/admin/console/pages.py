@@ -374,7 +374,7 @@ def build_status_snapshot(
         "members": reports.report_members(node, brief=brief),
         "conflicts": reports.report_key_conflicts(node),
         "traffic": traffic,
-        "joining": len(node.checkin.partitions_without_lease),
+        "joining": len(node.lease_manager.partitions_without_lease),
         "traces": list(map(trace_view, {spans[0].trace_id: spans for spans in chosen}.values())),
         "events": [
             {"id": events.id_of(event), "line": event.json_line}

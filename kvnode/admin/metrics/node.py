@@ -383,12 +383,15 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
         limit_peer_label_cardinality(ahead_s, lambda skews_s: max(skews_s, key=abs)),
         by="peer",
     )
-    budget = node.background.budget
-    yield gauge("stele_event_loop_lag_seconds", "Scheduling delay of the event loop.", budget.lag_s)
+    yield gauge(
+        "stele_event_loop_lag_seconds",
+        "Scheduling delay of the event loop.",
+        node.background_throttle.lag_s,
+    )
     yield gauge(
         "stele_background_pace",
         "Share of its budget that background work may use (1 = not throttled for clients).",
-        budget.speed_factor,
+        node.background_throttle.speed_factor,
     )
 
 

@@ -111,8 +111,10 @@ class BackupReader(ServiceBase):
             started_s = self._clock.monotonic_s()
             response = read()
             loop_time_s = self._clock.monotonic_s() - started_s
-            await asyncio.sleep(self._budget.required_pause_s(self.name, loop_time_s, more=True))
-            self._budget.required_pause_s(self.name, 0.0, more=False)
+            await asyncio.sleep(
+                self._background_throttle.required_pause_s(self.name, loop_time_s, more=True)
+            )
+            self._background_throttle.required_pause_s(self.name, 0.0, more=False)
         return response
 
     def _partition_merkle_tree(self, partition: int, *, leaves: bool) -> MerkleTreeDigests:

@@ -11,8 +11,8 @@ Rules
    node sends extra probes only in three cases: when a peer connects, while clocks disagree, and
    while a jump is unconfirmed.
 2. On a new connection, the node probes the peer's clock before it requests a lease
-   (``kvnode.services.membership.checkin``). So a node that starts with a wrong clock detects this
-   before it serves any partition.
+   (``kvnode.services.membership.lease_manager``). So a node that starts with a wrong clock detects
+   this before it serves any partition.
 3. The last accepted time is stored regularly, so that a jump is still detected after a restart.
 4. The timestamps that record the progress of tombstone purges and cross-region replication normally
    only increase. If they were stored while a clock was ahead, they would stay in the future after

@@ -1,10 +1,11 @@
 """Asynchronous replication of this region's writes to the other regions.
 
-    shipping.py         sends the writes in the outbox, in order
-    repair.py           limits the outbox, and has replicas repair what could not be shipped
-    watermark_tree.py   tells other regions up to what time they have this region's writes
-    links.py            disconnects a region that is declared gone, and reconnects it on its return
-    reachability.py     tracks how long nodes and regions have been unreachable
+    shipping.py              sends the writes in the outbox, in order
+    repair.py                limits the outbox, and has replicas repair what could not be shipped
+    watermark_tree.py        tells other regions up to what time they have this region's writes
+    gone_region_tracker.py   disconnects a region that is declared gone, and reconnects it on its
+                             return
+    reachability.py          tracks how long nodes and regions have been unreachable
 
 The *outbox* is a node's queue of writes for other regions. A *watermark* is the time up to which
 another region has received this region's writes.

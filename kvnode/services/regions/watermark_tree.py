@@ -11,7 +11,7 @@ Rules
 -----
 1. A node with an outdated disk may have lost queued writes, so it must not claim that they have
    arrived. A node therefore sends its watermark only if it holds all its leases, and the receiver
-   has confirmed that its disk is current (``kvnode.services.membership.checkin``).
+   has confirmed that its disk is current (``kvnode.services.membership.lease_manager``).
 2. The shape of the tree follows from the node ids. Each node sends its parent the minimum watermark
    of its subtree, and the list of nodes in that subtree. So a node exchanges few messages in a
    cluster of any size. The cost is a few more seconds of lag. During that lag, a remote node that

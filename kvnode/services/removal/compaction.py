@@ -44,11 +44,11 @@ class Compaction(ServiceBase):
         due = self._next_partitions_to_compact()
         if not due:
             return RunOutcome.IDLE
-        if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
+        if not self._background_throttle.allowed_bytes(self.name, self._clock.monotonic_s()):
             return RunOutcome.THROTTLED
         removed = sum(self._sweep.removed_count_by_partition.pop(partition, 0) for partition in due)
         size_bytes = await self._replica.records.compact(due[0], due[-1])
-        self._budget.spend_bytes(self.name, size_bytes)
+        self._background_throttle.spend_bytes(self.name, size_bytes)
         self.compacted_partition_count += len(due)
         self._log.debug(
             "partition.compacted", partition=due[0], partitions=len(due), removed=removed

@@ -2,8 +2,8 @@
 
 LevelDB keeps the bytes of a removed value until it rewrites the file. The keys are divided into
 ranges called *slots*. When the replica removes content, it *marks* the slot with the time of the
-removal (``kvnode.replica.residue``). A *pass* rewrites the files of all marked slots. It consists
-of one or more *steps*, each of which is one call to the storage engine.
+removal (``kvnode.replica.erasure_marks``). A *pass* rewrites the files of all marked slots. It
+consists of one or more *steps*, each of which is one call to the storage engine.
 
 Rules
 -----
@@ -28,7 +28,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
-from kvnode.replica.residue import NON_RECORD_KEY_RANGES
+from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.storage.commit import DiskErasureFailed
@@ -99,7 +99,7 @@ class DiskErasureService(ServiceBase):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         lifecycle = context.settings.lifecycle
-        self._erasure_marks = context.replica.residue
+        self._erasure_marks = context.replica.erasure_marks
         self._erasure_deadline_s = lifecycle.erasure_deadline_s
         self._check_interval_s = erasure_check_interval_s(lifecycle)
         self.interval_s = self._check_interval_s

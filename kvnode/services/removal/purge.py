@@ -30,14 +30,14 @@ Rules for unreachable nodes and regions
 ---------------------------------------
 4. Tombstones can't be kept forever, so a purge excludes *absent* nodes: those that have been
    unreachable for longer than the tombstone retention. An absent node has not promised the purge,
-   so it is fenced and rebuilt when it returns (``kvnode.services.membership.checkin``). Only a
-   node's own region can declare it absent, because other regions can't tell a failed node from a
+   so it is fenced and rebuilt when it returns (``kvnode.services.membership.lease_manager``). Only
+   a node's own region can declare it absent, because other regions can't tell a failed node from a
    network partition. All responding nodes of that region must agree that the node is absent. So an
    unreachable region blocks every purge until it returns or an operator declares it gone.
 5. A purge excludes a gone region only after all other nodes have confirmed that they know it is
    gone. A node that did not know could still accept that region's copy of a purged document. The
    region's own nodes fence themselves when they learn of the declaration
-   (``kvnode.services.regions.links``, rules 3 and 5).
+   (``kvnode.services.regions.gone_region_tracker``, rules 3 and 5).
 6. A purge needs a majority of the partition's replicas in each region. Otherwise an isolated node
    could consider all others absent and purge alone, which would fence the healthy nodes.
 

@@ -166,7 +166,7 @@ class AntiEntropy(ServiceBase):
 
     async def run_once(self) -> RunOutcome:
         now_s = self._clock.monotonic_s()
-        if not self._budget.allowed_bytes(self.name, now_s):
+        if not self._background_throttle.allowed_bytes(self.name, now_s):
             return RunOutcome.THROTTLED
         has_priority_work = self._ledger.has_urgent_repairs
         for peer, round_ in list(self.rounds.items()):

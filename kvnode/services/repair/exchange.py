@@ -407,11 +407,14 @@ class RepairSession(ServiceBase):
         return True
 
     def _is_rate_limit_reached(self) -> bool:
-        return self._budget.allowed_bytes(self._service_name, self._clock.monotonic_s()) <= 0
+        return (
+            self._background_throttle.allowed_bytes(self._service_name, self._clock.monotonic_s())
+            <= 0
+        )
 
     def _count_transferred_bytes(self, size_bytes: int) -> None:
         self.stats.size_bytes += size_bytes
-        self._budget.spend_bytes(self._service_name, size_bytes)
+        self._background_throttle.spend_bytes(self._service_name, size_bytes)
 
     async def _request(self, op: Op, fields: Fields, size_bytes: int) -> Fields:
         return _require_response(await self._send(op, fields, size_bytes))

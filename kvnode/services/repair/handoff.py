@@ -145,14 +145,16 @@ class Handoff(ServiceBase):
             if self._should_process_hints_for(target)
         ]
         for number, target in enumerate(ready):
-            left_bytes = self._budget.allowed_bytes(self.name, self._clock.monotonic_s())
+            left_bytes = self._background_throttle.allowed_bytes(
+                self.name, self._clock.monotonic_s()
+            )
             if left_bytes <= 0:
                 return RunOutcome.THROTTLED if work is RunOutcome.IDLE else work
             batch = self._next_hint_batch(target, max(1, left_bytes // (len(ready) - number)))
             state = self._target_states[target]
             work = RunOutcome.BUSY if batch or state.resume_after_id else work
             if batch:
-                self._budget.spend_bytes(
+                self._background_throttle.spend_bytes(
                     self.name, sum(len(delivery.encoded_hint) for delivery in batch)
                 )
                 self._last_delivery_target = target

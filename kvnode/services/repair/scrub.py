@@ -78,7 +78,7 @@ class Scrub(ServiceBase):
         return self._next_leaf / MERKLE_LEAF_COUNT
 
     async def run_once(self) -> RunOutcome:
-        if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
+        if not self._background_throttle.allowed_bytes(self.name, self._clock.monotonic_s()):
             return RunOutcome.THROTTLED
         if self._buckets_to_check or self._unfinished_bucket_check:
             check, self._unfinished_bucket_check = self._unfinished_bucket_check, None
@@ -94,7 +94,7 @@ class Scrub(ServiceBase):
         corrupt: list[DocumentId] = []
         first = self._next_leaf
         size_bytes = self._verify_next_merkle_leaves(corrupt)
-        self._budget.spend_bytes(self.name, size_bytes + self._next_leaf - first)
+        self._background_throttle.spend_bytes(self.name, size_bytes + self._next_leaf - first)
         for document_id in corrupt:
             await self._replace_corrupt_record(document_id)
         if self._next_leaf < MERKLE_LEAF_COUNT:
@@ -149,7 +149,7 @@ class Scrub(ServiceBase):
                     return count
                 lifetime = lifetime_of(encoded)
                 size_bytes += len(encoded)
-                self._budget.spend_bytes(self.name, len(encoded))
+                self._background_throttle.spend_bytes(self.name, len(encoded))
                 lasting = lifetime.family is LASTING
                 if not lasting and records.forest.bucket_of(document_id, lifetime) == bucket:
                     check.recomputed_digest ^= digest_of(document_id, encoded)

@@ -38,8 +38,8 @@ CORRUPTION_MARKER_NAME: Final = "DAMAGED"
 OLD_DATABASE_DIRECTORY_PREFIX: Final = "damaged-"
 #: A marker file in an old database's directory, once its data has been merged into the live one.
 RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
-#: The directory for the working copy that ``kvnode.replica.takeback`` reads. An earlier release
-#: used names with this prefix for a copy that then replaced the database.
+#: The directory for the working copy that ``kvnode.replica.old_databases`` reads. An earlier
+#: release used names with this prefix for a copy that then replaced the database.
 RECOVERY_TEMP_DIRECTORY: Final = "taking-back"
 #: The files that are not part of the database, and are not moved.
 _NON_DATABASE_FILES: Final = (

@@ -9,8 +9,8 @@ from kvnode.replica.cluster_state import Incarnations
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.requests import Requester
-from kvnode.services.membership import checkin
-from kvnode.services.membership.checkin import StaleDiskDetector
+from kvnode.services.membership import lease_manager
+from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.removal.purge import PurgeProposal, PurgeVoter, TombstonePurger
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.repair.ledger import RepairLedger
@@ -129,14 +129,14 @@ def reads_served_without_a_lease(patch):
     patch.setattr(Replica, "leased_until_s", always, raising=False)
 
 
-@instead(checkin, "lease_expiry_s", "deleted while a3 was away", first_failing(_PAUSED))
+@instead(lease_manager, "lease_expiry_s", "deleted while a3 was away", first_failing(_PAUSED))
 def leases_never_expire(answered_s, lease_s):
     """A node that was confirmed once trusts its disk for ever."""
     return _ever(answered_s)
 
 
 @instead(
-    StaleDiskDetector,
+    LeaseManager,
     "_must_wait_for_peer_confirmation",
     "a majority of its replicas do not have it",
     first_failing(_KNOWS_MORE),

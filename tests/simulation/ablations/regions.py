@@ -17,7 +17,7 @@ from kvnode.rpc.handshake import Handshake
 from kvnode.rpc.operations import Op
 from kvnode.services.background import BackgroundServices
 from kvnode.services.regions import repair
-from kvnode.services.regions.links import GoneRegionTracker
+from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.removal.purge import TombstonePurger

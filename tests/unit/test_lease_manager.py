@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from kvnode.replica.cluster_state import Incarnation, Incarnations
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.checkin import (
+from kvnode.services.membership.lease_manager import (
     LEASE_FRACTION_OF_RETENTION,
-    StaleDiskDetector,
+    LeaseManager,
     lease_expiry_s,
 )
 from kvnode.topology import watching
@@ -58,7 +58,7 @@ class Node:
         self.sent = []
         self.counts = []
         self.events = []
-        self.checkin = StaleDiskDetector(
+        self.lease_manager = LeaseManager(
             context_of(
                 A1,
                 replica=self.replica,
@@ -136,7 +136,7 @@ async def test_node_serves_a_partition_only_while_enough_replicas_have_renewed_i
             node.up.discard(peer)
         elif deed < 0.4 and peer not in node.up:
             node.up.add(peer)
-            node.checkin.peer_connected(peer)
+            node.lease_manager.peer_connected(peer)
             model.unanswered[peer] = None
             assert [one for one, _, _ in node.sent[len(times) :]] == [peer]
         elif deed < 0.8 and node.sent:
@@ -148,7 +148,7 @@ async def test_node_serves_a_partition_only_while_enough_replicas_have_renewed_i
                 on_outcome([[], [], []])
                 model.confirmed(peer, sent_s)
         elif deed >= 0.8:
-            await node.checkin.run_once()
+            await node.lease_manager.run_once()
             due_s = node.clock.now_s - 10.0
             again = [one for one in model.unanswered if one in node.up]
             again += [
@@ -164,11 +164,11 @@ async def test_node_serves_a_partition_only_while_enough_replicas_have_renewed_i
         until_s = node.replica.leased_until_s
         assert {one: until_s[one] for one in model.until_s} == model.until_s
         joining = [one for one, end_s in model.until_s.items() if end_s <= node.clock.now_s]
-        assert node.checkin.partitions_without_lease == joining
+        assert node.lease_manager.partitions_without_lease == joining
         waiting = [one for one in model.unanswered if one in node.up]
-        assert node.checkin.peers_yet_to_confirm_our_disk == waiting
+        assert node.lease_manager.peers_yet_to_confirm_our_disk == waiting
         for one in NODES[1:]:
-            assert node.checkin.has_peer_confirmed_our_disk(one) == (
+            assert node.lease_manager.has_peer_confirmed_our_disk(one) == (
                 one in node.up and one not in waiting
             )
     assert node.events == []
@@ -178,7 +178,7 @@ def test_node_computes_a_lease_for_a_newly_assigned_partition_and_keeps_its_othe
     node = Node()
     for peer in (A2, A3, B1):
         node.up.add(peer)
-        node.checkin.peer_connected(peer)
+        node.lease_manager.peer_connected(peer)
         node.sent.pop()[2]([[], [], []])
     before = list(node.replica.leased_until_s)
     assert min(before[:2]) > node.clock.now_s
@@ -188,8 +188,8 @@ def test_node_computes_a_lease_for_a_newly_assigned_partition_and_keeps_its_othe
     node.rings.install_layout(
         msgspec.structs.replace(layout, old=owners, new=owners, target=owners)
     )
-    node.checkin.layout_changed()
-    assert node.checkin.partitions_without_lease == []
+    node.lease_manager.layout_changed()
+    assert node.lease_manager.partitions_without_lease == []
     assert node.replica.leased_until_s[1] == before[1]
     assert node.replica.leased_until_s[3] == lease_expiry_s([50.0], LEASE_S)
 
@@ -202,9 +202,9 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     node.up.add(A2)
     if is_known:
         node.incarnations.record_own_incarnation(OTHER)
-    node.checkin.peer_connected(A2)
+    node.lease_manager.peer_connected(A2)
     assert node.sent.pop(0)[1] == [OWN, ()]
-    node.checkin._send_checkin(A2)
+    node.lease_manager._send_checkin(A2)
     vouched, owed = [], []
     node.replica.incarnations.verify_disk_against_peer = vouched.append
     node.replica.outbox.schedule_full_repair = lambda: owed.append(1)
@@ -214,7 +214,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     told = [list(OTHER), list(later)]
     node.sent.pop(0)[2]([told, [], others])
     assert vouched == [], "a peer in doubt says nothing of this node's incarnations"
-    node.checkin._send_checkin(A2)
+    node.lease_manager._send_checkin(A2)
     node.sent.pop()[2]([told, [], [*others, ["a1", list(OTHER)]]])
     assert vouched == [[OTHER, later]]
     assert len(owed) == (not is_known)
@@ -228,7 +228,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
     assert node.incarnations.has_own_incarnation(OTHER)
-    assert node.checkin.peers_yet_to_confirm_our_disk == [A2]
+    assert node.lease_manager.peers_yet_to_confirm_our_disk == [A2]
 
 
 def test_node_distrusts_its_copy_of_a_partition_if_it_missed_a_tombstone_purge():
@@ -238,17 +238,17 @@ def test_node_distrusts_its_copy_of_a_partition_if_it_missed_a_tombstone_purge()
     remembered = [["x", b""], [1, "8 chars!"], [1 << 64, bytes(8)]]
     others = [[], [[], [[0, 1]], []], [[], [], [["a3", None]]]]
     for wrong in (*others, *([[one], [], []] for one in remembered)):
-        node.checkin.peer_connected(A2)
+        node.lease_manager.peer_connected(A2)
         node.sent.pop()[2](wrong)
         assert node.events.pop()[0] == "checkin.refused"
-        assert node.checkin.peers_yet_to_confirm_our_disk == [A2]
-    node.checkin.peer_connected(A2)
+        assert node.lease_manager.peers_yet_to_confirm_our_disk == [A2]
+    node.lease_manager.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100], [3, 5, 100]], []])
     assert node.replica.fenced == [False, True, False, False]
     assert node.replica.purge_progress() == [[1, 5, 100]]
     ((event, fields),) = node.events
     assert (event, fields["partitions"]) == ("node.fenced", 1)
-    node.checkin.peer_connected(A2)
+    node.lease_manager.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100]], []])
     assert len(node.events) == 1
 
@@ -258,14 +258,14 @@ async def test_node_gets_no_lease_until_it_has_checked_in_with_every_live_replic
     node = Node()
     node.up |= {A2, A3, B1}
     for peer in (A2, A3):
-        node.checkin.peer_connected(peer)
+        node.lease_manager.peer_connected(peer)
         node.sent.pop()[2]([[], [], []])
-    assert node.checkin.partitions_without_lease == [0, 1]
-    await node.checkin.run_once()
+    assert node.lease_manager.partitions_without_lease == [0, 1]
+    await node.lease_manager.run_once()
     (peer, _, on_outcome) = node.sent.pop()
     assert peer == B1
     on_outcome([[], [], []])
-    assert node.checkin.partitions_without_lease == []
+    assert node.lease_manager.partitions_without_lease == []
 
 
 def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_sharing_a_partition(
@@ -280,14 +280,14 @@ def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_shari
     node.rings.install_layout(
         msgspec.structs.replace(layout, old=owners, new=owners, target=owners)
     )
-    node.checkin.layout_changed()
+    node.lease_manager.layout_changed()
     for one in (A2, A3, B1, stranger):
         node.replica.incarnations.store_gossiped_incarnation(one, OTHER)
     node.clock.run_all()
     for nodes_max in (0, 33):
         monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", nodes_max)
         for peer in (A2, A3):
-            node.checkin.handlers()[Op.CHECKIN](connection, 1, 1.0, [peer, list(OTHER), []])
+            node.lease_manager.handlers()[Op.CHECKIN](connection, 1, 1.0, [peer, list(OTHER), []])
     node.clock.run_all()
     everybody = [A2, A3, B1, stranger]
     told = [[one for one, _ in reply[2]] for reply in replies]
@@ -299,7 +299,7 @@ def test_checkin_reply_lists_known_node_incarnations_and_tombstone_purge_progres
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
     node.replica.merge_peer_purge_progress(0, 5, 100)
     for count, (incarnation, known) in enumerate([(OWN, []), (OTHER, []), (OTHER, [list(OWN)])]):
-        meet = node.checkin.handlers()[Op.CHECKIN]
+        meet = node.lease_manager.handlers()[Op.CHECKIN]
         meet(connection, 1, 1.0, ["a2", list(incarnation), known])
         assert len(replies) == count
         node.clock.run_all()

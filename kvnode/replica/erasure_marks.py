@@ -1,4 +1,4 @@
-"""``PendingErasureRanges`` tracks the key ranges whose deleted content may still be on disk.
+"""``ErasureMarks`` tracks the key ranges whose deleted content may still be on disk.
 
 LevelDB never overwrites: a deleted or replaced value stays in its log or table until that file is
 rewritten. So each deletion *marks* its key range, and ``kvnode.services.removal.erasure`` rewrites
@@ -61,7 +61,7 @@ _KEY_RANGES_PER_PARTITION: Final = 16
 _UINT64_BYTES: Final = 8
 
 
-class PendingErasureRanges:
+class ErasureMarks:
     """The durable set of key ranges (slots) that must be rewritten to erase deleted content."""
 
     def __init__(self, engine: Engine, clock: Clock, partitions: int, deadline_s: float) -> None:

@@ -58,7 +58,7 @@ _BLOOM_BIT_PATTERNS: Final = tuple(
 _BLOOM_PATTERN_INDEX_SHIFT: Final = 40
 
 
-class _StoredIdFilter:
+class _PythonIdFilter:
     """An in-memory filter that can prove that a document id is not in the database.
 
     Args:
@@ -208,6 +208,6 @@ class _BloomFilter:
 
 
 if TYPE_CHECKING:
-    Presence = _StoredIdFilter
+    IdFilter = _PythonIdFilter
 else:
-    Presence = _StoredIdFilter if core is None else core.Presence
+    IdFilter = _PythonIdFilter if core is None else core.IdFilter

@@ -1,7 +1,7 @@
-// Tells without a disk read that an id is not stored. kvnode/replica/presence.py has the rules.
+// Tells without a disk read that an id is not stored. kvnode/replica/id_filter.py has the rules.
 
-#ifndef STELE_NATIVE_PRESENCE_H_
-#define STELE_NATIVE_PRESENCE_H_
+#ifndef STELE_NATIVE_ID_FILTER_H_
+#define STELE_NATIVE_ID_FILTER_H_
 
 #include <cstdint>
 #include <vector>
@@ -33,9 +33,9 @@ class IdSet {
 };
 
 // A Bloom filter, in which all bits of an id are in one word.
-class IdFilter {
+class BloomFilter {
  public:
-  explicit IdFilter(size_t capacity);
+  explicit BloomFilter(size_t capacity);
 
   void Add(const DocumentId& id);
   bool MayHave(const DocumentId& id) const;
@@ -48,10 +48,10 @@ class IdFilter {
   std::vector<uint64_t> words_;
 };
 
-// The native version of kvnode.replica.presence.Presence.
-class Presence {
+// The native version of kvnode.replica.id_filter.IdFilter.
+class IdFilter {
  public:
-  Presence(uint64_t newest_ms, size_t generation_ids, size_t filter_ids);
+  IdFilter(uint64_t newest_ms, size_t generation_ids, size_t filter_ids);
 
   bool IsSurelyAbsent(const DocumentId& id) const;
   void Add(const DocumentId& id);
@@ -73,15 +73,15 @@ class Presence {
   // Whether the filters have any id of version 7.
   bool has_future_ = false;
   IdSet current_, previous_;
-  std::vector<IdFilter> filters_;
+  std::vector<BloomFilter> filters_;
 };
 
-// Returns the C++ object inside a Python Presence, or null after it has set an error.
-Presence* PresenceOf(PyObject* object);
+// Returns the C++ object inside a Python IdFilter, or null after it has set an error.
+IdFilter* IdFilterOf(PyObject* object);
 
-// Adds the class Presence to a module. Returns false after it has set an error.
-bool AddPresence(PyObject* module);
+// Adds the class IdFilter to a module. Returns false after it has set an error.
+bool AddIdFilter(PyObject* module);
 
 }  // namespace stele
 
-#endif  // STELE_NATIVE_PRESENCE_H_
+#endif  // STELE_NATIVE_ID_FILTER_H_

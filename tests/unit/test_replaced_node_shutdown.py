@@ -17,7 +17,7 @@ from kvnode.rpc.rejections import (
     ConnectionRejection,
     RecentRejections,
 )
-from kvnode.services.membership.dismissal import (
+from kvnode.services.membership.replaced_node_shutdown import (
     EXIT_DELAY_WITHOUT_PEERS_S,
     REPLACED_NODE_EXIT_DELAY_S,
     ReplacedNodeShutdown,
@@ -77,7 +77,7 @@ class Node:
         self.now_s = 0.0
         self.distrusted = 0
         self.allowed = True
-        self.dismissal = ReplacedNodeShutdown(
+        self.replaced_node_shutdown = ReplacedNodeShutdown(
             context_of(
                 NodeId("a1"),
                 node_settings=member("a1", host="10.0.0.1"),
@@ -101,7 +101,7 @@ class Node:
 
     def look_at(self, now_s):
         self.now_s = now_s
-        self.dismissal.exit_if_replaced_or_rejected()
+        self.replaced_node_shutdown.exit_if_replaced_or_rejected()
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
     there = NodeAddress("10.0.0.9", 1, 2, 3)
     for at in (there, replace(there, host="10.0.0.1"), there):
         node.book.set_address("a1", at, 10)
-        assert bool(node.dismissal.reason) == (at is there)
+        assert bool(node.replaced_node_shutdown.reason) == (at is there)
     node.now_s = after_s - 0.1
     node.book.revoke("shop", 10, 0)
     node.look_at(after_s - 0.1)

@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from kvnode.errors import CannotStart
-from kvnode.replica import takeback
-from kvnode.replica.takeback import find_recoverable_databases, recover_old_databases
+from kvnode.replica import old_databases
+from kvnode.replica.old_databases import find_recoverable_databases, recover_old_databases
 from kvnode.storage.database import open_database
 from kvnode.storage.keys import idempotency_vote_key
 from kvnode.storage.leveldb import LevelDBEngine
@@ -43,7 +43,7 @@ def aside(tmp_path):
     return tmp_path / replaced.old_database_directory
 
 
-def check_taken_back(aside, before):
+def check_recovered(aside, before):
     """Check that the database has the data of both, and that the old files are unchanged."""
     directory = aside.parent
     assert replace_if_corrupt(directory, OWN, NOW_MS) is None
@@ -66,7 +66,7 @@ def test_recovering_an_old_database_keeps_the_writes_made_to_its_replacement(
     if not links:
         monkeypatch.setattr(os, "link", _failing(PermissionError()))
     recover_old_databases(aside.parent, SETTINGS, A1)
-    check_taken_back(aside, before)
+    check_recovered(aside, before)
 
 
 def _failing(error):
@@ -81,14 +81,16 @@ def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step)
     """A leftover copy would fill the disk, so it must be removed."""
     before = files_of(aside)
     with monkeypatch.context() as patched:
-        patched.setattr(takeback, step, _failing(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
+        patched.setattr(
+            old_databases, step, _failing(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
+        )
         with pytest.raises(CannotStart, match=r"^cannot recover .*No space left"):
             recover_old_databases(aside.parent, SETTINGS, A1)
     assert not (aside.parent / replacement.RECOVERY_TEMP_DIRECTORY).exists()
     (aside / replacement.RECOVERED_MARKER_NAME).unlink(missing_ok=True)
     (aside.parent / replacement.RECOVERY_TEMP_DIRECTORY / "of a killed process").mkdir(parents=True)
     recover_old_databases(aside.parent, SETTINGS, A1)
-    check_taken_back(aside, before)
+    check_recovered(aside, before)
 
 
 def test_database_recovery_fails_without_enough_free_space(aside, monkeypatch):

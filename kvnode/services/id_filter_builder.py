@@ -1,4 +1,4 @@
-"""Maintains the in-memory index of stored ids."""
+"""``IdFilterBuilder`` fills the in-memory filter of stored ids, and keeps it effective."""
 
 from typing import Final
 
@@ -7,22 +7,22 @@ from kvnode.services.service import RunOutcome
 
 #: Records read per call of ``run_once``, which takes a few milliseconds.
 _RECORDS_PER_RUN: Final = 500
-#: How far in the future the index of stored ids still considers an id's timestamp plausible, in
-#: addition to the clock tolerance (``kvnode.replica.presence``).
+#: How far in the future the filter of stored ids still considers an id's timestamp plausible, in
+#: addition to the clock tolerance (``kvnode.replica.id_filter``).
 _ID_CLOCK_SKEW_MARGIN_MS: Final = 30_000
 #: How often the latest plausible id timestamp is advanced.
 _ID_TIME_LIMIT_REFRESH_S: Final = 10.0
 _UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
 
 
-class StoredIdIndexBuilder(ServiceBase):
-    """Builds the in-memory index of stored ids, which lets most creates skip a disk lookup.
+class IdFilterBuilder(ServiceBase):
+    """Builds the in-memory filter of stored ids, which lets most creates skip a disk lookup.
 
-    The service scans all stored ids after each start. The index relies on the timestamps in UUIDv7
+    The service scans all stored ids after each start. The filter relies on the timestamps in UUIDv7
     ids. Ids with future timestamps can make it ineffective, in which case the service scans again.
 
-    The service also regularly advances the index's *horizon*: the latest timestamp that an id can
-    plausibly have (``kvnode.replica.presence``).
+    The service also regularly advances the filter's *horizon*: the latest timestamp that an id can
+    plausibly have (``kvnode.replica.id_filter``).
     """
 
     name = "indexing"

@@ -15,8 +15,8 @@ from kvnode.replica.cluster_state import Incarnation
 from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import PurgeState
+from kvnode.replica.old_databases import merge_databases
 from kvnode.replica.replica import Replica
-from kvnode.replica.takeback import merge_databases
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import (
     IDENTITY_KEY,
@@ -47,7 +47,7 @@ Change = Callable[[Replica], object]
 
 
 @virtually
-async def taken_back(before, since, check):
+async def merged_databases(before, since, check):
     """Modify the databases, merge them twice as if interrupted, and check the result."""
     # The times in ``records`` are near zero.
     clock = LoopClock(1)
@@ -104,7 +104,7 @@ def test_recovery_merges_the_records_of_the_old_and_the_replacement_database(bef
         assert replica.records.count == len(before | since)
         assert replica.records.forest.total_digest == trees.total_digest
 
-    taken_back(partial(holding, before), partial(holding, since), check)
+    merged_databases(partial(holding, before), partial(holding, since), check)
 
 
 PURGED = PurgeState(9, 9, 60_000)
@@ -130,7 +130,7 @@ def test_possibly_purged_record_from_the_old_database_is_quarantined(before, sin
         assert (replica.quarantine.state_of(DOCUMENT) is None) == is_held
         assert replica.lifecycle.purge_state(0) == since
 
-    taken_back(old, lambda new: new.set_purge_state(0, since), check)
+    merged_databases(old, lambda new: new.set_purge_state(0, since), check)
 
 
 @pytest.mark.parametrize(("deleted_at_ms", "is_deleted"), [(60_000, True), (1000, False)])
@@ -151,7 +151,7 @@ def test_tombstone_from_the_old_database_deletes_the_document_unless_its_key_was
         assert (found[0].tombstone is not None) == (is_deleted or fenced)
         assert replica.fenced[0] == fenced, "until it was compared, nothing is removed"
 
-    taken_back(partial(holding, deletion), new, check)
+    merged_databases(partial(holding, deletion), new, check)
 
 
 def _fence(replica):
@@ -196,7 +196,7 @@ def test_recovered_partition_is_served_if_either_database_served_it_under_the_sa
     def check(replica):
         assert replica.fenced[0] != is_trusted
 
-    taken_back(before, since, check)
+    merged_databases(before, since, check)
 
 
 def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_databases():
@@ -219,4 +219,4 @@ def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_d
         assert [decode_hint(hint or b"")[0] for hint in hints] == [1, 1]
         assert decode(DOCUMENT, decode_hint(hints[1])[1]) == merge(CREATED, DELETED)
 
-    taken_back(partial(told, b"old", "before"), partial(told, b"new", "since"), check)
+    merged_databases(partial(told, b"old", "before"), partial(told, b"new", "since"), check)

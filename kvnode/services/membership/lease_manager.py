@@ -1,4 +1,4 @@
-"""``StaleDiskDetector`` keeps a node from serving reads from an outdated disk.
+"""``LeaseManager`` obtains and grants leases, so that no node serves from an outdated disk.
 
 An outdated disk, such as a restored snapshot, may hold documents that have since been deleted. So a
 node serves a partition only after the other replicas have confirmed that its disk is current.
@@ -91,8 +91,8 @@ RENEW_AFTER_LEASE_FRACTION: Final = 0.1
 LEASE_RENEWAL_INTERVAL_MAX_S: Final = 60.0
 
 
-class StaleDiskDetector(ServiceBase):
-    """Asks other replicas to confirm that this node's disk is not an old copy.
+class LeaseManager(ServiceBase):
+    """Has other replicas confirm that this node's disk is current, and confirms their disks.
 
     Such a request is a *check-in*. This class also responds to the check-ins of peers.
     Confirmations give the node a lease: the right to serve a partition for a limited time.

@@ -1,11 +1,11 @@
-"""The presence filter skips the disk, so it may report only ids that are certainly absent."""
+"""The id filter skips the disk, so it may report only ids that are certainly absent."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from kvnode.replica.presence import Presence, _StoredIdFilter
+from kvnode.replica.id_filter import IdFilter, _PythonIdFilter
 from kvnode.topology.ids import id_from_idempotency_key, uuid7
 
 _times_ms = st.integers(0, 40)
@@ -17,21 +17,21 @@ _keyed = st.integers(0, 40).map(lambda number: id_from_idempotency_key(bytes(16)
 
 #: The Python class, and that of the native core if it is built.
 both = pytest.mark.parametrize(
-    "make", dict.fromkeys([_StoredIdFilter, Presence]), ids=lambda one: one.__module__
+    "make", dict.fromkeys([_PythonIdFilter, IdFilter]), ids=lambda one: one.__module__
 )
 
 
 class Remembering(RuleBasedStateMachine):
     """Checks the filter against the set of all stored ids, with generations of four ids."""
 
-    make = _StoredIdFilter
+    make = _PythonIdFilter
 
     def __init__(self):
         super().__init__()
         self.stored = set()
         self.unindexed = []
         self.lowers_floor = False
-        self.presence = self.small(0)
+        self.id_filter = self.small(0)
 
     def small(self, newest_ms):
         return self.make(newest_ms, generation_ids=4, filter_ids=4)
@@ -40,7 +40,7 @@ class Remembering(RuleBasedStateMachine):
     def start(self, before):
         self.stored = set(before)
         newest = max((one for one in before if one[6] & 0xF0 == 0x70), default=bytes(16))
-        self.presence = self.small(int.from_bytes(newest[:6], "big"))
+        self.id_filter = self.small(int.from_bytes(newest[:6], "big"))
         self.unindexed = sorted(self.stored)
 
     @rule(one=_minted | _keyed)
@@ -48,12 +48,12 @@ class Remembering(RuleBasedStateMachine):
         """Store an id as a replica does: look it up first, and add it if it is new."""
         if one not in self.stored:
             self.stored.add(one)
-            self.presence.add(one)
+            self.id_filter.add(one)
 
     @rule()
     def restart(self):
         """Restart, which preserves only ``newest_ms``."""
-        self.presence = self.small(self.presence.newest_ms)
+        self.id_filter = self.small(self.id_filter.newest_ms)
         self.lowers_floor = False
         self.unindexed = sorted(self.stored)
 
@@ -61,34 +61,34 @@ class Remembering(RuleBasedStateMachine):
     def index(self, count):
         """Continue the background scan. Ids that are stored meanwhile are added directly."""
         for one in self.unindexed[:count]:
-            self.presence.add_stored(one)
+            self.id_filter.add_stored(one)
         self.unindexed = self.unindexed[count:]
-        self.presence.complete = not self.unindexed
+        self.id_filter.complete = not self.unindexed
         if self.lowers_floor and not self.unindexed:
-            self.presence.lower_floor()
+            self.id_filter.lower_floor()
             self.lowers_floor = False
 
     @rule(horizon_ms=_times_ms)
     def move_horizon(self, horizon_ms):
         """Move the horizon like ``RecordStore.set_horizon``, with a clock that jumps both ways."""
         if not self.lowers_floor:
-            self.presence.set_horizon(horizon_ms)
-            if self.presence.floor_ms > horizon_ms:
+            self.id_filter.set_horizon(horizon_ms)
+            if self.id_filter.floor_ms > horizon_ms:
                 self.lowers_floor, self.unindexed = True, sorted(self.stored)
 
     @invariant()
     def nothing_stored_is_called_absent(self):
         """Otherwise a create could overwrite a tombstone."""
-        assert not [one for one in self.stored if self.presence.surely_absent(one)]
+        assert not [one for one in self.stored if self.id_filter.surely_absent(one)]
 
     @invariant()
     def the_newest_is_known(self):
         minted = [one[:6] for one in self.stored if one[6] & 0xF0 == 0x70]
-        assert self.presence.newest_ms == int.from_bytes(max(minted, default=bytes(6)), "big")
+        assert self.id_filter.newest_ms == int.from_bytes(max(minted, default=bytes(6)), "big")
 
 
 class RememberingNatively(Remembering):
-    make = Presence
+    make = IdFilter
 
 
 for machine in (Remembering, RememberingNatively):
@@ -101,63 +101,63 @@ test_stored_id_is_never_reported_absent_by_the_native_core = RememberingNatively
 @given(times_ms=st.lists(_times_ms, min_size=1))
 def test_id_newer_than_all_stored_ids_is_reported_absent_without_a_disk_lookup(make, times_ms):
     """Otherwise every create would need a disk lookup on every replica."""
-    presence = make(0, generation_ids=8)
+    id_filter = make(0, generation_ids=8)
     for number, time_ms in enumerate(times_ms):
-        presence.add(uuid7(time_ms, number.to_bytes(10, "big")))
-    assert presence.surely_absent(uuid7(max(times_ms) + 1, bytes(10)))
+        id_filter.add(uuid7(time_ms, number.to_bytes(10, "big")))
+    assert id_filter.surely_absent(uuid7(max(times_ms) + 1, bytes(10)))
 
 
 @both
-def test_presence_filter_bounds_its_memory_by_tracking_only_recent_ids_individually(make):
+def test_id_filter_bounds_its_memory_by_tracking_only_recent_ids_individually(make):
     """This limits memory, however many ids are stored in one millisecond."""
-    presence = make(0, generation_ids=8)
+    id_filter = make(0, generation_ids=8)
     ids = [uuid7(number, bytes(10)) for number in range(1, 200)]
     for one in ids:
-        presence.add(one)
+        id_filter.add(one)
     assert (
-        make is not _StoredIdFilter
-        or len(presence._new_generation) + len(presence._old_generation) <= 16
+        make is not _PythonIdFilter
+        or len(id_filter._new_generation) + len(id_filter._old_generation) <= 16
     )
-    assert not any(presence.surely_absent(one) for one in ids)
+    assert not any(id_filter.surely_absent(one) for one in ids)
     # The last sixteen ids are tracked individually, and the others only by their timestamp.
-    assert presence.surely_absent(uuid7(190, b"a" * 10))
-    assert not presence.surely_absent(uuid7(180, b"a" * 10))
+    assert id_filter.surely_absent(uuid7(190, b"a" * 10))
+    assert not id_filter.surely_absent(uuid7(180, b"a" * 10))
 
 
 @both
 @given(numbers=st.sets(st.integers(0, 2000), min_size=1, max_size=300))
 def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
     """A filter that always says "maybe" would be correct but useless."""
-    presence = make(0, filter_ids=64)
-    presence.complete = True
+    id_filter = make(0, filter_ids=64)
+    id_filter.complete = True
     for number in numbers:
-        presence.add(id_from_idempotency_key(bytes(16), "", str(number)))
+        id_filter.add(id_from_idempotency_key(bytes(16), "", str(number)))
     others = [id_from_idempotency_key(bytes(16), "other", str(number)) for number in range(500)]
-    assert sum(not presence.surely_absent(one) for one in others) <= 20
-    assert make is not _StoredIdFilter or len(presence._bloom_filters) <= 3, (
+    assert sum(not id_filter.surely_absent(one) for one in others) <= 20
+    assert make is not _PythonIdFilter or len(id_filter._bloom_filters) <= 3, (
         "each is twice as large"
     )
 
 
 @both
-def test_ids_derived_from_keys_need_a_disk_lookup_until_the_presence_filter_is_filled(make):
+def test_ids_derived_from_keys_need_a_disk_lookup_until_the_id_filter_is_filled(make):
     """An id that was stored before the start may not have been scanned yet."""
-    presence = make(0)
-    assert not presence.surely_absent(id_from_idempotency_key(bytes(16), "", "key"))
-    presence.complete = True
-    assert presence.surely_absent(id_from_idempotency_key(bytes(16), "", "key"))
+    id_filter = make(0)
+    assert not id_filter.surely_absent(id_from_idempotency_key(bytes(16), "", "key"))
+    id_filter.complete = True
+    assert id_filter.surely_absent(id_from_idempotency_key(bytes(16), "", "key"))
 
 
 @both
 def test_id_with_a_future_timestamp_does_not_force_disk_lookups_for_new_ids(make):
-    presence, future = make(0, generation_ids=4, filter_ids=64), uuid7(10**6, bytes(range(10)))
-    presence.set_horizon(100)
+    id_filter, future = make(0, generation_ids=4, filter_ids=64), uuid7(10**6, bytes(range(10)))
+    id_filter.set_horizon(100)
     for one in (future, *(uuid7(at_ms, bytes(10)) for at_ms in range(1, 20))):
-        presence.add(one)
-    assert presence.surely_absent(uuid7(50, b"\x55" * 10))
-    assert not presence.surely_absent(future)
+        id_filter.add(one)
+    assert id_filter.surely_absent(uuid7(50, b"\x55" * 10))
+    assert not id_filter.surely_absent(future)
 
-    restarted = make(presence.newest_ms)
+    restarted = make(id_filter.newest_ms)
     assert not restarted.surely_absent(uuid7(50, b"\x55" * 10))
     restarted.set_horizon(30)
     restarted.add_stored(future)

@@ -1,4 +1,4 @@
-#include "presence.h"
+#include "id_filter.h"
 
 #include <algorithm>
 #include <utility>
@@ -83,39 +83,39 @@ void IdSet::Clear() {
   size_ = 0;
 }
 
-IdFilter::IdFilter(size_t capacity)
+BloomFilter::BloomFilter(size_t capacity)
     : capacity_(capacity),
       free_count_(capacity),
       words_(std::max<size_t>(1, capacity * kBitsPerId / kWordBits)) {}
 
-void IdFilter::Add(const DocumentId& id) {
+void BloomFilter::Add(const DocumentId& id) {
   words_[NumberIn(id, 8) & (words_.size() - 1)] |= BitsOf(id);
   free_count_--;
 }
 
-bool IdFilter::MayHave(const DocumentId& id) const {
+bool BloomFilter::MayHave(const DocumentId& id) const {
   const uint64_t bits = BitsOf(id);
   return (words_[NumberIn(id, 8) & (words_.size() - 1)] & bits) == bits;
 }
 
-Presence::Presence(uint64_t newest_ms, size_t generation_ids, size_t filter_ids)
+IdFilter::IdFilter(uint64_t newest_ms, size_t generation_ids, size_t filter_ids)
     : generation_ids_(generation_ids) {
   newest_ = floor_ = LastOfMillisecond(newest_ms);
   horizon_.fill('\xff');
   filters_.emplace_back(filter_ids);
 }
 
-uint64_t Presence::newest_ms() const { return NumberIn(newest_, 0) >> 16; }
+uint64_t IdFilter::newest_ms() const { return NumberIn(newest_, 0) >> 16; }
 
-uint64_t Presence::floor_ms() const { return NumberIn(floor_, 0) >> 16; }
+uint64_t IdFilter::floor_ms() const { return NumberIn(floor_, 0) >> 16; }
 
-void Presence::SetHorizon(uint64_t horizon_ms) { horizon_ = LastOfMillisecond(horizon_ms); }
+void IdFilter::SetHorizon(uint64_t horizon_ms) { horizon_ = LastOfMillisecond(horizon_ms); }
 
-void Presence::LowerFloor() {
+void IdFilter::LowerFloor() {
   if (IsLater(floor_, horizon_)) floor_ = horizon_;
 }
 
-bool Presence::IsSurelyAbsent(const DocumentId& id) const {
+bool IdFilter::IsSurelyAbsent(const DocumentId& id) const {
   if (IsMinted(id)) {
     if (!IsLater(id, floor_) || current_.Has(id) || previous_.Has(id)) return false;
     if (!has_future_) return true;
@@ -126,13 +126,13 @@ bool Presence::IsSurelyAbsent(const DocumentId& id) const {
                       [&id](const auto& filter) { return filter.MayHave(id); });
 }
 
-bool Presence::Claim(const DocumentId& id) {
+bool IdFilter::Claim(const DocumentId& id) {
   const bool is_absent = IsSurelyAbsent(id);
   if (is_absent) Add(id);
   return is_absent;
 }
 
-void Presence::Add(const DocumentId& id) {
+void IdFilter::Add(const DocumentId& id) {
   if (!IsMinted(id) || !IsLater(id, floor_)) {
     AddStored(id);
     return;
@@ -150,7 +150,7 @@ void Presence::Add(const DocumentId& id) {
   std::swap(current_, previous_);
 }
 
-void Presence::AddStored(const DocumentId& id) {
+void IdFilter::AddStored(const DocumentId& id) {
   if (IsMinted(id)) {
     if (!IsLater(id, horizon_)) return;
     has_future_ = true;
@@ -165,11 +165,11 @@ namespace {
 
 PyTypeObject* type = nullptr;
 
-PyObject* NewPresence(PyTypeObject* of, PyObject* positional, PyObject* named) {
+PyObject* NewIdFilter(PyTypeObject* of, PyObject* positional, PyObject* named) {
   static const char* const kNames[] = {"newest_ms", "generation_ids", "filter_ids", nullptr};
   constexpr unsigned long long kIdsMax = 1 << 24;
   unsigned long long newest_ms, generation_ids = 65'536, filter_ids = 65'536;
-  if (!PyArg_ParseTupleAndKeywords(positional, named, "K|$KK:Presence", const_cast<char**>(kNames),
+  if (!PyArg_ParseTupleAndKeywords(positional, named, "K|$KK:IdFilter", const_cast<char**>(kNames),
                                    &newest_ms, &generation_ids, &filter_ids)) {
     return nullptr;
   }
@@ -179,56 +179,56 @@ PyObject* NewPresence(PyTypeObject* of, PyObject* positional, PyObject* named) {
                     "sizes must be from 1 to 2**24, and filter_ids a power of two");
     return nullptr;
   }
-  return Object<Presence>::New(of, newest_ms, generation_ids, filter_ids);
+  return Object<IdFilter>::New(of, newest_ms, generation_ids, filter_ids);
 }
 
 PyObject* SurelyAbsent(PyObject* self, PyObject* bytes) {
   DocumentId id;
   if (!ToId(bytes, &id)) return nullptr;
-  return PyBool_FromLong(Object<Presence>::Of(self).IsSurelyAbsent(id));
+  return PyBool_FromLong(Object<IdFilter>::Of(self).IsSurelyAbsent(id));
 }
 
 PyObject* Add(PyObject* self, PyObject* bytes) {
   DocumentId id;
   if (!ToId(bytes, &id)) return nullptr;
-  Object<Presence>::Of(self).Add(id);
+  Object<IdFilter>::Of(self).Add(id);
   Py_RETURN_NONE;
 }
 
 PyObject* AddStored(PyObject* self, PyObject* bytes) {
   DocumentId id;
   if (!ToId(bytes, &id)) return nullptr;
-  Object<Presence>::Of(self).AddStored(id);
+  Object<IdFilter>::Of(self).AddStored(id);
   Py_RETURN_NONE;
 }
 
 PyObject* NewestMs(PyObject* self, void*) {
-  return PyLong_FromUnsignedLongLong(Object<Presence>::Of(self).newest_ms());
+  return PyLong_FromUnsignedLongLong(Object<IdFilter>::Of(self).newest_ms());
 }
 
 PyObject* FloorMs(PyObject* self, void*) {
-  return PyLong_FromUnsignedLongLong(Object<Presence>::Of(self).floor_ms());
+  return PyLong_FromUnsignedLongLong(Object<IdFilter>::Of(self).floor_ms());
 }
 
 PyObject* SetHorizon(PyObject* self, PyObject* number) {
   const uint64_t horizon_ms = PyLong_AsUnsignedLongLong(number);
   if (PyErr_Occurred() != nullptr) return nullptr;
-  Object<Presence>::Of(self).SetHorizon(horizon_ms);
+  Object<IdFilter>::Of(self).SetHorizon(horizon_ms);
   Py_RETURN_NONE;
 }
 
 PyObject* LowerFloor(PyObject* self, PyObject*) {
-  Object<Presence>::Of(self).LowerFloor();
+  Object<IdFilter>::Of(self).LowerFloor();
   Py_RETURN_NONE;
 }
 
 PyObject* IsComplete(PyObject* self, void*) {
-  return PyBool_FromLong(Object<Presence>::Of(self).is_complete);
+  return PyBool_FromLong(Object<IdFilter>::Of(self).is_complete);
 }
 
 int SetComplete(PyObject* self, PyObject* is_complete, void*) {
   const int is_true = is_complete != nullptr ? PyObject_IsTrue(is_complete) : 0;
-  if (is_true >= 0) Object<Presence>::Of(self).is_complete = is_true > 0;
+  if (is_true >= 0) Object<IdFilter>::Of(self).is_complete = is_true > 0;
   return is_true < 0 ? -1 : 0;
 }
 
@@ -243,20 +243,20 @@ PyGetSetDef kAttributes[] = {{"newest_ms", NewestMs, nullptr, nullptr, nullptr},
 
 }  // namespace
 
-Presence* PresenceOf(PyObject* object) {
+IdFilter* IdFilterOf(PyObject* object) {
   if (PyObject_TypeCheck(object, type) == 0) {
-    PyErr_SetString(PyExc_TypeError, "not a Presence");
+    PyErr_SetString(PyExc_TypeError, "not a IdFilter");
     return nullptr;
   }
-  return &Object<Presence>::Of(object);
+  return &Object<IdFilter>::Of(object);
 }
 
-bool AddPresence(PyObject* module) {
+bool AddIdFilter(PyObject* module) {
   // Derived from Python's own randomised hash seed.
   const Reference hashed(ToBytes("ids"));
   if (hashed != nullptr) hash_seed = static_cast<uint64_t>(PyObject_Hash(hashed.get()));
-  type = AddType<Presence>(module, "kvnode.native.core.Presence", kMethods, kAttributes,
-                           Callable<NewPresence>::Call);
+  type = AddType<IdFilter>(module, "kvnode.native.core.IdFilter", kMethods, kAttributes,
+                           Callable<NewIdFilter>::Call);
   return hashed != nullptr && type != nullptr;
 }
 

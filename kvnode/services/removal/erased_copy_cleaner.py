@@ -38,11 +38,11 @@ from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response
+from kvnode.services.removal.deleted_content_eraser import SCAN_INTERVAL_FRACTION_OF_DEADLINE
 from kvnode.services.removal.erasure import (
     CHECK_INTERVAL_FRACTION_OF_DEADLINE,
     erasure_check_interval_s,
 )
-from kvnode.services.removal.window import SCAN_INTERVAL_FRACTION_OF_DEADLINE
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import partition_of
 
@@ -160,7 +160,7 @@ class ErasedCopyCleaner(ServiceBase):
         self, copy: PendingDocumentCopy, tombstone: Tombstone | None, ended_ms: int
     ) -> None:
         copy.drop_content(tombstone)
-        self._replica.residue.mark_range_for_rewrite(
+        self._replica.erasure_marks.mark_range_for_rewrite(
             KEY_PREFIX_BY_COPY_LOCATION[copy.location], ended_ms
         )
 

@@ -94,6 +94,7 @@ def _create_cluster_client(
         entropy=process.entropy,
         log=process.log,
         capacity=process.capacity,
+        is_secure=process.is_secure,
         release=process.release,
         tls=certificates.contexts if certificates else None,
     )

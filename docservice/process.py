@@ -89,8 +89,9 @@ class DocumentServiceProcess:
         #: The cluster secret.
         self.secret = secret
         self.certificates = certificates
-        #: The release version, which nodes exchange over TLS links (``kvnode.rpc.handshake``).
-        self.release = version("stele") if certificates else ""
+        #: Whether the cluster uses TLS and tokens.
+        self.is_secure = certificates is not None
+        self.release = version("stele")
         self.clock, self.entropy = SystemClock(), SystemEntropy()
         #: Enforces the limits on connections and memory that all clients share.
         self.capacity = Capacity(

@@ -243,6 +243,7 @@ def _build_node(
         capacity=process.capacity,
         certificates=process.certificates,
         listen=listen,
+        is_secure=process.is_secure,
         release=process.release,
         coalescing=TimerCoalescer(process.entropy.uniform(0.0, COALESCING_INTERVAL_S)),
     )

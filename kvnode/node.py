@@ -106,8 +106,8 @@ class Node:
     Args:
         certificates: This node's TLS certificate and its trusted CAs. None disables TLS.
         listen: The address to bind to, if it differs from the address that peers connect to.
-        release: The software version to report in the RPC handshake. It is empty if TLS is disabled
-            (``kvnode.rpc.handshake``).
+        is_secure: Whether the cluster uses TLS and tokens.
+        release: The software version, which the RPC handshake reports in a secure cluster.
         coalescing: Groups timers that need not be exact, to save wake-ups. None keeps all timers
             exact.
     """
@@ -127,6 +127,7 @@ class Node:
         capacity: Capacity | None = None,
         certificates: Certificates | None = None,
         listen: str = "",
+        is_secure: bool = False,
         release: str = "",
         coalescing: TimerCoalescer | None = None,
     ) -> None:
@@ -146,6 +147,7 @@ class Node:
         self._secret = secret
         self.certificates = certificates
         self.listen_host = listen or own.host
+        self._is_secure = is_secure
         self._release = release
         self._timer_coalescing = coalescing
         self._engine = engine
@@ -249,7 +251,7 @@ class Node:
         self._services_task = asyncio.get_running_loop().create_task(
             self._service_runner.run(services, self.background_throttle), name="services"
         )
-        if self._release:
+        if self._is_secure:
             # A client's token may have been revoked while this node was down.
             await self.access_sync.wait_until_synced(PEER_CONNECT_GRACE_S)
         self.log.info("node.started", incarnation=identity.incarnation)
@@ -443,6 +445,7 @@ class Node:
             ),
             on_peer_unresponsive=self._on_peer_unresponsive,
             tls=self.certificates.contexts if self.certificates else None,
+            is_secure=self._is_secure,
             release=self._release,
             coalescing=self._timer_coalescing,
             may_go_idle=StartupDialDelayPolicy(self.rings, self.own_settings.node_id),

@@ -108,7 +108,9 @@ class Transport:
             may be empty or unauthenticated.
         on_peer_unresponsive: Called when a watched peer becomes unresponsive.
         tls: The TLS contexts. None disables TLS.
-        release: The release to send in HELLO; empty without TLS (``kvnode.rpc.handshake``).
+        is_secure: Whether the cluster uses TLS and tokens. It does not follow from ``tls``, which
+            a simulated secure cluster omits.
+        release: The release to send in HELLO in a secure cluster (``kvnode.rpc.handshake``).
         coalescing: Aligns the timers of heartbeats and probes. None disables coalescing.
         may_go_idle: Returns True for a peer that need not be dialled immediately, because other
             nodes may soon report that it is up.
@@ -133,6 +135,7 @@ class Transport:
         on_refused: Callable[[str, str], None] = lambda *_: None,
         on_peer_unresponsive: Callable[[NodeId], None] = lambda _: None,
         tls: NodeTlsContexts | None = None,
+        is_secure: bool = False,
         release: str = "",
         coalescing: TimerCoalescer | None = None,
         may_go_idle: Callable[[NodeId], bool] = lambda _: False,
@@ -144,7 +147,9 @@ class Transport:
         self._cluster_id = cluster_id
         self._secret = secret
         self._get_layout_versions = layouts
-        self._release = release
+        self.is_secure = is_secure
+        # Without TLS, the peer may run an older release that rejects extra fields in HELLO.
+        self._release = release if is_secure else ""
         self._coalescing = coalescing
         self._addresses = {node: address for node, address in addresses.items() if node != name}
         self.clock = clock
@@ -205,6 +210,7 @@ class Transport:
             on_request=self._on_request,
             on_peer_change=on_peer_change,
             tls=self._tls,
+            is_secure=self.is_secure,
             release=self._release,
             capacity=self._capacity,
         )
@@ -324,15 +330,6 @@ class Transport:
         links from being closed as idle.
         """
         return [node for node in self.usable_links if self.idle_peers.must_keep_link_open(node)]
-
-    @property
-    def is_secure(self) -> bool:
-        """Whether this process belongs to a secure cluster, which uses TLS between nodes.
-
-        The constructor's ``release`` argument is non-empty only in a secure cluster, so it serves
-        as the indicator. The ``tls`` argument cannot, because simulated secure clusters omit it.
-        """
-        return bool(self._release)
 
     def set_monitored_peers(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers whose liveness is monitored continuously."""

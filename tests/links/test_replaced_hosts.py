@@ -42,10 +42,10 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
 ):
     """Node a1 dials a2. Node a3 waits to be dialled, which never happens at its old address."""
     monkeypatch.setattr(links, "WAIT_FOR_PEER_TO_DIAL_S", 0.01)
-    a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
+    a2 = new_peer("a2", tls=contexts("a2"), is_secure=True)
     news = replaced(a2, name)
     address = await a2.listen()
-    former = new_peer(name, {a2.name: address}, tls=at(name, OLD, age_s=60), release="1.0")
+    former = new_peer(name, {a2.name: address}, tls=at(name, OLD, age_s=60), is_secure=True)
     former.transport.dial_all()
     await former.until(lambda: bool(former.requests and former.refusals))
 
@@ -65,11 +65,11 @@ async def test_replaced_host_is_rejected_and_told_the_address_of_its_replacement
 
 async def test_replaced_host_is_rejected_unless_its_certificate_postdates_the_replacement(new_peer):
     """Regression: the two hosts kept displacing each other's connections."""
-    a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
+    a2 = new_peer("a2", tls=contexts("a2"), is_secure=True)
     a2.answer = echo
     address = await a2.listen()
-    successor = new_peer("a1", {a2.name: address}, tls=at("a1", NEW), release="1.0")
-    former = new_peer("a1", {a2.name: address}, tls=at("a1", OLD, age_s=60), release="1.0")
+    successor = new_peer("a1", {a2.name: address}, tls=at("a1", NEW), is_secure=True)
+    former = new_peer("a1", {a2.name: address}, tls=at("a1", OLD, age_s=60), is_secure=True)
     successor.transport.dial_all()
     await a2.until(lambda: a2.transport.connected(NodeId("a1")))
     link = a2.connection("a1")
@@ -82,7 +82,7 @@ async def test_replaced_host_is_rejected_unless_its_certificate_postdates_the_re
     # The node is replaced again, back to the first host. This node does not know that yet.
     await successor.transport.close()
     await former.transport.close()
-    back = new_peer("a1", {a2.name: address}, tls=at("a1", OLD, age_s=-60), release="1.0")
+    back = new_peer("a1", {a2.name: address}, tls=at("a1", OLD, age_s=-60), is_secure=True)
     back.transport.dial_all()
     await back.until(lambda: back.transport.connected(a2.name))
     assert not back.refusals
@@ -90,10 +90,10 @@ async def test_replaced_host_is_rejected_unless_its_certificate_postdates_the_re
 
 async def test_duplicate_node_process_is_rejected_while_the_first_is_alive(new_peer):
     """Regression: each displaced the other, and both were fenced and rebuilt endlessly."""
-    a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
+    a2 = new_peer("a2", tls=contexts("a2"), is_secure=True)
     address = await a2.listen()
     first, second = (
-        new_peer("a1", {a2.name: address}, tls=contexts("a1"), release="1.0", process=process)
+        new_peer("a1", {a2.name: address}, tls=contexts("a1"), is_secure=True, process=process)
         for process in (b"first", b"second")
     )
     first.transport.dial_all()

@@ -61,8 +61,8 @@ class Machine:
         region: The region in which it stands.
     """
 
-    #: The release that it announces on links that count as encrypted. Empty for non-TLS links.
-    release = ""
+    #: Whether its links count as encrypted.
+    is_secure = False
 
     def __init__(self, loop, settings, rings, name, region):
         self.name = name
@@ -192,7 +192,7 @@ class NodeMachine(Machine):
 
     def secure(self, issued_at_s):
         """Give the machine certificates that were issued at the given time."""
-        self.release, self.papers = "1.0", Papers(issued_at_s)
+        self.is_secure, self.papers = True, Papers(issued_at_s)
         shown = self.papers.shown_by(self.own, self.settings.cluster_id)
         self.loop.network.certificates[self.name] = shown
 
@@ -212,7 +212,8 @@ class NodeMachine(Machine):
                 clock=self.clock,
                 entropy=entropy,
                 log=log,
-                release=self.release,
+                is_secure=self.is_secure,
+                release="1.0",
                 certificates=self.papers,
             )
             await node.start()
@@ -349,7 +350,8 @@ class ServiceMachine(Machine):
             entropy=entropy,
             log=self._new_log(),
             capacity=Capacity(self.settings.http, self.clock.monotonic_s),
-            release=self.release,
+            is_secure=self.is_secure,
+            release="1.0",
         )
         self.documents = DocumentService(
             self._client, self.settings, clock=self.clock, entropy=entropy, region=self.region

@@ -21,7 +21,7 @@ SOON_S = 5.0
 @pytest.fixture(autouse=True)
 def encrypted(monkeypatch):
     """Make processes perform the handshake of encrypted links."""
-    monkeypatch.setattr(Machine, "release", "1.0")
+    monkeypatch.setattr(Machine, "is_secure", True)
 
 
 def revoke(cluster, via, name):

@@ -34,7 +34,7 @@ class Peer:
         layouts=LAYOUTS,
         cluster_id=CLUSTER,
         tls=None,
-        release="",
+        is_secure=False,
         process=b"",
         clock=None,
     ):
@@ -60,7 +60,8 @@ class Peer:
             on_peer_change=self._on_peer_change,
             on_refused=self._on_refused,
             tls=tls,
-            release=release,
+            is_secure=is_secure,
+            release="1.0",
             process=process,
         )
 

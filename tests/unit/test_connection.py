@@ -371,7 +371,7 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     """It polls for layouts and access registry entries, and uses the next valid response."""
     for name in ("_CLUSTER_STATE_POLL_INTERVAL_S", "_INITIAL_POLL_INTERVAL_S"):
         monkeypatch.setattr(client_module, name, 0.01)
-    acceptor = Peer("a1", release="1.0.0")
+    acceptor = Peer("a1", is_secure=True)
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
     acceptor.layouts = rings.layout_versions
@@ -391,7 +391,7 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
         connection.reply(message[1], left.pop(0) if len(left) > 1 else left[0], 100)
 
     acceptor.answer = answer
-    client = document_service(rings, address, release="1.0.0")
+    client = document_service(rings, address, is_secure=True, release="1.0")
     await eventually(lambda: client._rings.layouts["a"].epoch == later.epoch)
     await eventually(lambda: client.access.is_revoked("ann", 1) and client.ready)
     await client.close()

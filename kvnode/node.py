@@ -38,6 +38,7 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation, load_layouts_from_disk
 from kvnode.replica.conflicts import IdempotencyConflict, conflict_to_dict
 from kvnode.replica.handlers import ReplicaHandlers
+from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Connection
@@ -206,14 +207,15 @@ class Node:
         # Time 0 keeps all entries. They are expired later, once the clock has been checked.
         self.access.load_from_disk(0)
         self._build_components(identity, incarnation_id)
+        self.state.load_from_disk()
         if not self.replica.load_from_disk():
             self.log.warning("trees.rebuilt", reason="they don't match their stored total")
             await self.replica.rebuild_merkle_trees()
         self.background.ledger.layout_changed()
-        self.replica.incarnations.detect_copied_disk(
+        self.state.incarnations.detect_copied_disk(
             self.disk.database_file_identity(), self.clock.wall_ms(), identity.incarnation
         )
-        gone = self.replica.region_states.gone_regions
+        gone = self.state.region_states.gone_regions
         self.replica.outbox.load_from_disk(is_new=identity.incarnation == 1, gone=gone)
         await self._fence_if_database_replaced()
         self.replaced_node_shutdown.check_if_node_was_replaced()
@@ -310,19 +312,24 @@ class Node:
         self.placement = Placement(
             ring, self.own_settings.node_id, zones, self.is_up, latencies.estimate_s_by_node
         )
+        regions = self.rings.other_regions(self.own_settings.node_id)
+        self.state = NodeState(
+            self._engine, self.clock, settings.lifecycle, region=self.region, regions=regions
+        )
         self.replica = Replica(
             self._engine,
             self.clock,
             settings,
+            self.state,
             self.placement.owns_partition,
-            region=self.region,
-            regions=self.rings.other_regions(self.own_settings.node_id),
+            regions=regions,
             on_conflict=self._log_key_conflict,
         )
         requests = CoordinatorContext(
             node=self.own_settings.node_id,
             rings=self.rings,
             placement=self.placement,
+            node_state=self.state,
             replica=self.replica,
             transport=self.transport,
             latencies=latencies,
@@ -353,7 +360,7 @@ class Node:
         #: Compares this node's clock with its peers' clocks.
         self.clocks = ClockSkewMonitor(context, self.watermarks)
         self.access.certainly_passed_s = lambda: (
-            self.replica.clock_guard.earliest_possible_now_ms() / 1000
+            self.state.clock_guard.earliest_possible_now_ms() / 1000
         )
         self.gossip = Gossip(
             context, self.placement.drop_stale_routing_plans, self.clocks.record_peer_clock_reading
@@ -403,7 +410,7 @@ class Node:
         coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._request_tasks)
         components = (
             *(
-                ReplicaHandlers(self.replica, self.capacity),
+                ReplicaHandlers(self.replica, self.state.format, self.capacity),
                 MerkleTreeReader(self.replica),
                 coordinated,
             ),
@@ -458,6 +465,7 @@ class Node:
             node_settings=self.own_settings,
             incarnation=incarnation,
             rings=self.rings,
+            node_state=self.state,
             replica=self.replica,
             transport=self.transport,
             merge_batcher=self.coordinator.context.merges,

@@ -52,7 +52,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
     """
     document_id = selected_document_id(node, request)
     stored_id = node.tenant_scoped_document_id(document_id, request.tenant)
-    guard, by = node.replica.clock_guard, operator or request.requested_by
+    guard, by = node.state.clock_guard, operator or request.requested_by
     now_ms = guard.latest_possible_now_ms()
     if guard.is_wrong:
         raise AdminRequestRefused(
@@ -68,7 +68,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
     tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
     id_text, result = format_document_id(document_id), None
     try:
-        node.replica.format.require_record_v2_allowed("erasure")
+        node.state.format.require_record_v2_allowed("erasure")
         if request.erased_at_ms is None:
             result = await _store_tombstone_if_needed(node, request, stored_id, tombstone)
             tenant_field = {"tenant": request.tenant} if request.tenant else {}
@@ -133,7 +133,7 @@ def _build_node_erasure_receipt(
 ) -> NodeErasureReceipt:
     region = node.rings.region_of.get(name, node.region)
     if isinstance(outcome, RpcFailure):
-        if node.replica.region_states.is_gone(region):
+        if node.state.region_states.is_gone(region):
             return NodeErasureReceipt(
                 name, region, "unreachable", reason="its region is declared gone"
             )

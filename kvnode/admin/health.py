@@ -93,12 +93,12 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
         node.placement.serves_reads_by_partition[partition]
         for partition in node.background.ledger.fenced_partitions()
     )
-    is_gone = node.replica.region_states.is_own_region_gone
+    is_gone = node.state.region_states.is_own_region_gone
     unready = {
         "draining": _UNREADY_REASON_BY_DRAIN_STATE[node.background.drain.state],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
         MEMBERSHIP_CHECK_NAME: membership_problem(node),
-        "time": node.replica.clock_guard.wrong_clock_message,
+        "time": node.state.clock_guard.wrong_clock_message,
         "quorum": _quorum_problem(node),
         "peers": _startup_peer_wait_problem(node),
         "joining": f"a peer must confirm this disk for {format_count(joining, 'partition')}"
@@ -141,7 +141,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     """Return the problems that a node detects by itself, grouped by health check name."""
     own, replica, background = node.own_settings.id, node.replica, node.background
     certificates, now_s = node.certificates, node.clock.wall_ms() / 1000
-    copied_ms, conflict_count = replica.incarnations.copy_detected_ms, len(replica.conflicts)
+    copied_ms, conflict_count = node.state.incarnations.copy_detected_ms, len(replica.conflicts)
     orphans, quarantined = (
         replica.quarantine.counts[state]
         for state in (QuarantineState.ORPHAN, QuarantineState.AWAITING_CHECK)
@@ -151,7 +151,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
     damage: FindingCode = "damage" if healed >= corrupt else "damage-left"
     why = certificates.identity_provider_warning() if certificates else ""
-    guard = replica.clock_guard
+    guard = node.state.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
     jump = FindingValues(jump_s=abs(jump_s), left_s=guard.seconds_until_jump_accepted)
@@ -264,7 +264,7 @@ def failed_handshakes(node: Node) -> dict[str, ConnectionRejection]:
     if not (refused and node.layouts.is_member):
         return {}
     expected = {*node.rings.nodes, *(added.id for added in node.layout_changes.staged_changes.add)}
-    for region in node.replica.region_states.gone_regions:
+    for region in node.state.region_states.gone_regions:
         if region != node.region:
             expected.difference_update(node.rings.nodes_of(region))
     return {peer: refusal for peer, refusal in refused.items() if peer in expected}
@@ -318,7 +318,7 @@ def _startup_peer_wait_problem(node: Node) -> str:
 
 
 def _unreachable_regions_problem(node: Node) -> str:
-    region_states = node.replica.region_states
+    region_states = node.state.region_states
     others = [] if region_states.is_own_region_gone else region_states.other_active_regions
     since_ms = {name: node.reachability.region_unreachable_since_ms(name) for name in others}
     # A node that has just started is not connected to other regions yet.
@@ -349,7 +349,7 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
 
     With only two nodes, either clock may be the wrong one.
     """
-    guard, most_s = node.replica.clock_guard, node.settings.lifecycle.clock_skew_max_s
+    guard, most_s = node.state.clock_guard, node.settings.lifecycle.clock_skew_max_s
     far = guard.skewed_peers
     if 2 * len(far) > len(guard.skews):
         apart_s = max(skew.min_absolute_offset_s for skew in far.values())

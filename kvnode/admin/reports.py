@@ -96,7 +96,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         nodes_unaware_of_gone_regions=region_view.nodes_unaware_of_gone_regions,
         background_work_speed_ratio=round(node.background_throttle.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
-        copied_files_detected_at_ms=node.replica.incarnations.copy_detected_ms,
+        copied_files_detected_at_ms=node.state.incarnations.copy_detected_ms,
         backup_age_s=(
             max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backup_complete_until_s, 3))
             if node.access.backup_complete_until_s
@@ -208,7 +208,7 @@ def report_quarantine(node: Node) -> nodes.QuarantineView:
 
 def report_backup_info(node: Node) -> BackupClusterInfo:
     """Report the cluster parameters that a backup needs."""
-    is_gone = node.replica.region_states.is_gone
+    is_gone = node.state.region_states.is_gone
     copies = len(node.placement.ring.primaries(PartitionId(0)))
     return BackupClusterInfo(
         node=node.own_settings.id,
@@ -228,7 +228,7 @@ def report_backup_info(node: Node) -> BackupClusterInfo:
         secret_id=node.cluster_secret_fingerprint,
         now_ms=node.clock.wall_ms(),
         token_and_quota_entries=node.access.token_and_quota_entries(),
-        record_version=2 if node.replica.format.allows_v2 else 1,
+        record_version=2 if node.state.format.allows_v2 else 1,
         content_bytes_max=node.settings.documents.content_bytes_max,
     )
 
@@ -294,7 +294,7 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
     ``gossiped`` is the member's gossip state. It is None for a member of another region.
     """
     name, member = member.node_id, node.access.node_with_current_address(member)
-    skew = node.replica.clock_guard.skews.get(name)
+    skew = node.state.clock_guard.skews.get(name)
     view = nodes.MemberView(
         id=member.id,
         region=member.region,
@@ -395,7 +395,7 @@ def _record_view(held: RecordMetadata | None) -> nodes.RecordView | None:
 
 def report_regions(node: Node) -> nodes.RegionsView:
     """Report the replication state with each other region, and the regions declared lost."""
-    region_states = node.replica.region_states
+    region_states = node.state.region_states
     others = [] if region_states.is_own_region_gone else region_states.other_active_regions
     return nodes.RegionsView(
         region=node.region,

@@ -12,6 +12,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.errors import Overloaded, StoreError
 from kvnode.ports import Clock
+from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import TakeReservations
 from kvnode.rpc.connection import RpcFailure
@@ -43,6 +44,7 @@ class CoordinatorContext:
         node: NodeId,
         rings: Rings,
         placement: Placement,
+        node_state: NodeState,
         replica: Replica,
         transport: Transport,
         latencies: PeerLatencyEstimator,
@@ -54,12 +56,13 @@ class CoordinatorContext:
         self.node = node
         self.rings = rings
         self.placement = placement
+        self.node_state = node_state
         self.replica = replica
         #: The documents that the local replica has reserved for read-once requests.
         self.reservations = TakeReservations(replica, clock, lambda: placement.ring.epoch)
         self.latencies = latencies
         self.clock = clock
-        self.clock_guard = replica.clock_guard
+        self.clock_guard = node_state.clock_guard
         #: Limits the memory of the records that requests hold.
         self.capacity = capacity
         self.copies = copies

@@ -80,7 +80,7 @@ class Coordinator:
         self._keyed_creates = IdempotentCreates(
             context, self.writes, self.each_region, self.read, self._look_up_locally
         )
-        self._cluster_format = context.replica.format
+        self._cluster_format = context.node_state.format
         self._partition_count = context.placement.ring.partitions
         self._batcher = WriteBatcher(context.loop, self.clock)
         self._strict_majority_options = WriteOptions(context.copies // 2 + 1, sloppy=False)

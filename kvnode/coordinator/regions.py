@@ -186,7 +186,7 @@ class CrossRegionReader:
     @property
     def other_active_regions(self) -> list[str]:
         """The other regions, except those that an operator has declared permanently lost."""
-        return self.context.replica.region_states.other_active_regions
+        return self.context.node_state.region_states.other_active_regions
 
     def regions_that_may_have_document(self, document_id: bytes) -> list[str]:
         """Return the regions whose replication lag could explain why a document is missing here."""
@@ -355,7 +355,7 @@ class EachQuorumCoordinator:
         """
         unreachable = [
             region
-            for region in self._context.replica.region_states.other_active_regions
+            for region in self._context.node_state.region_states.other_active_regions
             if not any(_connected_nodes_in(self._context, region, document_id))
         ]
         if unreachable:
@@ -442,7 +442,7 @@ class EachQuorumCoordinator:
             Unavailable: The vote in some region is undecided.
         """
         for region in self._rings.by_region:
-            if self._context.replica.region_states.is_gone(region):
+            if self._context.node_state.region_states.is_gone(region):
                 continue
             ring = self._rings.by_region[region]
             held = await hold_election(self._context, ring, document_id, fingerprint, deadline_s)
@@ -467,7 +467,7 @@ class EachQuorumCoordinator:
     ) -> list[_RegionResult]:
         requests = [
             _send_to_region(self._context, region, op, document_id, fields, size_bytes, deadline_s)
-            for region in self._context.replica.region_states.other_active_regions
+            for region in self._context.node_state.region_states.other_active_regions
         ]
         return await asyncio.gather(*requests)
 

@@ -97,7 +97,7 @@ class RegionVoters(NamedTuple):
 def voters_by_region(context: CoordinatorContext, document_id: bytes) -> list[RegionVoters]:
     """Return a document's voting replicas for each active region, sorted by region name."""
     partition = partition_of(document_id, context.rings.partitions)
-    states, found = context.replica.region_states, []
+    states, found = context.node_state.region_states, []
     for region in sorted([states.own_region, *states.other_active_regions]):
         ring = context.rings.by_region[region]
         required = (

@@ -122,7 +122,7 @@ class WriteStarter:
             return Overloaded(
                 f"{WRITES_IN_FLIGHT_MAX} writes are in flight on this node: retry in a moment"
             )
-        states = self._context.replica.region_states
+        states = self._context.node_state.region_states
         if states.state_counters and states.is_own_region_gone:
             detail = f"an operator has declared region {states.own_region} gone"
         elif not self.may_coordinate:

@@ -245,7 +245,7 @@ PyGetSetDef kAttributes[] = {{"newest_ms", NewestMs, nullptr, nullptr, nullptr},
 
 IdFilter* IdFilterOf(PyObject* object) {
   if (PyObject_TypeCheck(object, type) == 0) {
-    PyErr_SetString(PyExc_TypeError, "not a IdFilter");
+    PyErr_SetString(PyExc_TypeError, "not an IdFilter");
     return nullptr;
   }
   return &Object<IdFilter>::Of(object);

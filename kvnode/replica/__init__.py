@@ -14,6 +14,7 @@
     conflicts.py       idempotency keys that were used with two bodies
     reservations.py    reserves documents for takes (read-once requests)
     probation.py       the partitions in which this replica may not vote in takes
+    node_state.py      holds the cluster state and the clock guard, apart from the replica
     cluster_state.py   durable cluster state: node starts, region states, layouts, data format
     access.py          the replicated registry of tokens, quotas and node addresses
     old_databases.py   recovers data from a database that was wrongly replaced as corrupt

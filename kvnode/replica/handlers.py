@@ -14,6 +14,7 @@ from kvnode.capacity.capacity import Capacity, MemoryReservation
 from kvnode.codec import decode, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Record
+from kvnode.replica.cluster_state import ClusterFormat
 from kvnode.replica.replica import LocalMergeDiscrepancies, Replica
 from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
@@ -24,8 +25,8 @@ from kvnode.topology.ids import NodeId, partition_of
 class ReplicaHandlers:
     """Validates requests from peers, and passes them to the replica."""
 
-    def __init__(self, replica: Replica, capacity: Capacity) -> None:
-        self._replica, self._capacity = replica, capacity
+    def __init__(self, replica: Replica, cluster_format: ClusterFormat, capacity: Capacity) -> None:
+        self._replica, self._cluster_format, self._capacity = replica, cluster_format, capacity
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -80,7 +81,7 @@ class ReplicaHandlers:
         for index, (document_id, encoded) in enumerate(pairs):
             try:
                 verify(document_id, encoded)
-                self._replica.format.require_record_version_allowed(encoded)
+                self._cluster_format.require_record_version_allowed(encoded)
                 self._replica.hints.store_hint(
                     target, document_id, encoded, partial(on_hint_stored, index)
                 )

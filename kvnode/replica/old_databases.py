@@ -39,6 +39,7 @@ from kvnode.ports import Clock
 from kvnode.replica.cluster_state import load_layouts_from_disk
 from kvnode.replica.hints import Hints, decode_hint
 from kvnode.replica.lifecycle import PurgeState, decode_purge_state
+from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.storage.commit import Engine
 from kvnode.storage.database import error_message_of
@@ -179,9 +180,11 @@ async def merge_databases(
     state_key = region_state_key(own.region)
     changed = rings.layout_versions != versions or new.get(state_key) != old.get(state_key)
     regions = rings.other_regions(own.node_id)
-    replica = Replica(new, clock, settings, lambda _: True, region=own.region, regions=regions)
+    node_state = NodeState(new, clock, settings.lifecycle, region=own.region, regions=regions)
+    replica = Replica(new, clock, settings, node_state, lambda _: True, regions=regions)
     # Otherwise the old database's version 2 records would be rejected.
-    replica.format.upgrade_to(known.format_version)
+    node_state.format.upgrade_to(known.format_version)
+    node_state.load_from_disk()
     if not replica.load_from_disk():
         await replica.rebuild_merkle_trees()
     is_empty, owned = (
@@ -208,11 +211,11 @@ async def merge_databases(
         replica.set_purge_state(partition, state)
     for layout in rings.layouts.values():
         if layout.epoch > 1:
-            replica.put_layout(layout)
-    replica.outbox.load_from_disk(is_new=False, gone=replica.region_states.gone_regions)
+            node_state.put_layout(layout)
+    replica.outbox.load_from_disk(is_new=False, gone=node_state.region_states.gone_regions)
     replica.outbox.schedule_full_repair()
     incarnation = max(known.incarnation, identity.incarnation)
-    identity = replace(identity, incarnation=incarnation, format_version=replica.format.number)
+    identity = replace(identity, incarnation=incarnation, format_version=node_state.format.number)
     new.put(IDENTITY_KEY, identity.encode())
     await replica.wait_until_durable()
 

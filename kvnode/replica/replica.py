@@ -35,7 +35,6 @@ from typing import Final
 import msgspec
 
 from kvnode.capacity.capacity import SMALL_BYTES_MAX
-from kvnode.clocks.guard import ClockGuard, SavedClockState
 from kvnode.codec import (
     DELETED,
     EXPIRING,
@@ -63,7 +62,6 @@ from kvnode.errors import (
 )
 from kvnode.ports import Clock
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Tombstone, merge
-from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
 from kvnode.replica.conflicts import (
     IdempotencyConflict,
     IdempotencyConflictLog,
@@ -77,6 +75,7 @@ from kvnode.replica.lifecycle import (
     PurgeState,
     decode_purge_state,
 )
+from kvnode.replica.node_state import NodeState
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.probation import TakeVotingProbation
 from kvnode.replica.quarantine import Quarantine
@@ -86,22 +85,16 @@ from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_time_bucket_number, ch
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
-    CLOCK_CHECKPOINT_KEY,
     MERKLE_LEAF_SNAPSHOT_PREFIX,
     PURGE_STATE_PREFIX,
     TimeBucket,
-    layout_key,
     number_after_key_prefix,
     purge_state_key,
     scan_prefix,
 )
-from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import partition_of
-from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
 
-#: The state that detects clock jumps across restarts (``ClockGuard.state_to_save``).
-_CLOCK_CHECKPOINT_ROW: Final = FixedSizeRowStruct(">qqQ")
 #: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
 #: small batch can write hundreds of megabytes.
 MERGE_BYTES_PER_COMMIT_MAX: Final = 4 * 1024 * 1024
@@ -141,11 +134,10 @@ class _MergeBatch(msgspec.Struct):
 
 
 class Replica:
-    """All of a node's durable state.
+    """A node's records, and the durable state that is kept consistent with them.
 
     Args:
         owned: Returns whether this node is an owner of a partition.
-        region: This node's region.
         regions: All other regions.
         on_conflict: Called for each new conflict (``kvnode.replica.conflicts``).
     """
@@ -155,9 +147,9 @@ class Replica:
         engine: Engine,
         clock: Clock,
         settings: ClusterSettings,
+        node_state: NodeState,
         owned: Callable[[int], bool],
         *,
-        region: str,
         regions: Sequence[str],
         on_conflict: Callable[[IdempotencyConflict], None] = lambda _: None,
     ) -> None:
@@ -165,22 +157,20 @@ class Replica:
         #: Returns the open database of the native core, if there is one.
         self.get_native_database = engine.native_database_handle
         self._clock = clock
+        self._node_state = node_state
         self._owns_partition = owned
         self._partitions = partitions = settings.replication.partitions
         deadline_s = settings.lifecycle.erasure_deadline_s
         self.erasure_marks = erasure_marks = ErasureMarks(engine, clock, partitions, deadline_s)
         self.hints = Hints(engine, erasure_marks, clock, settings.hints, partitions, owned)
-        self.clock_guard = ClockGuard(clock, settings.lifecycle)
-        self.lifecycle = ExpiryAndPurgePolicy(self.clock_guard, settings.lifecycle, partitions)
+        clock_guard = node_state.clock_guard
+        self.lifecycle = ExpiryAndPurgePolicy(clock_guard, settings.lifecycle, partitions)
         self.records = RecordStore(engine, erasure_marks, partitions, self.lifecycle.bucket_ms)
-        self._votes = IdempotencyKeyVotes(engine, erasure_marks, self.clock_guard)
+        self._votes = IdempotencyKeyVotes(engine, erasure_marks, clock_guard)
         self.quarantine = Quarantine(engine, erasure_marks, clock)
         self.conflicts = IdempotencyConflictLog(engine, erasure_marks, clock)
         self.probation = TakeVotingProbation(engine, clock)
         self._on_conflict = on_conflict
-        self.format = ClusterFormat(engine)
-        self.incarnations = Incarnations(engine)
-        self.region_states = RegionStates(engine, region, regions)
         outbox_bytes_max = settings.regions.outbox_bytes_max
         self.outbox = Outbox(engine, erasure_marks, clock, regions, partitions, outbox_bytes_max)
         #: For each partition, whether it is out of service until it is rebuilt.
@@ -257,7 +247,8 @@ class Replica:
 
         Raises CorruptRecord.
         """
-        held_after_ms = self.clock_guard.latest_possible_now_ms() - self.lifecycle.retention_ms
+        now_ms = self._node_state.clock_guard.latest_possible_now_ms()
+        held_after_ms = now_ms - self.lifecycle.retention_ms
         hint = self.hints.merge_hints_for_document(document_id, held_after_ms)
         if hint is None:
             return None
@@ -408,7 +399,7 @@ class Replica:
             StaleCopy: The record was quarantined.
             UpgradeNotFinalized: The record needs a later format than this database has.
         """
-        self.format.require_record_version_allowed(encoded)
+        self._node_state.format.require_record_version_allowed(encoded)
         partition = partition_of(document_id, self._partitions)
         if not self._owns_partition(partition):
             raise NotPartitionOwner("this node is not a replica of the partition")
@@ -638,10 +629,6 @@ class Replica:
             if state.fenced:
                 self.probation.start(partition)
 
-    def put_layout(self, layout: Layout) -> None:
-        """Store a region's layout in the current batch."""
-        self._engine.put(layout_key(layout.region), layout.encoded)
-
     def purged_up_to_bucket(self, document_id: bytes) -> int:
         """Return the time bucket up to which tombstones are purged in a document's partition."""
         return self.lifecycle.purge_state(
@@ -697,17 +684,6 @@ class Replica:
                 repaired += rewound != state
                 self.set_purge_state(partition, rewound)
         return repaired
-
-    def store_clock_checkpoint(self) -> bool:
-        """Save the state that detects clock jumps across restarts. Returns False if skipped."""
-        checkpoint = self.clock_guard.state_to_save()
-        # The remaining space is reserved for deletes. An older checkpoint only delays removals.
-        if checkpoint is None or self.disk_low:
-            return False
-        self._engine.put(
-            CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*msgspec.structs.astuple(checkpoint))
-        )
-        return True
 
     def quarantine_if_maybe_purged(self, document_id: bytes) -> bool:
         """Quarantine a record if its document may have been deleted and the tombstone purged.
@@ -852,19 +828,12 @@ class Replica:
         Returns False if the Merkle trees are inconsistent. The caller must then run
         ``rebuild_merkle_trees``.
         """
-        checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
-        if checkpoint is not None:
-            self.clock_guard.restore_saved_state(
-                SavedClockState(*_CLOCK_CHECKPOINT_ROW.unpack(checkpoint))
-            )
         for key, value in scan_prefix(self._engine, PURGE_STATE_PREFIX):
             self._apply_purge_state(number_after_key_prefix(key), decode_purge_state(value))
         self.erasure_marks.load_from_disk()
         self.hints.load_from_disk()
-        self.incarnations.load_from_disk()
         self.probation.load_from_disk()
         self.quarantine.load_from_disk()
-        self.region_states.load_from_disk()
         self.conflicts.load_from_disk()
         return self.records.load_from_disk()
 

@@ -15,6 +15,7 @@ from kvnode.errors import UnsupportedFormat
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.replica.cluster_state import Incarnation
+from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.rpc.merges import MergeBatcher
@@ -43,6 +44,7 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: Incarnation
     #: The assignment of partitions to nodes in each region.
     rings: Rings
+    node_state: NodeState
     replica: Replica
     transport: Transport
     #: Sends records to other replicas in batches.
@@ -81,6 +83,7 @@ class ServiceBase:
         self._node = context.node_settings.node_id
         self._region = context.node_settings.region
         self._rings = context.rings
+        self._node_state = context.node_state
         self._replica = context.replica
         self._transport = context.transport
         self._merge_batcher = context.merge_batcher
@@ -94,7 +97,7 @@ class ServiceBase:
     def _other_replicas(self, document_id: bytes) -> list[NodeId]:
         """Return the other nodes that store a document, except in regions declared gone."""
         owners = self._rings.owners(partition_of(document_id, self._rings.partitions))
-        region_of, is_gone = self._rings.region_of, self._replica.region_states.is_gone
+        region_of, is_gone = self._rings.region_of, self._node_state.region_states.is_gone
         return [owner for owner in owners if owner != self._node and not is_gone(region_of[owner])]
 
     def _fetch_from_replicas(
@@ -134,9 +137,8 @@ class ServiceBase:
         differ, discard the response: it may predate the purge, or come from a region that is now
         gone.
         """
-        return self._replica.region_states.change_count, self._replica.purged_up_to_bucket(
-            document_id
-        )
+        region_changes = self._node_state.region_states.change_count
+        return region_changes, self._replica.purged_up_to_bucket(document_id)
 
     def _request_deadline_s(self) -> float:
         return self._clock.monotonic_s() + BACKGROUND_REQUEST_TIMEOUT_S

@@ -126,7 +126,7 @@ class NodeDrain(ServiceBase):
         )
         regions = [
             region
-            for region in replica.region_states.other_active_regions
+            for region in self._node_state.region_states.other_active_regions
             if any(map(self._is_up, self._rings.nodes_of(region)))
         ]
         return hints + sum(map(replica.outbox.backlog_count, regions))

@@ -21,6 +21,7 @@ import uvloop
 
 from kvnode.codec import encode
 from kvnode.record import Create, Record
+from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.storage.database import create_database
 from kvnode.storage.leveldb import LevelDBEngine
@@ -117,7 +118,9 @@ def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replic
     settings = ClusterSettings(
         cluster_id="0" * 32, replication=ReplicationSettings(partitions=_PARTITIONS), node=()
     )
-    replica = Replica(engine, clock, settings, lambda _: True, region="", regions=())
+    node_state = NodeState(engine, clock, settings.lifecycle, region="", regions=())
+    node_state.load_from_disk()
+    replica = Replica(engine, clock, settings, node_state, lambda _: True, regions=())
     assert replica.load_from_disk(), "the saved Merkle trees must match the records"
     return engine, replica
 

@@ -41,7 +41,7 @@ def two_regions():
 
 
 def guard_of(cluster, name):
-    return cluster.nodes[name].serving.replica.clock_guard
+    return cluster.nodes[name].serving.state.clock_guard
 
 
 def unready(cluster):

@@ -260,7 +260,7 @@ async def test_shorter_recovery_window_applies_to_earlier_deletes_after_the_upgr
         await on(cluster, "a1", lambda node: erase(node, request, ""))
 
     async def finalize(node):
-        node.replica.format.upgrade_to(5)
+        node.state.format.upgrade_to(5)
 
     for name in cluster.nodes:
         await on(cluster, name, finalize)

@@ -230,7 +230,7 @@ def tell(name):
         await cluster.until(
             lambda: (
                 not any(
-                    machine.serving.replica.clock_guard.skewed_peers
+                    machine.serving.state.clock_guard.skewed_peers
                     for machine in cluster.nodes.values()
                 )
             ),

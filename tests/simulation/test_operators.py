@@ -289,7 +289,7 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
     node.rings.install_layout(replace(own, epoch=2, members=tuple(others)))
     node.gossip.membership.set_members(node.rings.nodes_of("a"), node.clock.monotonic_s())
     for number, peer in enumerate(node.peers_in_region):
-        node.replica.clock_guard.skews.observe(peer, 0, 1, number)
+        node.state.clock_guard.skews.observe(peer, 0, 1, number)
         node.transport.response_stats[peer] = {op: ResponseStats() for op in Op if op > Op.REFUSED}
     registry = CollectorRegistry()
     registry.register(MetricCollector(partial(node_metrics, node)))

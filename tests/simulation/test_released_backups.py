@@ -44,7 +44,7 @@ async def test_restoring_v2_records_is_rejected_until_the_upgrade_is_finalized(
     cluster, monkeypatch
 ):
     node = cluster.nodes["a1"].serving
-    monkeypatch.setattr(node.replica.format, "allows_v2", False)
+    monkeypatch.setattr(node.state.format, "allows_v2", False)
     batch = RestoreBatch([BackupLine(format_document_id(bytes(16)), "x" * 2049, 1)])
     with pytest.raises(AdminRequestRefused, match="stele upgrade finalize"):
         await node.background.restorer.restore_batch(batch)

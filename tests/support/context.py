@@ -5,9 +5,11 @@ from types import SimpleNamespace
 import structlog
 
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation
+from kvnode.replica.replica import Replica
 from kvnode.services.context import ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
+from tests.support.replicas import node_state_of
 from tests.support.rings import member, rings_with
 
 #: An unlimited budget for what background work may read and send.
@@ -32,5 +34,7 @@ def context_of(node=NodeId("a1"), **parts):  # noqa: B008
         "is_down_past_tombstone_retention": lambda _: False,
         "set_writes_allowed": lambda _: None,
     }
+    if isinstance(replica := parts.get("replica"), Replica):
+        known["node_state"] = node_state_of(replica)
     assert parts.keys() <= known.keys(), parts.keys() - known.keys()
     return ServiceContext(**{**known, **parts})

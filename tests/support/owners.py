@@ -18,7 +18,7 @@ from kvnode.services.repair.tree_reader import MerkleTreeReader
 from tests.simulation.loop import SimLoop
 from tests.support.capacity import new_capacity
 from tests.support.memory import MemoryDisk, MemoryEngine
-from tests.support.replicas import disk_failed, new_replica
+from tests.support.replicas import disk_failed, new_replica, node_state_of
 
 
 def virtually(test):
@@ -65,7 +65,9 @@ class Owner:
             engine, clock, partitions=partitions, owned=owned, hints=hints, regions=regions
         )
         self._handlers = {
-            **ReplicaHandlers(self.replica, new_capacity()).handlers(),
+            **ReplicaHandlers(
+                self.replica, node_state_of(self.replica).format, new_capacity()
+            ).handlers(),
             **MerkleTreeReader(self.replica).handlers(),
         }
 

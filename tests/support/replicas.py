@@ -4,6 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.topology.settings import (
     ClusterSettings,
@@ -26,7 +27,7 @@ def new_replica(
     region="",
     regions=(),
 ):
-    """A replica, put together as in ``kvnode.node``."""
+    """A replica, put together as in ``kvnode.node``. Its node's state is already loaded."""
     settings = ClusterSettings(
         cluster_id="0" * 32,
         replication=ReplicationSettings(partitions=partitions),
@@ -35,7 +36,14 @@ def new_replica(
         regions=RegionSettings(outbox_bytes_max=0),
         node=(),
     )
-    return Replica(engine, clock, settings, owned, region=region, regions=regions)
+    node_state = NodeState(engine, clock, settings.lifecycle, region=region, regions=regions)
+    node_state.load_from_disk()
+    return Replica(engine, clock, settings, node_state, owned, regions=regions)
+
+
+def node_state_of(replica):
+    """Return the ``NodeState`` that a replica was built with."""
+    return replica._node_state
 
 
 def memory_engine(loop=None, disk=None, *, commit_s=0.0001):

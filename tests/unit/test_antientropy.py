@@ -21,6 +21,7 @@ from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.settings import AntiEntropySettings, RegionSettings
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
+from tests.support.replicas import node_state_of
 from tests.support.rings import member, rings_with
 
 A1, A2, A3 = NODES = [NodeId(f"a{number}") for number in range(1, 4)]
@@ -316,7 +317,7 @@ async def test_repair_stops_waiting_for_a_peer_once_its_region_is_declared_perma
     job = region.service.repair_now()
     await region.run(20.0)
     assert job.extra_progress_fields["peers"] == [A3]
-    region.replica.region_states.merge({"b": 1})
+    node_state_of(region.replica).region_states.merge({"b": 1})
     assert region.service.repair_now() is job
     await region.run(20.0)
     assert job.state is JobState.DONE

@@ -44,6 +44,7 @@ from kvnode.views.backup import (
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.records import any_records, document_ids
+from tests.support.replicas import node_state_of
 from tests.support.rings import rings_with
 from tests.unit.test_commands import SETTINGS
 
@@ -239,7 +240,7 @@ async def test_merkle_tree_response_has_bucket_digests_and_purge_progress(leaves
     cluster = Cluster()
     replica = cluster.asked.replica
     replica._clock.began_ms = 9 * replica.lifecycle.bucket_ms
-    replica.clock_guard.accept_current_time()
+    node_state_of(replica).clock_guard.accept_current_time()
     cluster.asked.join(DOCUMENTS[0], GONE)
     replica.set_purge_state(0, PurgeState(3, 3, 1))
     digest = digest_of(DOCUMENTS[0], encode(DOCUMENTS[0], GONE))
@@ -259,7 +260,7 @@ async def test_backup_can_confirm_that_a_document_is_absent_without_a_permanentl
     cluster.reading._rings = rings_with({"a": [(A1, A2, A3), (A1, A2)], "b": [(b1,)] * 2})
     cluster.wire.fates[b1] = Fate.DOWN
     if is_gone:
-        cluster.asked.replica.region_states.merge({"b": 1})
+        node_state_of(cluster.asked.replica).region_states.merge({"b": 1})
     answer = await cluster.reading.handle_decoded_request(RecordsByIdRequest(DOCUMENTS[:1]))
     assert answer.absent_ids == DOCUMENTS[:is_gone]
 

@@ -55,6 +55,7 @@ from kvnode.topology.settings import HintSettings
 from kvnode.work import await_callback_result, run_concurrently, start
 from tests.support.capacity import new_capacity
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
+from tests.support.replicas import node_state_of
 from tests.support.rings import rings_with
 
 A1, A2, A3, A4, A5 = NODES = [NodeId(f"a{number}") for number in range(1, 6)]
@@ -107,6 +108,7 @@ class Region:
             node=here,
             rings=rings,
             placement=self.placement,
+            node_state=node_state_of(self.nodes[here].replica),
             replica=self.nodes[here].replica,
             transport=self.wire,
             latencies=latencies,
@@ -999,9 +1001,9 @@ async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypat
     region.coordinator.writes.may_coordinate = False
     assert await error_of_create() is NotActiveMember
     region.coordinator.writes.may_coordinate = True
-    here.region_states.merge({here.region_states.own_region: 1})
+    node_state_of(here).region_states.merge({node_state_of(here).region_states.own_region: 1})
     assert await error_of_create() is Unavailable
-    here.region_states.merge({here.region_states.own_region: 2})
+    node_state_of(here).region_states.merge({node_state_of(here).region_states.own_region: 2})
 
     region.begin(a2=Fate.HANGS)
     assert (await region.create(1, sloppy=True))[1] is None

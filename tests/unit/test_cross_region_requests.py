@@ -54,7 +54,9 @@ class World:
             clock=self.clock,
             peers=self,
             capacity=new_capacity(),
-            replica=SimpleNamespace(region_states=SimpleNamespace(other_active_regions=["b", "c"])),
+            node_state=SimpleNamespace(
+                region_states=SimpleNamespace(other_active_regions=["b", "c"])
+            ),
         )
         self.watermarks = Watermarks(RINGS, A1)
         self.others = CrossRegionReader(self.context, self.watermarks, slack_ms=10)

@@ -51,7 +51,7 @@ from kvnode.tracing import Tracer
 from tests.support.capacity import new_capacity
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
 
 ID, OTHER_ID = bytes(16), b"\x01" * 16
@@ -172,7 +172,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         requests = RequestTasks()
         handlers = {
-            **ReplicaHandlers(replica, new_capacity()).handlers(),
+            **ReplicaHandlers(replica, node_state_of(replica).format, new_capacity()).handlers(),
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
             **gossip.handlers(),
             **lease_manager.handlers(),
@@ -540,7 +540,9 @@ def test_untrusted_replica_accepts_records_only_from_peers_with_equal_tombstone_
     engine = memory_engine(loop)
     replica = new_replica(engine, loop)
     replica.set_purge_state(0, PurgeState(3, 3, fenced=True))
-    merge = ReplicaHandlers(replica, new_capacity()).handlers()[Op.MERGE]
+    merge = ReplicaHandlers(replica, node_state_of(replica).format, new_capacity()).handlers()[
+        Op.MERGE
+    ]
     for hint_for, sender_purged, expected in (
         (None, None, "fenced"),
         (None, 2, "fenced"),

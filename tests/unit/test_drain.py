@@ -73,13 +73,15 @@ class Node:
                     (one, SimpleNamespace(count=n)) for one, n in self.hints.items()
                 ]
             ),
-            region_states=SimpleNamespace(other_active_regions=["b"]),
             outbox=SimpleNamespace(backlog_count=lambda _: self.waiting),
         )
         self.rings = rings_with({"a": [(A1, A2, A3)], "b": [(B1, NodeId("b2"))]})
         self.drain = NodeDrain(
             context_of(
                 A1,
+                node_state=SimpleNamespace(
+                    region_states=SimpleNamespace(other_active_regions=["b"])
+                ),
                 replica=replica,
                 rings=self.rings,
                 edge=EdgeSettings(drain_s=QUIET_S),

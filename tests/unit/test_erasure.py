@@ -31,7 +31,7 @@ from kvnode.topology.ids import NodeId, id_from_idempotency_key
 from kvnode.topology.settings import HintSettings, LifecycleSettings
 from tests.support.context import context_of
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.replicas import memory_engine, new_replica, node_state_of
 
 NOW_MS = 1_800_000_000_000
 DAY_S = 86_400
@@ -192,7 +192,7 @@ async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_stil
     await node.work(1)
     assert node.replica.get(ID)[0].create == SECRET
     assert node.replica.hints.merge_hints_for_document(ID, 0) == encode(ID, Record(SECRET, deleted))
-    node.replica.clock_guard.accept_current_time()
+    node_state_of(node.replica).clock_guard.accept_current_time()
     await node.work()
     assert node.replica.get(ID)[0] == Record(tombstone=ERASED)
     assert node.holds(SECRET.content) == ""

@@ -53,7 +53,7 @@ def node():
         certificates=None,
         transport=Fake(connected=lambda peer: peer != "a3"),
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
-        replica=Fake(
+        state=Fake(
             clock_guard=Fake(
                 skewed_peers={},
                 skews=[1, 2],
@@ -61,12 +61,14 @@ def node():
                 jump_ms=0,
                 seconds_until_jump_accepted=0,
             ),
+            incarnations=Fake(copy_detected_ms=0),
+        ),
+        replica=Fake(
             disk_low=False,
             commit_latency_s=0.1,
             conflicts=[],
             quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0)),
             hints=Fake(pending_repairs=list),
-            incarnations=Fake(copy_detected_ms=0),
         ),
         background_throttle=Fake(lag_s=0.0),
         background=Fake(
@@ -101,7 +103,7 @@ def test_healthy_node_has_no_findings():
     [
         ({"replica.disk_low": True}, "disk", "critical", {}),
         ({"replica.commit_latency_s": 0.42}, "commits", "warning", {"commit_s": 0.42}),
-        ({"replica.incarnations.copy_detected_ms": 7}, "copy", "warning", {"at_ms": 7}),
+        ({"state.incarnations.copy_detected_ms": 7}, "copy", "warning", {"at_ms": 7}),
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),
         ({"background_throttle.lag_s": 2.0}, "lag", "warning", {"lag_s": 2.0}),
         ({"capacity.shortage_warnings": {Resource.MEMORY: "x"}}, "memory", "warning", {"why": "x"}),
@@ -130,7 +132,7 @@ def test_healthy_node_has_no_findings():
         ),
         (
             {
-                "replica.clock_guard.skewed_peers": {
+                "state.clock_guard.skewed_peers": {
                     "a2": Fake(min_absolute_offset_s=3.0),
                     "a3": Fake(min_absolute_offset_s=3.1),
                 }
@@ -139,13 +141,13 @@ def test_healthy_node_has_no_findings():
         ),
         (
             {
-                "replica.clock_guard.skewed_peers": {"a2": Fake(min_absolute_offset_s=60.0)},
-                "replica.clock_guard.skews": [1],
+                "state.clock_guard.skewed_peers": {"a2": Fake(min_absolute_offset_s=60.0)},
+                "state.clock_guard.skews": [1],
             },
             *("clock", "critical", {"apart_s": 60.0, "others": ["a2"], "most_s": 5.0}),
         ),
         (
-            {"replica.clock_guard.skewed_peers": {"a2": Fake(min_absolute_offset_s=60.0)}},
+            {"state.clock_guard.skewed_peers": {"a2": Fake(min_absolute_offset_s=60.0)}},
             None,
             None,
             None,

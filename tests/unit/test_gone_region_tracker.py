@@ -37,7 +37,8 @@ class Links:
         self.links = GoneRegionTracker(
             context_of(
                 A1,
-                replica=SimpleNamespace(region_states=self.states, outbox=outbox),
+                node_state=SimpleNamespace(region_states=self.states),
+                replica=SimpleNamespace(outbox=outbox),
                 rings=rings_with({"a": [(A1, A2)], "b": [(B1, B2)], "c": [(C1,)]}),
                 transport=transport,
                 clock=loop,

@@ -116,7 +116,7 @@ class Node:
             incarnation=Incarnation(incarnation, bytes(8)),
             gossip=GossipSettings(interval_s=1.0),
             lifecycle=lifecycle,
-            replica=SimpleNamespace(clock_guard=self.guard),
+            node_state=SimpleNamespace(clock_guard=self.guard),
             transport=self,
             clock=self,
             entropy=SimpleNamespace(uniform=world.random.uniform),

@@ -21,7 +21,7 @@ from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
 
 A1, A2, A3, B1 = NODES = [NodeId(name) for name in ("a1", "a2", "a3", "b1")]
@@ -206,7 +206,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     assert node.sent.pop(0)[1] == [OWN, ()]
     node.lease_manager._send_checkin(A2)
     vouched, owed = [], []
-    node.replica.incarnations.verify_disk_against_peer = vouched.append
+    node_state_of(node.replica).incarnations.verify_disk_against_peer = vouched.append
     node.replica.outbox.schedule_full_repair = lambda: owed.append(1)
     others = [["a3", [4, b"the 4th."]]]
     later = Incarnation(7, b"the 7th.")
@@ -221,7 +221,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     (peer, fields, _) = node.sent[0]
     assert (peer, fields[1]) == (A2, [OTHER, later])
     node.clock.run_all()
-    assert node.replica.incarnations.newest_peer_incarnations() == [
+    assert node_state_of(node.replica).incarnations.newest_peer_incarnations() == [
         (A3, Incarnation(4, b"the 4th."))
     ]
     assert node.replica.fenced == ([False] * 4 if is_known else [True, True, True, False])
@@ -282,7 +282,7 @@ def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_shari
     )
     node.lease_manager.layout_changed()
     for one in (A2, A3, B1, stranger):
-        node.replica.incarnations.store_gossiped_incarnation(one, OTHER)
+        node_state_of(node.replica).incarnations.store_gossiped_incarnation(one, OTHER)
     node.clock.run_all()
     for nodes_max in (0, 33):
         monkeypatch.setattr(watching, "FULL_MESH_NODES_MAX", nodes_max)

@@ -41,7 +41,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
 
 RETENTION_MS = 3000
@@ -84,7 +84,11 @@ class Owner:
     def start(self):
         engine = memory_engine(self._loop, self.disk)
         self.replica = new_replica(engine, self.clock, lifecycle=LIFE)
-        self.voter = PurgeVoter(self.replica, rings_with({"": [(NodeId("a1"),)]}))
+        self.voter = PurgeVoter(
+            self.replica,
+            node_state_of(self.replica).region_states,
+            rings_with({"": [(NodeId("a1"),)]}),
+        )
         assert self.replica.load_from_disk(), "the stored trees add up"
 
     @property

@@ -32,6 +32,7 @@ from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.settings import ClusterSettings, NodeSettings, ReplicationSettings
 from tests.support.owners import LoopClock, Owner, virtually
 from tests.support.records import document_ids, records
+from tests.support.replicas import new_replica, node_state_of
 
 A1, A2, B1 = (
     NodeSettings(id=name, region=name[0], zone="z", http_port=1, rpc_port=2, ops_port=3)
@@ -55,7 +56,9 @@ async def merged_databases(before, since, check):
     for number, (one, change) in enumerate(zip(databases, (before, since), strict=True)):
         engine = one.replica._engine
         engine.put(IDENTITY_KEY, DatabaseIdentity("0" * 32, "a1", 1, 9 - number).encode())
-        one.replica.incarnations.record_own_incarnation(Incarnation(9 - number, bytes(8)))
+        node_state_of(one.replica).incarnations.record_own_incarnation(
+            Incarnation(9 - number, bytes(8))
+        )
         one.replica.outbox.load_from_disk(is_new=True)
         engine.put(merkle_leaf_change_key(0), b"damaged")  # so the hash trees must be rebuilt
         if not number:
@@ -66,13 +69,15 @@ async def merged_databases(before, since, check):
     layout = new.get(layout_key("a")) or old.get(layout_key("a"))
     for _ in range(2):
         await merge_databases(old, new, CLUSTER, A1, clock)
-    replica = Replica(new, clock, CLUSTER, lambda _: True, region="a", regions=["b"])
+    replica = new_replica(
+        new, clock, partitions=CLUSTER.replication.partitions, region="a", regions=["b"]
+    )
     assert replica.load_from_disk()
     assert new.get(layout_key("a")) == layout
     assert new.get(layout_key("b")) is None, "it follows from the cluster file"
     assert new.get(REPLACED_DATABASE_MARKER_KEY) is None
     assert decode_identity(new.get(IDENTITY_KEY)).incarnation == 9
-    assert replica.incarnations.has_own_incarnation(Incarnation(9, bytes(8)))
+    assert node_state_of(replica).incarnations.has_own_incarnation(Incarnation(9, bytes(8)))
     replica.outbox.load_from_disk(is_new=False)
     assert [debt.partition for debt in replica.outbox.pending_repairs("b")] == [0]
     check(replica)
@@ -164,13 +169,15 @@ def _begin_empty(replica):
 
 def _give_up(region, replica):
     _fence(replica)
-    replica.region_states.merge({region: 2})
+    node_state_of(replica).region_states.merge({region: 2})
 
 
 def _change_owners(member, replica):
     _fence(replica)
     owners = ((member.node_id,),)
-    replica.put_layout(Layout("a", 2, RebalancePhase.STABLE, 1, (A1, A2), owners, owners, owners))
+    node_state_of(replica).put_layout(
+        Layout("a", 2, RebalancePhase.STABLE, 1, (A1, A2), owners, owners, owners)
+    )
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.context import context_of
 from tests.support.owners import LoopClock, virtually
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
 
 A1, A2, A3, A4, B1, B2, B3 = NODES = [
@@ -149,7 +149,9 @@ class Net:
 async def test_tombstones_are_purged_once_all_replicas_agree():
     net = Net()
     await net.fill()
-    net.first.replica.incarnations.record_own_incarnation(Incarnation(1, b"the 1st."))
+    node_state_of(net.first.replica).incarnations.record_own_incarnation(
+        Incarnation(1, b"the 1st.")
+    )
     await net.one_pass()
     for name, node in net.nodes.items():
         reached = [DUE, DUE, 0, 0] if name != A4 else [0] * 4
@@ -247,7 +249,7 @@ REFUSALS = {
     ),
     "an operator speaks meanwhile": (
         lambda net: setattr(
-            net, "meanwhile", lambda: net.first.replica.region_states.merge({"b": 2})
+            net, "meanwhile", lambda: node_state_of(net.first.replica).region_states.merge({"b": 2})
         ),
         (A1, "unaware"),
     ),
@@ -357,7 +359,7 @@ async def test_region_declared_gone_does_not_block_a_purge():
     net = Net()
     await net.fill()
     net.silent |= {B1, B2, B3}
-    net.first.replica.region_states.merge({"b": 1})
+    node_state_of(net.first.replica).region_states.merge({"b": 1})
     net.first.replica.outbox.remove_region("b")
     await net.one_pass()
     assert net.first.purges() == [DUE, DUE, 0, 0]
@@ -372,10 +374,10 @@ async def test_purge_is_proposed_only_after_tombstone_retention_plus_the_allowed
     digest = node.replica.records.forest.digest_of_bucket(
         TimeBucket(LifetimeFamily.DELETED, 0, 1005)
     )
-    voter = PurgeVoter(node.replica, node.rings)
+    voter = PurgeVoter(node.replica, node_state_of(node.replica).region_states, node.rings)
     for now_ms, bucket in ((1_006_099, None), (1_007_099, 1006), (1_006_100, 1006)):
         node.clock.wall_ms = lambda now_ms=now_ms: now_ms
-        node.replica.clock_guard.accept_current_time()
+        node_state_of(node.replica).clock_guard.accept_current_time()
         proposal = voter.propose(0)
         assert (proposal and proposal.purge_up_to_bucket) == bucket
     assert (proposal.already_purged_up_to_bucket, proposal.newest_tombstone_time_ms) == (
@@ -421,4 +423,9 @@ async def test_purge_proposal_has_the_latest_delete_time_even_if_tombstones_span
     node = Net().first
     for number in range(5):
         await node.delete(0, number, deleted_ms=9000 if number == newest else 1000 + number)
-    assert PurgeVoter(node.replica, node.rings).propose(0).newest_tombstone_time_ms == 9000
+    assert (
+        PurgeVoter(node.replica, node_state_of(node.replica).region_states, node.rings)
+        .propose(0)
+        .newest_tombstone_time_ms
+        == 9000
+    )

@@ -274,7 +274,9 @@ async def test_cross_region_election_visits_regions_in_order_and_skips_those_dec
     voters.rings = rings_with(
         {region: [tuple(NodeId(f"{region}{n}") for n in (1, 2, 3))] for region in "abc"}
     )
-    voters.replica.region_states = SimpleNamespace(is_gone=lambda region: region == "a")
+    voters.node_state = SimpleNamespace(
+        region_states=SimpleNamespace(is_gone=lambda region: region == "a")
+    )
     until_s = voters.clock.monotonic_s() + 60
     for held in (None, Record(Create(b"x", 1, 0, b"c" * 32, BODIES[0]))):
         elected = asyncio.ensure_future(

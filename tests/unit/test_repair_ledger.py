@@ -12,7 +12,7 @@ from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.settings import HintSettings
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
 
 A1, A2, A3, B1, B2 = map(NodeId, ("a1", "a2", "a3", "b1", "b2"))
@@ -220,8 +220,8 @@ def test_fenced_partition_is_served_again_once_it_is_repaired_against_enough_rep
 def test_operator_can_unfence_a_node_unless_its_region_is_gone(replica):
     ledger = RepairLedger(context_of(A1, replica=replica, rings=TWO, jobs=Jobs(HandCrankedLoop())))
     ledger.fence_all()
-    states, trusted = replica.region_states, []
-    replica.incarnations.mark_disk_verified = lambda: trusted.append(1)
+    states, trusted = node_state_of(replica).region_states, []
+    node_state_of(replica).incarnations.mark_disk_verified = lambda: trusted.append(1)
     states.merge({states.own_region: 1})
     with pytest.raises(AdminRequestRefused, match="is declared gone; run `stele region back`"):
         ledger.unfence_all()

@@ -49,7 +49,7 @@ from tests.support.capacity import new_capacity
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
 from tests.support.records import records
-from tests.support.replicas import disk_failed, memory_engine, new_replica
+from tests.support.replicas import disk_failed, memory_engine, new_replica, node_state_of
 
 PARTITIONS = 2
 ID = bytes(16)  # in partition 0, which is owned
@@ -578,7 +578,9 @@ def test_rpc_handlers_report_the_size_of_each_response(life):
         *questions,
         (Op.MERGE, [None, False, 0, [ID, encode(ID, DELETED)]]),
     ):
-        ReplicaHandlers(life.replica, new_capacity()).handlers()[op](answers, 1, 1.0, fields)
+        ReplicaHandlers(
+            life.replica, node_state_of(life.replica).format, new_capacity()
+        ).handlers()[op](answers, 1, 1.0, fields)
         life.loop.run_all()
     assert sizes == [0, 0, 0, len(encoded), len(encoded), len(encoded)]
 
@@ -625,7 +627,7 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
         capacity=new_capacity(),
         merges=SimpleNamespace(flush=lambda: None),
         replica=replica,
-        clock_guard=replica.clock_guard,
+        clock_guard=node_state_of(replica).clock_guard,
     )
     context.merge_locally = partial(CoordinatorContext.merge_locally, context)
     write = Write(

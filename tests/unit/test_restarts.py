@@ -19,7 +19,7 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import HintSettings
 from tests.support.memory import MemoryDisk
 from tests.support.owners import LoopClock
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.replicas import memory_engine, new_replica, node_state_of
 
 PARTITIONS = 4
 REGIONS = ("b", "c")
@@ -37,7 +37,9 @@ def started(disk, clock):
         engine, clock, hints=CAPS, partitions=PARTITIONS, region="a", regions=REGIONS
     )
     assert replica.load_from_disk()
-    replica.outbox.load_from_disk(is_new=is_new, gone=replica.region_states.gone_regions)
+    replica.outbox.load_from_disk(
+        is_new=is_new, gone=node_state_of(replica).region_states.gone_regions
+    )
     return replica
 
 
@@ -76,7 +78,7 @@ def known_to(replica):
         ],
         "purges": replica.purge_progress(),
         "fenced": replica.fenced,
-        "gone": replica.region_states.gone_regions,
+        "gone": node_state_of(replica).region_states.gone_regions,
     }
 
 
@@ -170,7 +172,7 @@ class Deeds:
             self.replica.outbox.complete_repair(debt)
 
     def say(self):
-        states, region = self.replica.region_states, self.random.choice(REGIONS)
+        states, region = node_state_of(self.replica).region_states, self.random.choice(REGIONS)
         states.merge({region: states.state_counter_of(region) + 1})
         if states.is_gone(region):
             self.replica.outbox.remove_region(region)

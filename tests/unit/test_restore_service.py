@@ -25,6 +25,7 @@ from kvnode.views.backup import (
 )
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
+from tests.support.replicas import node_state_of
 from tests.support.rings import rings_with
 
 NODES = A1, A2, A3, B1, B2 = [NodeId(name) for name in ("a1", "a2", "a3", "b1", "b2")]
@@ -129,7 +130,7 @@ async def test_restore_does_not_wait_for_a_region_declared_gone(after_s):
     """This holds even if that happens during a request to one of its replicas."""
     cluster = Cluster()
     cluster.wire.fates[B1] = Fate.HANGS
-    give_up = partial(cluster.replica.region_states.merge, {"b": 1})
+    give_up = partial(node_state_of(cluster.replica).region_states.merge, {"b": 1})
     if after_s:
         asyncio.get_running_loop().call_later(after_s, give_up)
     else:

@@ -13,6 +13,7 @@ from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, expiry_index_key,
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire
+from tests.support.replicas import node_state_of
 from tests.support.rings import rings_with
 
 HERE, THERE = NodeId("a1"), NodeId("a2")
@@ -225,7 +226,7 @@ async def test_scrub_discards_a_peers_copy_if_a_region_is_declared_gone_during_t
     """The copy may come from the region that is now gone."""
     lone = disks.ids[LifetimeFamily.LASTING][5]
     disks.damage(lone)
-    states, serve = disks.here.replica.region_states, disks.there.serve
+    states, serve = node_state_of(disks.here.replica).region_states, disks.there.serve
 
     def overtaken(*request):
         states.merge({"b": states.state_counter_of("b") + 1})

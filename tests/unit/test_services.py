@@ -515,7 +515,9 @@ async def test_id_filter_is_filled_in_the_background_after_startup():
     records = SimpleNamespace(load_next_page_into_id_filter=lambda _: left.pop())
     guard = SimpleNamespace(wall_ms=int, tolerance_ms=0, is_reliable=False)
     builder = IdFilterBuilder(
-        context_of(replica=SimpleNamespace(records=records, clock_guard=guard))
+        context_of(
+            replica=SimpleNamespace(records=records), node_state=SimpleNamespace(clock_guard=guard)
+        )
     )
     assert [await builder.run_once() for _ in range(3)] == [
         RunOutcome.BUSY,

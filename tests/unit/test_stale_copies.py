@@ -33,7 +33,7 @@ from kvnode.topology.settings import LifecycleSettings
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
 
 ID = DocumentId(bytes(16))
@@ -162,7 +162,9 @@ async def test_copy_stays_quarantined_if_a_region_is_declared_gone_while_replica
     await replica.wait_until_durable()
 
     def speak():
-        replica.region_states.merge({"b": replica.region_states.state_counter_of("b") + 1})
+        node_state_of(replica).region_states.merge(
+            {"b": node_state_of(replica).region_states.state_counter_of("b") + 1}
+        )
 
     for owners in (Owners({ID: ("absent", "absent")}, speak), Owners({ID: ()})):
         await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
@@ -360,7 +362,7 @@ def test_resolver_queries_all_other_replicas_except_in_regions_declared_gone():
     asked = []
     asker = SimpleNamespace(send=lambda *question: asked.append(question))
     states = SimpleNamespace(is_gone=lambda region: region == "b")
-    replica = SimpleNamespace(region_states=states)
-    part = ServiceBase(context_of(a1, rings=rings, requester=asker, replica=replica))
+    node_state = SimpleNamespace(region_states=states)
+    part = ServiceBase(context_of(a1, rings=rings, requester=asker, node_state=node_state))
     assert list(part._fetch_from_replicas(bytes(16))) == [a2, c1]
     assert asked == [(a2, Op.FETCH, [bytes(16), None]), (c1, Op.FETCH, [bytes(16), None])]

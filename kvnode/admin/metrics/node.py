@@ -262,7 +262,7 @@ def _region_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_region_gone",
         "1 if an operator has declared the region gone.",
-        {region: node.replica.region_states.is_gone(region) for region in node.rings.by_region},
+        {region: node.state.region_states.is_gone(region) for region in node.rings.by_region},
         by="region",
     )
     watermarks_ms = {
@@ -376,7 +376,7 @@ def _health_metrics(node: Node) -> Iterator[Metric]:
         {(result.name, result.severity.value): bool(result.problem) for result in run_checks(node)},
         by=("check", "weight"),
     )
-    ahead_s = {peer: skew.peer_ahead_s for peer, skew in node.replica.clock_guard.skews.items()}
+    ahead_s = {peer: skew.peer_ahead_s for peer, skew in node.state.clock_guard.skews.items()}
     yield gauge(
         "stele_clock_skew_seconds",
         "How far a peer's clock is ahead of this node's clock (negative = behind).",

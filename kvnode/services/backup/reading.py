@@ -331,7 +331,7 @@ class BackupReader(ServiceBase):
             confirming.append(self._node)
         for region in self._rings.by_region:
             owners = self._rings.owners_in_region(region, partition)
-            is_gone = self._replica.region_states.is_gone(region)
+            is_gone = self._node_state.region_states.is_gone(region)
             if not is_gone and 2 * sum(owner in confirming for owner in owners) <= len(owners):
                 return False
         return True

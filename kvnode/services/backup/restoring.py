@@ -124,7 +124,7 @@ class Restorer(ServiceBase):
         try:
             records = [line_to_record(line) for line in batch.lines]
             for _, encoded in records:
-                self._replica.format.require_record_version_allowed(encoded)
+                self._node_state.format.require_record_version_allowed(encoded)
         except UpgradeNotFinalized as error:
             raise AdminRequestRefused(str(error)) from error
         except ValueError as error:
@@ -261,6 +261,8 @@ class Restorer(ServiceBase):
         for region, ring in self._rings.by_region.items():
             voters = ring.replicas_counted_in_quorum(PartitionId(record.partition))
             stored_count = sum(owner not in record.failed_replicas for owner in voters)
-            if 2 * stored_count <= len(voters) and not self._replica.region_states.is_gone(region):
+            if 2 * stored_count <= len(voters) and not self._node_state.region_states.is_gone(
+                region
+            ):
                 return region
         return ""

@@ -109,7 +109,7 @@ class LayoutPhaseService(ServiceBase):
         accepts_from: Callable[[str], bool],
     ) -> None:
         super().__init__(context)
-        self._region_states = context.replica.region_states
+        self._region_states = context.node_state.region_states
         self._on_layout_adopted = adopted
         self._is_phase_work_done = is_done
         self._get_neighbours = neighbours
@@ -427,7 +427,7 @@ class LayoutPhaseService(ServiceBase):
     def _adopt_layout(self, layout: Layout) -> None:
         before = self._rings.layouts[layout.region]
         self._rings.install_layout(layout)
-        self._replica.put_layout(layout)
+        self._node_state.put_layout(layout)
         if layout.region == self._region:
             self._member_progress.clear()
             self._phase_started_s = self._clock.monotonic_s()

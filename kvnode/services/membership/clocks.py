@@ -55,7 +55,7 @@ class ClockSkewMonitor(ServiceBase):
 
     def __init__(self, context: ServiceContext, watermarks: Watermarks) -> None:
         super().__init__(context)
-        self._clock_guard = context.replica.clock_guard
+        self._clock_guard = context.node_state.clock_guard
         self._clock_guard.on_is_wrong_change = self._on_clock_trust_change
         self._watermarks = watermarks
         sweep_s = self._settings.lifecycle.sweep_interval_s
@@ -113,7 +113,7 @@ class ClockSkewMonitor(ServiceBase):
                 f"can't confirm the time on {self._node}: {before.problem}; correct the clock first"
             )
         self._clock_guard.accept_current_time()
-        if self._replica.store_clock_checkpoint():
+        if self._node_state.store_clock_checkpoint(disk_low=self._replica.disk_low):
             await self._replica.wait_until_durable()
         if before.jump_s:
             self._log.warning("clock.confirmed", jump_s=before.jump_s)
@@ -175,7 +175,7 @@ class ClockSkewMonitor(ServiceBase):
         self._has_logged_jump = guard.has_jumped_while_running
 
     def _store_clock_checkpoint(self) -> None:
-        if self._replica.store_clock_checkpoint():
+        if self._node_state.store_clock_checkpoint(disk_low=self._replica.disk_low):
             self._checkpoint_stored_at_s = self._clock.monotonic_s()
 
     def _rewind_future_timestamps(self) -> None:

@@ -186,7 +186,7 @@ class LeaseManager(ServiceBase):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, incarnation, known = fields
-        peer_incarnations = self._replica.incarnations.record_peer_start_unless_stale(
+        peer_incarnations = self._node_state.incarnations.record_peer_start_unless_stale(
             NodeId(peer),
             parse_incarnation_field(incarnation),
             list(map(parse_incarnation_field, known)),
@@ -199,7 +199,7 @@ class LeaseManager(ServiceBase):
         reply = partial(
             connection.reply, request_id, [peer_incarnations, purges, incarnations], size_bytes
         )
-        self._replica.incarnations.when_peer_start_is_durable(NodeId(peer), reply)
+        self._node_state.incarnations.when_peer_start_is_durable(NodeId(peer), reply)
 
     def _incarnations_to_report(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
         """Return the latest known incarnation (process start) of each node, to report to a peer.
@@ -207,7 +207,7 @@ class LeaseManager(ServiceBase):
         In a large cluster, only peers that grant this node's leases get the full list. Any other
         peer gets only the nodes that share partitions with that peer (module rule 6).
         """
-        incarnations, rings = self._replica.incarnations, self._rings
+        incarnations, rings = self._node_state.incarnations, self._rings
         if (
             not is_too_large_for_full_mesh(len(rings.region_of))
             or peer in self._lease_granting_peers
@@ -281,7 +281,7 @@ class LeaseManager(ServiceBase):
             self._record_peer_purge_progress(peer, purges)
             for node, incarnation in other_incarnations:
                 if node != self._node:
-                    self._replica.incarnations.store_gossiped_incarnation(
+                    self._node_state.incarnations.store_gossiped_incarnation(
                         NodeId(node), parse_incarnation_field(incarnation)
                     )
         except (TypeError, ValueError, IndexError) as error:
@@ -289,11 +289,11 @@ class LeaseManager(ServiceBase):
             return
         if peer_incarnations:
             if any(node == self._node for node, _ in other_incarnations):
-                self._replica.incarnations.verify_disk_against_peer(peer_incarnations)
+                self._node_state.incarnations.verify_disk_against_peer(peer_incarnations)
             unknown = [
                 incarnation
                 for incarnation in peer_incarnations
-                if not self._replica.incarnations.has_own_incarnation(incarnation)
+                if not self._node_state.incarnations.has_own_incarnation(incarnation)
             ]
             if unknown:
                 self._fence_stale_disk(peer, unknown)
@@ -362,7 +362,7 @@ class LeaseManager(ServiceBase):
         reason = "a peer has seen an incarnation that this disk has no record of"
         self._log.warning("node.fenced", peer=peer, reason=reason, boots=number)
         for incarnation in unknown:
-            self._replica.incarnations.record_own_incarnation(incarnation)
+            self._node_state.incarnations.record_own_incarnation(incarnation)
         self._incarnation = Incarnation(
             max(self._incarnation.number, number) + 1, self._incarnation.incarnation_id
         )

@@ -37,7 +37,7 @@ class RollingUpgrade(ServiceBase):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self._cluster_format = context.replica.format
+        self._cluster_format = context.node_state.format
         self._transport.require_cluster_format(self._cluster_format.number)
 
     def handlers(self) -> Mapping[int, Handler]:
@@ -86,7 +86,7 @@ class RollingUpgrade(ServiceBase):
 
     async def collect_upgrade_status(self) -> UpgradeView:
         """Return which nodes support the newest data format, and which format each node uses."""
-        is_gone, region_of = self._replica.region_states.is_gone, self._rings.region_of
+        is_gone, region_of = self._node_state.region_states.is_gone, self._rings.region_of
         members = [node for node in self._rings.nodes if not is_gone(region_of[node])]
         await self._reopen_idle_connections(members)
         supported = self._transport.newest_data_format_by_peer()

@@ -51,7 +51,7 @@ class GoneRegionTracker(ServiceBase):
     def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
         super().__init__(context)
         self._fence_all_partitions = fence_all
-        self._region_states = context.replica.region_states
+        self._region_states = context.node_state.region_states
         self._outbox = context.replica.outbox
         #: The states that each peer has sent on its current connection.
         self._region_states_by_peer: dict[NodeId, Mapping[str, int]] = {}

@@ -64,7 +64,7 @@ class DeletedContentEraser(ServiceBase):
         self.erased_count = 0
 
     async def run_once(self) -> RunOutcome:
-        if not self._replica.format.allows_v2:
+        if not self._node_state.format.allows_v2:
             self.processed_until_ms = self._clock.wall_ms()
             return RunOutcome.IDLE
         if self._current_scan is None:

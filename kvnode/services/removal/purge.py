@@ -57,6 +57,7 @@ from operator import xor
 import msgspec
 
 from kvnode.codec import DELETED
+from kvnode.replica.cluster_state import RegionStates
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_partition, check_time_bucket_number, check_timestamp_ms
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
@@ -87,14 +88,15 @@ class PurgeProposal(msgspec.Struct, frozen=True):
 class PurgeVoter:
     """This node's decisions in the purge protocol: what to propose, and how to vote."""
 
-    def __init__(self, replica: Replica, rings: Rings) -> None:
+    def __init__(self, replica: Replica, region_states: RegionStates, rings: Rings) -> None:
+        self._region_states = region_states
         self._replica = replica
         self._rings = rings
         self._lifecycle = replica.lifecycle
 
     def stable_layout_versions(self) -> list[list[object]] | None:
         """Return the layout versions of all active regions, or None during a layout change."""
-        region_states = self._replica.region_states
+        region_states = self._region_states
         active = (region_states.own_region, *region_states.other_active_regions)
         layouts = [list(version) for version in self._rings.layout_versions if version[0] in active]
         return layouts if self.has_same_stable_layouts(layouts) else None
@@ -213,8 +215,8 @@ class TombstonePurger(ServiceBase):
         self._knows_region_states = knows_region_states
         self.interval_s = context.settings.lifecycle.sweep_interval_s
         self._is_down_beyond_retention = context.is_down_past_tombstone_retention
-        self._region_states = context.replica.region_states
-        self._voter = PurgeVoter(context.replica, context.rings)
+        self._region_states = context.node_state.region_states
+        self._voter = PurgeVoter(context.replica, context.node_state.region_states, context.rings)
         self._owned_partitions: tuple[PartitionId, ...] = ()
         self._next_partition_index = 0
         self._purged_partition_count = 0

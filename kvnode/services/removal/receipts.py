@@ -92,7 +92,7 @@ class EraseRequestQueue(ServiceBase):
         Raises StoreError if too many erasures are in progress, or if the cluster's data format does
         not support erasure yet.
         """
-        self._replica.format.require_record_v2_allowed("erasure")
+        self._node_state.format.require_record_v2_allowed("erasure")
         request = document_id, tombstone
         if request not in self._requests:
             if len(self._requests) >= RETAINED_REQUESTS_MAX:

@@ -140,7 +140,7 @@ class AntiEntropy(ServiceBase):
 
     def _active_peers(self) -> list[NodeId]:
         """Return the peers that share partitions with this node and are in active regions."""
-        region_of, is_gone = self._rings.region_of, self._replica.region_states.is_gone
+        region_of, is_gone = self._rings.region_of, self._node_state.region_states.is_gone
         return [
             peer
             for peer, round_ in self.rounds.items()

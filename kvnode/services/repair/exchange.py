@@ -161,7 +161,7 @@ class RepairSession(ServiceBase):
         self.unfinished_partitions: list[int] = []
         #: The number of records in the next batch of fetches.
         self._fetch_batch_size = (
-            _FIRST_FETCH_RECORDS if self._replica.format.allows_v2 else _RECORDS_PER_BATCH
+            _FIRST_FETCH_RECORDS if self._node_state.format.allows_v2 else _RECORDS_PER_BATCH
         )
 
     async def run(self, partitions: Sequence[int], first_unexpired_bucket: int) -> None:

@@ -185,7 +185,7 @@ class Handoff(ServiceBase):
             return False
         # A round that has started is finished even if its target goes down, so that the age of the
         # oldest hint is known.
-        certainly_passed_ms = self._replica.clock_guard.earliest_possible_now_ms()
+        certainly_passed_ms = self._node_state.clock_guard.earliest_possible_now_ms()
         is_due = (
             state.must_rescan_all_hints
             or state.resume_after_id
@@ -200,7 +200,7 @@ class Handoff(ServiceBase):
         Hints that are corrupt or no longer needed are dropped along the way.
         """
         state, hints, now_ms = self._target_states[target], self._hints, self._clock.wall_ms()
-        certainly_passed_ms = self._replica.clock_guard.earliest_possible_now_ms()
+        certainly_passed_ms = self._node_state.clock_guard.earliest_possible_now_ms()
         if not state.resume_after_id:
             state.must_rescan_all_hints = False
             hints.start_expiry_scan(target, now_ms)

@@ -274,9 +274,9 @@ class RepairLedger(ServiceBase):
         An operator needs this when all replicas are waiting, so that none can be the source of a
         rebuild. Raises AdminRequestRefused if this node's region is declared gone.
         """
-        if self._replica.region_states.is_own_region_gone:
+        if self._node_state.region_states.is_own_region_gone:
             raise AdminRequestRefused(
-                f"region {self._replica.region_states.own_region} is declared gone; "
+                f"region {self._node_state.region_states.own_region} is declared gone; "
                 "run `stele region back` first"
             )
         fenced = self.fenced_partitions()
@@ -285,7 +285,7 @@ class RepairLedger(ServiceBase):
             self._unfence(partition)
         job.items_done = len(fenced)
         self._jobs.end(job)
-        self._replica.incarnations.mark_disk_verified()
+        self._node_state.incarnations.mark_disk_verified()
         self._log.warning("node.trusted", partitions=len(fenced))
         return job
 

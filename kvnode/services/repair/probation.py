@@ -76,7 +76,7 @@ class TakeVotingProbationReview(ServiceBase):
         count. If there are too few, the missing repairs are requested.
         """
         is_enough = True
-        for region in (self._region, *self._replica.region_states.other_active_regions):
+        for region in (self._region, *self._node_state.region_states.other_active_regions):
             ring = self._rings.by_region[region]
             missing = [
                 owner

@@ -159,7 +159,7 @@ async def each_quorum_acknowledged_early(self, original, op, document_id, fields
     here = decode(document_id, fields[1])
     return [
         _RegionResult(region, 2, 2, 3, here)
-        for region in self._context.replica.region_states.other_active_regions
+        for region in self._context.node_state.region_states.other_active_regions
     ]
 
 

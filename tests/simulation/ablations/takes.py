@@ -79,7 +79,7 @@ def one_vote_wins(patch):
 )
 def takes_in_one_region(original, context, document_id):
     """A take needs a majority in its own region only."""
-    own = context.replica.region_states.own_region
+    own = context.node_state.region_states.own_region
     return [one for one in original(context, document_id) if one.region == own]
 
 

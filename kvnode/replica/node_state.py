@@ -1,0 +1,71 @@
+"""``NodeState`` is the durable state that describes a node and its cluster, not its documents.
+
+It shares the storage engine with the replica. So a change here and a related change of the replica
+are committed in one batch, if there is no ``await`` between them.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from kvnode.clocks.guard import ClockGuard, SavedClockState
+from kvnode.ports import Clock
+from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
+from kvnode.storage.commit import Engine
+from kvnode.storage.keys import CLOCK_CHECKPOINT_KEY, layout_key
+from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.topology.layout import Layout
+from kvnode.topology.settings import LifecycleSettings
+
+#: The state that detects clock jumps across restarts (``ClockGuard.state_to_save``).
+_CLOCK_CHECKPOINT_ROW: Final = FixedSizeRowStruct(">qqQ")
+
+
+class NodeState:
+    """A node's data format, incarnations, region states and clock guard.
+
+    Args:
+        region: This node's region.
+        regions: All other regions.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        clock: Clock,
+        lifecycle: LifecycleSettings,
+        *,
+        region: str,
+        regions: Sequence[str],
+    ) -> None:
+        self._engine = engine
+        self.clock_guard = ClockGuard(clock, lifecycle)
+        self.format = ClusterFormat(engine)
+        self.incarnations = Incarnations(engine)
+        self.region_states = RegionStates(engine, region, regions)
+
+    def load_from_disk(self) -> None:
+        """Load the state from the database. Call this once, before the replica is loaded."""
+        checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
+        if checkpoint is not None:
+            self.clock_guard.restore_saved_state(
+                SavedClockState(*_CLOCK_CHECKPOINT_ROW.unpack(checkpoint))
+            )
+        self.incarnations.load_from_disk()
+        self.region_states.load_from_disk()
+
+    def store_clock_checkpoint(self, *, disk_low: bool) -> bool:
+        """Save the state that detects clock jumps across restarts. Returns False if skipped."""
+        checkpoint = self.clock_guard.state_to_save()
+        # The remaining space is reserved for deletes. An older checkpoint only delays removals.
+        if checkpoint is None or disk_low:
+            return False
+        self._engine.put(
+            CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*msgspec.structs.astuple(checkpoint))
+        )
+        return True
+
+    def put_layout(self, layout: Layout) -> None:
+        """Store a region's layout in the current batch."""
+        self._engine.put(layout_key(layout.region), layout.encoded)

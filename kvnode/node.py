@@ -38,6 +38,7 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation, load_layouts_from_disk
 from kvnode.replica.conflicts import IdempotencyConflict, conflict_to_dict
 from kvnode.replica.handlers import ReplicaHandlers
+from kvnode.replica.key_voter import KeyVoterHandlers
 from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
@@ -409,18 +410,10 @@ class Node:
         self._request_tasks = RequestTasks()
         coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._request_tasks)
         components = (
-            *(
-                ReplicaHandlers(self.replica, self.state.format, self.capacity),
-                MerkleTreeReader(self.replica),
-                coordinated,
-            ),
-            *(
-                self.gossip,
-                self.lease_manager,
-                self.gone_region_tracker,
-                self.access_sync,
-                self.layouts,
-            ),
+            ReplicaHandlers(self.replica, self.state.format, self.capacity),
+            KeyVoterHandlers(self.coordinator.context.key_voter, self.capacity),
+            *(MerkleTreeReader(self.replica), coordinated, self.gossip, self.lease_manager),
+            *(self.gone_region_tracker, self.access_sync, self.layouts),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
             self.upgrade,
             self.background.erase_requests,

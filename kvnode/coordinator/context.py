@@ -12,6 +12,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.errors import Overloaded, StoreError
 from kvnode.ports import Clock
+from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import TakeReservations
@@ -58,6 +59,8 @@ class CoordinatorContext:
         self.placement = placement
         self.node_state = node_state
         self.replica = replica
+        #: Casts the local replica's votes on idempotency keys.
+        self.key_voter = KeyVoter(replica)
         #: The documents that the local replica has reserved for read-once requests.
         self.reservations = TakeReservations(replica, clock, lambda: placement.ring.epoch)
         self.latencies = latencies

@@ -98,7 +98,9 @@ class OneRoundKeyElection:
         replica, flat = self._context.replica, self._records.flat
         try:
             is_contested = bool(
-                replica.vote_for_new_records(zip(flat[::2], flat[1::2], strict=True))
+                self._context.key_voter.vote_for_new_records(
+                    zip(flat[::2], flat[1::2], strict=True)
+                )
             )
         except Overloaded:
             is_contested = True

@@ -214,7 +214,7 @@ def _request_vote(
         request_with_tracing(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
         return
     try:
-        context.replica.vote_on_idempotency_key(
+        context.key_voter.vote_on_idempotency_key(
             document_id, fingerprint, lambda *vote: on_outcome([*vote])
         )
     except StoreError as error:

@@ -10,7 +10,8 @@
     quarantine.py      stale copies of documents that may have been purged
     copies.py          one view of hints, outbox entries and quarantined copies, for erasure
     erasure_marks.py   the key ranges whose files may still contain deleted content
-    votes.py           votes on which request body wins an idempotency key
+    key_voter.py       votes on which request body wins an idempotency key: VOTE and VOTE_MERGE
+    votes.py           stores those votes
     conflicts.py       idempotency keys that were used with two bodies
     reservations.py    reserves documents for takes (read-once requests)
     probation.py       the partitions in which this replica may not vote in takes
@@ -18,7 +19,7 @@
     cluster_state.py   durable cluster state: node starts, region states, layouts, data format
     access.py          the replicated registry of tokens, quotas and node addresses
     old_databases.py   recovers data from a database that was wrongly replaced as corrupt
-    handlers.py        the handlers of MERGE, FETCH, VOTE and INSPECT
+    handlers.py        the handlers of MERGE, FETCH and INSPECT
 
 Invariant: a stored record changes only through ``merge``, in any order and any number of times.
 Related changes are made without an ``await`` between them, so they are committed in one batch.

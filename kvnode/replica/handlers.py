@@ -1,4 +1,4 @@
-"""RPC handlers of this node's replica: MERGE, FETCH, VOTE, VOTE_MERGE and INSPECT.
+"""RPC handlers of this node's replica: MERGE, FETCH and INSPECT.
 
 INSPECT shows operators what this node stores for a document, without the content. It also reports
 records that the node does not currently serve, and the reason.
@@ -13,9 +13,9 @@ import msgspec
 from kvnode.capacity.capacity import Capacity, MemoryReservation
 from kvnode.codec import decode, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
-from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Record
+from kvnode.record import NEVER_EXPIRES_MS, Record
 from kvnode.replica.cluster_state import ClusterFormat
-from kvnode.replica.replica import LocalMergeDiscrepancies, Replica
+from kvnode.replica.replica import LocalMergeDiscrepancies, MergeDoneCallback, Replica
 from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
@@ -32,8 +32,6 @@ class ReplicaHandlers:
         return {
             Op.MERGE: self._handle_merge,
             Op.FETCH: self._handle_fetch,
-            Op.VOTE: self._handle_vote,
-            Op.VOTE_MERGE: self._handle_vote_and_merge,
             Op.INSPECT: self._handle_inspect,
         }
 
@@ -55,14 +53,10 @@ class ReplicaHandlers:
         if hint_for is not None:
             self._store_hints(connection, request_id, NodeId(hint_for), pairs)
             return
-        merged = partial(_reply_with_merge_result, connection, request_id, self._count_memory(flat))
+        merged = new_merge_reply_callback(connection, request_id, self._capacity, flat)
         self._replica.merge_all(
             pairs, merged, sender_purged=sender_purged, deferrable=bool(deferrable)
         )
-
-    def _count_memory(self, flat: list[bytes]) -> MemoryReservation | None:
-        """Count records that wait for a commit. Only a full commit queue rejects them."""
-        return self._capacity.count_record(sum(map(len, flat)))
 
     def _store_hints(
         self,
@@ -100,32 +94,6 @@ class ReplicaHandlers:
         result, encoded = self._replica.fetch(document_id, known_header)
         connection.reply(request_id, [result, encoded], len(encoded) if encoded else 0)
 
-    def _handle_vote(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
-    ) -> None:
-        document_id, fingerprint = fields
-        check_raw_document_id(document_id)
-        if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
-            raise TypeError(
-                "invalid request to vote on an idempotency key (VOTE request): the hash of the "
-                f"request body (fingerprint) must be {FINGERPRINT_BYTES} bytes"
-            )
-        voted = partial(_reply_with_vote, connection, request_id)
-        self._replica.vote_on_idempotency_key(document_id, fingerprint, voted)
-
-    def _handle_vote_and_merge(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
-    ) -> None:
-        hint_for, _deferrable, sender_purged, flat = fields
-        if hint_for is not None or sender_purged is not None or not isinstance(flat, list):
-            raise TypeError(
-                "invalid replica write (VOTE_MERGE request): the fields 'hint_for' and "
-                "'sender_purged' must be None, and the records must be a list"
-            )
-        pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
-        merged = partial(_reply_with_merge_result, connection, request_id, self._count_memory(flat))
-        self._replica.vote_and_merge(pairs, merged)
-
     def _handle_inspect(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
@@ -137,6 +105,17 @@ class ReplicaHandlers:
             encode_inspect_response(inspect_document(self._replica, document_id, partition)),
             256,
         )
+
+
+def new_merge_reply_callback(
+    connection: Responder, request_id: int, capacity: Capacity, flat: list[bytes]
+) -> MergeDoneCallback:
+    """Return the callback that responds to a merge, and count the records' memory until then.
+
+    The records are not rejected here. Only a full commit queue rejects them.
+    """
+    memory = capacity.count_record(sum(map(len, flat)))
+    return partial(_reply_with_merge_result, connection, request_id, memory)
 
 
 def _reply_with_merge_result(
@@ -160,12 +139,6 @@ def _send_merge_response(
 ) -> None:
     size_bytes = sum(len(row[1]) for row in discrepancies if row[1] is not None)
     connection.reply(request_id, [discrepancies or None], size_bytes)
-
-
-def _reply_with_vote(
-    connection: Responder, request_id: int, voted: bytes, held: bytes | None
-) -> None:
-    connection.reply(request_id, [voted, held], len(held) if held else 0)
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

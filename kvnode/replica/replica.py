@@ -25,7 +25,7 @@ Rules for data that may be wrong
 8. A record written by a later release is never changed or removed, and reads as "unknown".
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import starmap
@@ -42,7 +42,6 @@ from kvnode.codec import (
     decode,
     decode_without_verifying,
     encode,
-    fingerprint_of,
     has_tombstone,
     header_of,
     is_erased,
@@ -52,7 +51,6 @@ from kvnode.codec import (
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
-    IdempotencyVoteNotGranted,
     NotPartitionOwner,
     Overloaded,
     ReplicaFenced,
@@ -61,7 +59,7 @@ from kvnode.errors import (
     UnsupportedFormat,
 )
 from kvnode.ports import Clock
-from kvnode.record import FINGERPRINT_BYTES, Create, Record, Tombstone, merge
+from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.conflicts import (
     IdempotencyConflict,
     IdempotencyConflictLog,
@@ -166,7 +164,7 @@ class Replica:
         clock_guard = node_state.clock_guard
         self.lifecycle = ExpiryAndPurgePolicy(clock_guard, settings.lifecycle, partitions)
         self.records = RecordStore(engine, erasure_marks, partitions, self.lifecycle.bucket_ms)
-        self._votes = IdempotencyKeyVotes(engine, erasure_marks, clock_guard)
+        self.votes = IdempotencyKeyVotes(engine, erasure_marks, clock_guard)
         self.quarantine = Quarantine(engine, erasure_marks, clock)
         self.conflicts = IdempotencyConflictLog(engine, erasure_marks, clock)
         self.probation = TakeVotingProbation(engine, clock)
@@ -412,7 +410,7 @@ class Replica:
                 return None
             if stored == encoded:
                 return None
-            ours = self._decode_stored(document_id, stored)
+            ours = self.decode_stored(document_id, stored)
         except CorruptRecord:
             if not vouched:
                 raise
@@ -424,7 +422,7 @@ class Replica:
         if ours.create is not None and theirs.create is not None:
             if self.lifecycle.reuses_id_of_expired_record(theirs, ours):
                 self.records.remove(document_id, stored)
-                self._votes.delete_vote(
+                self.votes.delete_vote(
                     document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(stored))
                 )
                 self._store_new_record(partition, document_id, encoded, vouched=vouched)
@@ -453,7 +451,7 @@ class Replica:
 
     def _delete_key_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
         if is_erased(encoded):
-            self._votes.delete_vote(
+            self.votes.delete_vote(
                 document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
             )
 
@@ -504,9 +502,7 @@ class Replica:
             )
         else:
             # This replica may have voted on the document and then missed the write.
-            self._votes.delete_vote(
-                document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime)
-            )
+            self.votes.delete_vote(document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime))
 
     def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
         """Erase a document for an operator, even if this node does not serve its partition.
@@ -517,7 +513,7 @@ class Replica:
         """
         encoded = encode(document_id, Record(tombstone=tombstone))
         is_owner = self._owns_partition(partition_of(document_id, self._partitions))
-        had_vote = self._votes.delete_vote(
+        had_vote = self.votes.delete_vote(
             document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
         )
         try:
@@ -544,18 +540,11 @@ class Replica:
         stored = self.records.get_including_uncommitted(document_id)
         if stored is None:
             return False
-        ours = self._decode_stored(document_id, stored)
+        ours = self.decode_stored(document_id, stored)
         merged = merge(ours, Record(tombstone=tombstone))
         if merged is not ours:
             self._replace_record(document_id, stored, ours, merged)
         return ours.create is not None
-
-    def drop_votes_of_unowned_partitions(self) -> bool:
-        """Delete a batch of idempotency votes from partitions that this node no longer owns.
-
-        Returns whether any were deleted.
-        """
-        return self._votes.drop_for_unowned_partitions(self._partitions, self._owns_partition)
 
     async def rewrite_files_to_erase_content(self, slots: Sequence[bytes], stop: bytes) -> int:
         """Rewrite the database files of a key range, so that deleted content leaves the disk.
@@ -602,7 +591,7 @@ class Replica:
                 verify(document_id, stored)
         except CorruptRecord:
             self.records.remove_corrupt(document_id, bucket)
-            self._votes.delete_vote(document_id, (bucket.number + 1) * self.lifecycle.bucket_ms)
+            self.votes.delete_vote(document_id, (bucket.number + 1) * self.lifecycle.bucket_ms)
             return True
         except UnsupportedFormat:
             stored = None
@@ -616,9 +605,7 @@ class Replica:
         )
         if is_obsolete:
             self.records.remove(document_id, stored)
-            self._votes.delete_vote(
-                document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime)
-            )
+            self.votes.delete_vote(document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime))
         return is_obsolete
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
@@ -713,96 +700,6 @@ class Replica:
         """Call ``done`` when all changes so far are durable. It is never called synchronously."""
         self._engine.call_when_durable(done, deferrable=deferrable)
 
-    def vote_on_idempotency_key(
-        self, document_id: bytes, fingerprint: bytes, done: Callable[[bytes, bytes | None], None]
-    ) -> None:
-        """Vote on which request body wins an idempotency key (``kvnode.replica.votes``).
-
-        Args:
-            done: Called when the vote is durable. It gets the fingerprint for which this replica
-                voted, now or earlier, and the stored record if there is one.
-
-        Raises:
-            Overloaded, NotPartitionOwner, CorruptRecord, ReplicaFenced: No vote was cast. See
-                ``merge_verified`` for the causes.
-        """
-        self.require_write_capacity()
-        partition = partition_of(document_id, self._partitions)
-        if not self._owns_partition(partition):
-            raise NotPartitionOwner("this node is not a replica of the partition")
-        if not self.is_readable(partition):
-            raise ReplicaFenced(
-                "this replica is being rebuilt, or the other replicas have not yet confirmed that "
-                "its data is up to date"
-            )
-        stored = self.records.get_including_uncommitted(document_id)
-        if stored is not None:
-            self._decode_stored(document_id, stored)
-        if stored is not None and is_erased(stored):
-            # A retried create must not write the erased fingerprint back to disk.
-            voted = bytes(FINGERPRINT_BYTES)
-        else:
-            voted = self._votes.cast(document_id, fingerprint, counts=stored is None)
-        self._engine.call_when_durable(partial(done, voted, stored))
-
-    def vote_for_new_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
-        """Cast this replica's votes in the idempotency key elections of several new documents.
-
-        For each (id, record) pair, the replica votes for that record's body. Returns the positions
-        of the records that did not get the vote, for example because their document already exists.
-
-        The caller must not report the votes to another node before they are durable. If this raises
-        Overloaded, no vote was cast.
-        """
-        self.require_write_capacity()
-        contested = []
-        for position, (document_id, encoded) in enumerate(pairs):
-            fingerprint = fingerprint_of(encoded)
-            try:
-                has_vote = (
-                    self.serves_reads_for(partition_of(document_id, self._partitions))
-                    and self.records.get_including_uncommitted(document_id) is None
-                    and self._votes.cast(document_id, fingerprint, counts=True) == fingerprint
-                )
-            except CorruptRecord:
-                # The full election encounters the same corruption, and reports it.
-                has_vote = False
-            if not has_vote:
-                contested.append(position)
-        return contested
-
-    def vote_and_merge(self, pairs: list[tuple[bytes, bytes]], done: MergeDoneCallback) -> None:
-        """Vote on the idempotency keys of new records, and store the accepted records in one step.
-
-        A record is rejected if this replica already has a record or another vote for its key, or
-        cannot vote now. ``done`` is called once the votes and records are durable. See
-        ``kvnode.coordinator.fast_election``.
-
-        Raises:
-            Overloaded, CorruptRecord, UnsupportedFormat: no record was stored.
-        """
-        for pair in pairs:
-            verify(*pair)
-        self.require_write_capacity(pairs)
-        contested = self.vote_for_new_records(pairs)
-        if not contested:
-            self.merge_all(pairs, done, checked=True)
-            return
-        error = IdempotencyVoteNotGranted(
-            "this replica did not vote for the record: it already has a record or another vote "
-            "for the idempotency key, or cannot vote now"
-        )
-        discrepancies: LocalMergeDiscrepancies = dict.fromkeys(contested, error)
-        elected = [position for position in range(len(pairs)) if position not in discrepancies]
-
-        def on_merged(merge_discrepancies: LocalMergeDiscrepancies) -> None:
-            done(
-                discrepancies
-                | {elected[index]: held for index, held in merge_discrepancies.items()}
-            )
-
-        self.merge_all([pairs[position] for position in elected], on_merged, checked=True)
-
     @property
     def out_of_space(self) -> bool:
         """Whether the disk is so full that nothing can be written, not even a delete."""
@@ -844,7 +741,8 @@ class Replica:
                 await self.wait_until_durable()
         await self.wait_until_durable()
 
-    def _decode_stored(self, document_id: bytes, stored: bytes) -> Record:
+    def decode_stored(self, document_id: bytes, stored: bytes) -> Record:
+        """Decode a stored record. Raises CorruptRecord, and counts it."""
         try:
             return decode(document_id, stored)
         except CorruptRecord:

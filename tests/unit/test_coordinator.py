@@ -36,6 +36,7 @@ from kvnode.errors import (
     WriteTimeout,
 )
 from kvnode.record import Create, Record, Tombstone, VersionSeenByClient, merge
+from kvnode.replica.key_voter import KeyVoter
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.storage.keys import hint_key, record_key
@@ -951,7 +952,9 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     region.begin()
     for owner in OWNERS:
         replica = region.nodes[owner].replica
-        replica.vote_on_idempotency_key(region.id, LIVE.create.fingerprint, lambda *_: None)
+        KeyVoter(replica).vote_on_idempotency_key(
+            region.id, LIVE.create.fingerprint, lambda *_: None
+        )
     await region.settled()
     assert await create(other) == (IdempotencyKeyReused if quorum > 1 else other)
     assert counts.idempotency_key_conflicts == (2 if quorum > 1 else 1)

@@ -13,6 +13,7 @@ from kvnode.errors import Overloaded
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.replica.hashtree import digest_of
+from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.services.removal import receipts
 from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
@@ -83,7 +84,7 @@ class Node:
         await self.replica.wait_until_durable()
 
     async def vote(self):
-        self.replica.vote_on_idempotency_key(ID, SECRET.fingerprint, lambda *_: None)
+        KeyVoter(self.replica).vote_on_idempotency_key(ID, SECRET.fingerprint, lambda *_: None)
         await self.replica.wait_until_durable()
 
     async def work(self, after_s=DAY_S / 2):

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from kvnode.errors import IdempotencyKeyReused, StoreError
+from kvnode.replica.key_voter import KeyVoter
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import idempotency_vote_key
 from kvnode.store import WriteOptions, WriteResult
@@ -27,7 +28,7 @@ MAJORITY = WriteOptions(2, sloppy=True, has_idempotency_key=True)
 
 async def vote_for_another_body(region, *owners):
     for owner in owners:
-        region.nodes[owner].replica.vote_on_idempotency_key(
+        KeyVoter(region.nodes[owner].replica).vote_on_idempotency_key(
             region.id, FIRST.create.fingerprint, lambda *_: None
         )
     await asyncio.sleep(0.1)

@@ -6,6 +6,7 @@ import pytest
 
 from kvnode.codec import encode
 from kvnode.record import Create, Record
+from kvnode.replica.key_voter import KeyVoter
 from kvnode.storage.keys import (
     IDEMPOTENCY_VOTE_PREFIX,
     idempotency_vote_key,
@@ -32,7 +33,7 @@ class Voter:
 
     async def vote(self, fingerprint):
         voted = asyncio.get_running_loop().create_future()
-        self.replica.vote_on_idempotency_key(
+        KeyVoter(self.replica).vote_on_idempotency_key(
             ID, fingerprint, lambda vote, _: voted.set_result(vote)
         )
         return await voted

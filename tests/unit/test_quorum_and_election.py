@@ -166,7 +166,7 @@ class Voters:
         self.node = NodeId("a1")
         self.clock = SystemClock()
         self.counts = CoordinatorCounts()
-        self.replica = SimpleNamespace(vote_on_idempotency_key=self._vote)
+        self.key_voter = SimpleNamespace(vote_on_idempotency_key=self._vote)
         self.peers = SimpleNamespace(request=self.request, connected=lambda _: True)
         self.assume_voter_down_until_s = -1.0
         self.waiting = []

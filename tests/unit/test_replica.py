@@ -24,6 +24,7 @@ from kvnode.errors import (
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.hints import decode_hint
+from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineTracker
@@ -115,7 +116,7 @@ class Life:
 
     def vote(self, document_id, body):
         calls = []
-        self.replica.vote_on_idempotency_key(
+        KeyVoter(self.replica).vote_on_idempotency_key(
             document_id, body, lambda voted, held: calls.append((voted, held))
         )
         return calls
@@ -210,7 +211,7 @@ class ReplicaLife(RuleBasedStateMachine):
             if held is not None:
                 assert self.life.stored(document_id) is not None
 
-        self.life.replica.vote_on_idempotency_key(document_id, body, answered)
+        KeyVoter(self.life.replica).vote_on_idempotency_key(document_id, body, answered)
 
     @rule(steps=st.integers(1, 4))
     def run(self, steps):
@@ -571,6 +572,11 @@ def test_rpc_handlers_report_the_size_of_each_response(life):
     """The response uses that much memory until the peer has read it."""
     sizes, encoded = [], encode(ID, LIVE)
     answers = SimpleNamespace(reply=lambda _, __, size_bytes: sizes.append(size_bytes))
+    replica, capacity = life.replica, new_capacity()
+    handlers = {
+        **ReplicaHandlers(replica, node_state_of(replica).format, capacity).handlers(),
+        **KeyVoterHandlers(KeyVoter(replica), capacity).handlers(),
+    }
     questions = [(Op.FETCH, [ID, None]), (Op.VOTE, [ID, BODIES[0]])]
     for op, fields in (
         *questions,
@@ -578,9 +584,7 @@ def test_rpc_handlers_report_the_size_of_each_response(life):
         *questions,
         (Op.MERGE, [None, False, 0, [ID, encode(ID, DELETED)]]),
     ):
-        ReplicaHandlers(
-            life.replica, node_state_of(life.replica).format, new_capacity()
-        ).handlers()[op](answers, 1, 1.0, fields)
+        handlers[op](answers, 1, 1.0, fields)
         life.loop.run_all()
     assert sizes == [0, 0, 0, len(encoded), len(encoded), len(encoded)]
 

@@ -23,6 +23,7 @@ from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.errors import Unavailable
 from kvnode.record import merge
 from kvnode.replica.hints import Hints
+from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.replica import Replica
 from kvnode.replica.votes import IdempotencyKeyVotes
 from kvnode.rpc import liveness
@@ -200,7 +201,7 @@ _RACE = partial(
 
 
 @instead(
-    Replica, "vote_for_new_records", "I8: |I9: |I12: |'created', 'created'", first_failing(_RACE)
+    KeyVoter, "vote_for_new_records", "I8: |I9: |I12: |'created', 'created'", first_failing(_RACE)
 )
 def fast_election_ignores_other_votes(self, original, pairs):
     """A peer stores the record of a fast election although it voted for different content."""
@@ -279,7 +280,7 @@ def deadlines_not_enforced(self):
 @ablation("DID NOT RAISE Unavailable", partial(test_reads.test_corrupt_records_are_never_served, 0))
 def record_checksums_not_verified(patch):
     """Record checksums are not verified."""
-    for module in (kvnode.codec, kvnode.replica.replica):
+    for module in (kvnode.codec, kvnode.replica.replica, kvnode.replica.key_voter):
         patch.setattr(module, "verify", lambda document_id, encoded: None)
 
 

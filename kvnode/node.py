@@ -37,6 +37,7 @@ from kvnode.ports import Clock, Disk, Entropy
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation, load_layouts_from_disk
 from kvnode.replica.conflicts import IdempotencyConflict, conflict_to_dict
+from kvnode.replica.eraser import Eraser
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.key_voter import KeyVoterHandlers
 from kvnode.replica.node_state import NodeState
@@ -460,6 +461,7 @@ class Node:
             rings=self.rings,
             node_state=self.state,
             replica=self.replica,
+            eraser=Eraser(self._engine, self.replica),
             transport=self.transport,
             merge_batcher=self.coordinator.context.merges,
             requester=Requester(self.transport, self.clock),

@@ -10,6 +10,7 @@
     quarantine.py      stale copies of documents that may have been purged
     copies.py          one view of hints, outbox entries and quarantined copies, for erasure
     erasure_marks.py   the key ranges whose files may still contain deleted content
+    eraser.py          erases a document for an operator, and rewrites the marked files
     key_voter.py       votes on which request body wins an idempotency key: VOTE and VOTE_MERGE
     votes.py           stores those votes
     conflicts.py       idempotency keys that were used with two bodies

@@ -83,7 +83,6 @@ from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_time_bucket_number, ch
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
-    MERKLE_LEAF_SNAPSHOT_PREFIX,
     PURGE_STATE_PREFIX,
     TimeBucket,
     number_after_key_prefix,
@@ -504,34 +503,6 @@ class Replica:
             # This replica may have voted on the document and then missed the write.
             self.votes.delete_vote(document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime))
 
-    def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
-        """Erase a document for an operator, even if this node does not serve its partition.
-
-        Returns the kinds of rows that held the content or a hash of it: any of "record", "vote" and
-        "conflict". The caller must erase the copies in hints, the outbox and the quarantine
-        (``kvnode.replica.copies``). Raises UnsupportedFormat.
-        """
-        encoded = encode(document_id, Record(tombstone=tombstone))
-        is_owner = self._owns_partition(partition_of(document_id, self._partitions))
-        had_vote = self.votes.delete_vote(
-            document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
-        )
-        try:
-            had_content = self.erase_stored_record(document_id, tombstone)
-        except CorruptRecord:
-            had_content = True
-            if not is_owner:
-                self.records.remove_corrupt(
-                    document_id, self.records.find_bucket_in_expiry_index(document_id)
-                )
-        if is_owner:
-            self.merge_verified(document_id, encoded, vouched=True)
-        conflicts = self.conflicts.erase_fingerprints(
-            lambda conflict: conflict.document_id == document_id
-        )
-        found = {"record": had_content, "vote": had_vote, "conflict": conflicts}
-        return [kind for kind, was_there in found.items() if was_there]
-
     def erase_stored_record(self, document_id: bytes, tombstone: Tombstone) -> bool:
         """Erase the content of a document's stored record, if any, by merging in ``tombstone``.
 
@@ -545,27 +516,6 @@ class Replica:
         if merged is not ours:
             self._replace_record(document_id, stored, ours, merged)
         return ours.create is not None
-
-    async def rewrite_files_to_erase_content(self, slots: Sequence[bytes], stop: bytes) -> int:
-        """Rewrite the database files of a key range, so that deleted content leaves the disk.
-
-        The range runs from ``slots[0]`` to ``stop``. ``slots`` lists the first key of each subrange
-        that is marked for rewriting (``kvnode.replica.erasure_marks``). Returns the number of bytes
-        written. Raises DiskErasureFailed, in which case the subranges stay marked.
-        """
-        if MERKLE_LEAF_SNAPSHOT_PREFIX in slots:
-            self.records.delete_old_merkle_digests()
-        self.erasure_marks.mark_ranges_being_rewritten(slots)
-        size_bytes = await self._engine.erase_deleted_from_disk(slots[0], stop)
-        self.erasure_marks.mark_ranges_rewritten(slots)
-        return size_bytes
-
-    def key_range_size_bytes(self, start: bytes, stop: bytes) -> int:
-        return self._engine.size_bytes(start, stop)
-
-    def old_database_directories(self) -> list[str]:
-        """Return the directories that hold this node's earlier databases. Raises OSError."""
-        return self._engine.old_database_directories()
 
     def remove_if_expired_or_purged(
         self, document_id: bytes, bucket: TimeBucket, *, expiring: int, deleted: int

@@ -15,6 +15,7 @@ from kvnode.errors import UnsupportedFormat
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.replica.cluster_state import Incarnation
+from kvnode.replica.eraser import Eraser
 from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.connection import ResponseOrFailure
@@ -46,6 +47,7 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     rings: Rings
     node_state: NodeState
     replica: Replica
+    eraser: Eraser
     transport: Transport
     #: Sends records to other replicas in batches.
     merge_batcher: MergeBatcher

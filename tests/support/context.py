@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import structlog
 
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation
+from kvnode.replica.eraser import Eraser
 from kvnode.replica.replica import Replica
 from kvnode.services.context import ServiceContext
 from kvnode.topology.ids import NodeId
@@ -35,6 +36,6 @@ def context_of(node=NodeId("a1"), **parts):  # noqa: B008
         "set_writes_allowed": lambda _: None,
     }
     if isinstance(replica := parts.get("replica"), Replica):
-        known["node_state"] = node_state_of(replica)
+        known |= {"node_state": node_state_of(replica), "eraser": Eraser(replica._engine, replica)}
     assert parts.keys() <= known.keys(), parts.keys() - known.keys()
     return ServiceContext(**{**known, **parts})

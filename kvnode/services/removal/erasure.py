@@ -99,6 +99,7 @@ class DiskErasureService(ServiceBase):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         lifecycle = context.settings.lifecycle
+        self._eraser = context.eraser
         self._erasure_marks = context.replica.erasure_marks
         self._erasure_deadline_s = lifecycle.erasure_deadline_s
         self._check_interval_s = erasure_check_interval_s(lifecycle)
@@ -194,9 +195,9 @@ class DiskErasureService(ServiceBase):
         bytes written.
         """
         async with self._rewrite_lock:
-            length = count_ranges_to_rewrite_together(ranges, self._replica.key_range_size_bytes)
+            length = count_ranges_to_rewrite_together(ranges, self._eraser.key_range_size_bytes)
             slots = [start for start, _ in ranges[:length]]
-            size_bytes = await self._replica.rewrite_files_to_erase_content(
+            size_bytes = await self._eraser.rewrite_files_to_erase_content(
                 slots, ranges[length - 1][1]
             )
         del ranges[:length]

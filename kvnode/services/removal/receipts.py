@@ -62,6 +62,7 @@ class EraseRequestQueue(ServiceBase):
 
     def __init__(self, context: ServiceContext, erasure: DiskErasureService) -> None:
         super().__init__(context)
+        self._eraser = context.eraser
         self._erasure = erasure
         self._requests: dict[_EraseRequestKey, EraseProgress] = {}
         self._wake_on_request_future: asyncio.Future[None] | None = None
@@ -118,7 +119,7 @@ class EraseRequestQueue(ServiceBase):
         failure, old_directories = "", []
         try:
             await self._erase_documents_from_disk(batch)
-            old_directories = self._replica.old_database_directories()
+            old_directories = self._eraser.old_database_directories()
         except (DiskErasureFailed, StoreError, OSError) as error:
             failure = str(error)
         for progress in batch.values():
@@ -153,7 +154,7 @@ class EraseRequestQueue(ServiceBase):
         found = [
             (document_id, place)
             for document_id, tombstone in batch
-            for place in replica.erase(document_id, tombstone)
+            for place in self._eraser.erase(document_id, tombstone)
         ]
         await replica.wait_until_durable()
         tombstones = dict(batch.keys())

@@ -141,7 +141,7 @@ chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make ch
 
 .PHONY: takes
 takes: $(INSTALLED_DEV) ## Test read-once with competing clients and injected faults: make takes DOCUMENTS=10000
-	@$(BIN)/python -m scripts.takes $(if $(DOCUMENTS),--documents $(DOCUMENTS))
+	@$(BIN)/python -m scripts.chaos.takes $(if $(DOCUMENTS),--documents $(DOCUMENTS))
 
 .PHONY: simulate
 simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make simulate SEEDS=10 SEED=0 KIND=all RESUME=file

@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Annotated, Final
 
+import msgspec
 import typer
 
 from cluster.errors import CommandError
@@ -18,9 +19,10 @@ from cluster.local.balancer import region_urls
 from kvnode.errors import ConfigError
 from scripts.command import run
 from scripts.stage.balancers import ENVOY, missing, running_balancer
-from scripts.stage.cluster import ClusterError
+from scripts.stage.cluster import ClusterError, redis_config
 from scripts.stage.faults import Fault, Faults, Kind
-from scripts.stage.play import LOAD_COMMAND, LoadMonitor, print_raw, running_load, say
+from scripts.stage.load import running_load
+from scripts.stage.play import LoadMonitor, print_raw, say
 from scripts.stage.proxied import ProxiedCluster
 
 _CONFIG: Final = """\
@@ -78,20 +80,21 @@ def demo(
 
 
 def _run_demo(directory: Path, file: Path | None, stack: ExitStack) -> bool:
-    cluster = ProxiedCluster(directory, 0, regions=2, config=_CONFIG, edge=True)
+    cluster = ProxiedCluster(directory, 0, regions=2, config=_CONFIG + redis_config(3), edge=True)
     stack.enter_context(closing(cluster))
     say("starting regions a and b, each with three nodes in three zones")
     cluster.start_all()
+    target = cluster.target()
     if reason := missing(ENVOY):
         say(f"{reason}: clients connect to the nodes directly")
-        urls = [f"{node[0]}={cluster.http_url(node)}" for node in cluster.nodes]
     else:
         balancer = stack.enter_context(running_balancer(ENVOY, cluster.settings, directory))
         say(f"one URL for all clients: {balancer.url}")
-        urls = [f"{region}={url}" for region, url in region_urls(cluster.settings).items()]
+        urls = {region: [url] for region, url in region_urls(cluster.settings).items()}
+        target = msgspec.structs.replace(target, http=urls, load_balancer=True)
     _load_file(cluster, file)
     monitor = LoadMonitor(
-        {"clients": stack.enter_context(running_load([*LOAD_COMMAND, *urls]))},
+        {"clients": stack.enter_context(running_load(target))},
         lambda: _format_lag(cluster),
     )
     _explain(_INTRODUCTION)
@@ -100,7 +103,7 @@ def _run_demo(directory: Path, file: Path | None, stack: ExitStack) -> bool:
         _explain(explanation)
         monitor.run_step(name, _fault_step(cluster, fault))
     _load_file(cluster, file)
-    return monitor.end(cluster.wait_replicated) and not monitor.failures
+    return monitor.end(cluster.wait_converged) and not monitor.failures
 
 
 def _fault_step(cluster: ProxiedCluster, fault: Fault) -> Callable[[], None]:

@@ -8,79 +8,64 @@ acknowledged writes.
 Exit codes: 0 all documents match; 1 a document differs, or a command failed; 130 interrupted.
 """
 
-import asyncio
 import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from hashlib import shake_128
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from docservice.client import AsyncClient, SteleError
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
-from scripts.stage.load import LoadClients, Verification
-from scripts.stage.play import print_raw, say
+from scripts.stage.load import check_ledger, idle_load
+from scripts.stage.play import Tally, print_raw, say
+from scripts.stage.report import print_violations
+from scripts.stage.workload.history import Operation, documents_of
+from scripts.stage.workload.process import Delete, Fill, Start, Stop
+from scripts.stage.workload.target import Target
 
 _SOURCE_CONFIG: Final = "[storage]\nballast_bytes = 0\n"
 _TARGET_CONFIG: Final = "[storage]\nballast_bytes = 0\n[replication]\npartitions = 64\ncopies = 2\n"
 _CHANGES: Final = 1_000
 _LOAD_BATCH: Final = 20_000
 _KILL_AFTER_S: Final = 3.0
-_PAUSE_S: Final = 0.01
-_DEADLINE_S: Final = 30.0
-#: The random bytes in a document. Its hex content is twice as long, and compresses to about this.
-_CONTENT_BYTES: Final = 250
-
-
-def _content(number: int) -> str:
-    return shake_128(b"%d" % number).hexdigest(_CONTENT_BYTES)
+_PAUSE_S: Final = 0.2
 
 
 def _directory_bytes(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
 
 
-async def _back_up(cluster: LocalCluster, target: Path, count: int) -> LoadClients:
-    """Fill the cluster and back it up. Returns the clients, which recorded all their writes."""
-    urls = {"a": [cluster.http_url(node) for node in cluster.nodes]}
-    contents = [_content(-number) for number in range(1, 1_000)]
+def _back_up(cluster: LocalCluster, backup: Path, count: int) -> list[Operation]:
+    """Fill the cluster and back it up. Returns the history of all requests."""
 
-    async def back_up(label: str) -> None:
-        seconds = await asyncio.to_thread(cluster.show, "backup", str(target))
-        size_mb = _directory_bytes(target) / 1e6
+    def back_up(label: str) -> None:
+        seconds = cluster.show("backup", str(backup))
+        size_mb = _directory_bytes(backup) / 1e6
         say(f"backed up {label} in {seconds:.0f} s; the backup has {size_mb:,.0f} MB")
 
-    async with LoadClients(
-        urls, contents, concurrency=1, pause_s=_PAUSE_S, deadline_s=_DEADLINE_S
-    ) as clients:
+    with idle_load(Target(http=cluster.http_urls, pause_s=_PAUSE_S)) as load:
         for start in range(0, count, _LOAD_BATCH):
-            numbers = range(start, min(count, start + _LOAD_BATCH))
-            await clients.load(map(_content, numbers))
+            load.write(Fill(min(_LOAD_BATCH, count - start)))
         say(f"{count:,} documents were created")
-        load_task = asyncio.create_task(clients.work())
-        backup_task = asyncio.create_task(back_up("while a2 was killed"))
-        await asyncio.sleep(_KILL_AFTER_S)
-        await asyncio.to_thread(cluster.kill, "a2")
-        await backup_task
-        clients.end()
-        await load_task
-        tally = clients.take()
-        say(f"clients sent {tally.requests:,} requests, {sum(tally.failed.values())} failed")
+        load.run(Start())
+        with ThreadPoolExecutor() as threads:
+            backing_up = threads.submit(back_up, "while a2 was killed")
+            time.sleep(_KILL_AFTER_S)
+            cluster.kill("a2")
+            backing_up.result()
+        tally = Tally.of(load.run(Stop()))
+        say(f"clients sent {tally.requests:,} requests, {tally.failed.total()} failed")
         for error, times in tally.failed.items():
             print_raw(f"a client saw {times} x {error}")
-        await asyncio.to_thread(cluster.start, "a2")
-        await back_up("again")
-        await clients.load(_content(count + number) for number in range(_CHANGES // 2))
-        await clients.delete_oldest(_CHANGES // 2)
-        await back_up(f"after {_CHANGES:,} changes")
-    return clients
-
-
-async def _compare(cluster: LocalCluster, clients: LoadClients) -> Verification:
-    async with AsyncClient([cluster.http_url(node) for node in cluster.nodes]) as client:
-        return await clients.verify([client])
+        cluster.start("a2")
+        back_up("again")
+        load.write(Fill(_CHANGES // 2))
+        load.write(Delete(documents_of(load.history[: _CHANGES // 2])))
+        back_up(f"after {_CHANGES:,} changes")
+        return load.history
 
 
 def disaster(
@@ -95,7 +80,7 @@ def disaster(
                 closing(LocalCluster(Path(first), config=_SOURCE_CONFIG)) as cluster,
             ):
                 cluster.up()
-                clients = asyncio.run(_back_up(cluster, target, documents))
+                history = _back_up(cluster, target, documents)
             with (
                 tempfile.TemporaryDirectory(dir=root) as second,
                 closing(
@@ -105,12 +90,13 @@ def disaster(
                 cluster.up()
                 seconds = cluster.show("restore", str(target))
                 say(f"restored in {seconds:.0f} s into a different topology")
-                found = asyncio.run(_compare(cluster, clients))
-        except (ClusterError, SteleError) as error:
+                cluster.wait_replicated()
+                violations = check_ledger(Target(http=cluster.http_urls), history)
+        except ClusterError as error:
             typer.echo(f"disaster: {error}", err=True)
             raise typer.Exit(1) from error
-    say(f"{found.documents:,} documents checked: {found.wrong} differ from the acknowledged writes")
-    if found.wrong:
+    say(f"{len(documents_of(history)):,} documents checked: {len(violations)} violations")
+    if not print_violations(violations):
         raise typer.Exit(1)
 
 

@@ -7,7 +7,6 @@ Exit codes: 0 no violation; 1 a violation or a failure; 2 bad arguments; 130 int
 case, all started processes are stopped.
 """
 
-import json
 import random
 import shutil
 import tempfile
@@ -16,20 +15,25 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
+import msgspec
 import typer
 
 from scripts.chaos.plan import DESTRUCTIVE, BadPlan, as_text, parse, parse_kinds, random_plan
 from scripts.command import run
-from scripts.stage.cluster import NODES_MAX, ClusterError, wait_until
+from scripts.stage.cluster import NODES_MAX, ClusterError, redis_config
 from scripts.stage.disks import CannotMount, small_disk
 from scripts.stage.faults import Fault, Faults, Kind
-from scripts.stage.play import LOAD_COMMAND, LoadMonitor, print_raw, running_load, say
+from scripts.stage.load import running_load
+from scripts.stage.play import Files, LoadMonitor, print_raw, say
 from scripts.stage.proxied import ProxiedCluster
 
 _RETENTION_S: Final = 12.0
+_ERASURE_DEADLINE_S: Final = 6.0
+_TENANTS: Final = ("shop", "bank")
 #: All intervals and windows are shortened from days or hours to seconds.
 _CONFIG: Final = f"""\
 [storage]
@@ -42,6 +46,7 @@ target_bytes_max = 400000
 interval_s = 2
 [lifecycle]
 tombstone_retention_s = {_RETENTION_S}
+erasure_deadline_s = {_ERASURE_DEADLINE_S}
 purge_bucket_s = 1
 sweep_interval_s = 0.5
 clock_skew_max_s = 0.5
@@ -121,17 +126,6 @@ class PlanRunner:
     def describe_active(self) -> str:
         return ", ".join(map(str, list(self._active)))
 
-    def heal(self) -> None:
-        """Wait until all hints are delivered and all replicas are equal. Raises ClusterError."""
-        self._cluster.wait_settled(_RECOVERY_TIMEOUT_S)
-        self._cluster.wait_replicated()
-        wait_until(self._replicas_are_equal, _RECOVERY_TIMEOUT_S)
-
-    def _replicas_are_equal(self) -> bool:
-        """Run anti-entropy repair, and return whether it found no difference."""
-        nodes = json.loads(self._cluster.stele("repair", "-o", "json").stdout)["nodes"]
-        return not any(job["pushed"] or job["pulled"] for job in nodes.values())
-
 
 def _load_plan(
     seed: int, names: list[str], duration_s: float, faults: str | None, plan: Path | None
@@ -159,15 +153,18 @@ def chaos(
         Path | None, typer.Option(help="Plan file to use instead of random faults.")
     ] = None,
 ) -> None:
-    """Inject faults into a local cluster under load, then verify every acknowledged write."""
+    """Inject faults into a local cluster under load, then check the clients' history."""
     seed = random.randrange(_SEEDS) if seed is None else seed
     names = [f"{region}{number}" for region in _REGIONS[:regions] for number in range(1, nodes + 1)]
     planned = _load_plan(seed, names, duration, faults, plan)
     say(f"seed {seed}, {len(names)} nodes, {duration:g} s, {len(planned)} faults")
     directory, passed = Path(tempfile.mkdtemp(prefix=f"stele-chaos-{seed}-")), True
+    config = _CONFIG + redis_config(nodes)
     try:
         with closing(
-            ProxiedCluster(directory, seed, nodes=nodes, regions=regions, config=_CONFIG)
+            ProxiedCluster(
+                directory, seed, nodes=nodes, regions=regions, config=config, secure=True
+            )
         ) as cluster:
             passed = _run_under_load(cluster, planned, duration)
     except ClusterError as error:
@@ -194,16 +191,23 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
             plan = _with_small_disk(cluster, plan, stack)
         cluster.start_all()
         say(f"{len(cluster.nodes)} nodes are up")
-        urls = [f"{node[0]}={cluster.http_url(node)}" for node in cluster.nodes]
         # Consistency "one" is safe as long as no fault destroys a replica.
         level = "quorum" if any(fault.kind in DESTRUCTIVE for fault in plan) else "one"
-        command = [*LOAD_COMMAND, *urls, "--consistency", level]
+        target = msgspec.structs.replace(cluster.target(_TENANTS), consistency=level)
         runner = PlanRunner(cluster)
         monitor = LoadMonitor(
-            {"clients": stack.enter_context(running_load(command))}, runner.describe_active
+            {"clients": stack.enter_context(running_load(target))}, runner.describe_active
         )
         monitor.run_step("faults are injected", lambda: runner.run_plan(plan, duration_s))
-        return monitor.end(runner.heal)
+        return monitor.end(partial(cluster.wait_converged, _RECOVERY_TIMEOUT_S), _files_of(cluster))
+
+
+def _files_of(cluster: ProxiedCluster) -> Files:
+    return Files(
+        lambda: [*map(cluster.var.node_directory, cluster.nodes)],
+        _ERASURE_DEADLINE_S,
+        lambda directory: cluster.view(directory.name, "quarantine")["orphans"],
+    )
 
 
 def _with_small_disk(cluster: ProxiedCluster, plan: list[Fault], stack: ExitStack) -> list[Fault]:

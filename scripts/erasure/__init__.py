@@ -2,6 +2,5 @@
 
 __main__.py   erases, expires and deletes documents under faults, then searches all files
 scenario.py   the steps and their checks
-search.py     searches files, including compressed tables, logs and backups
 cost.py       bytes rewritten, time and client latency while a deadline is being met
 """

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key
-from scripts.erasure.search import search, traces_of
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
+from scripts.stage.search import search, traces_of
 
 _OTHER_DOCUMENTS: Final = 500
 _STRICT: Final = "consistency=quorum"

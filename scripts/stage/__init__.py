@@ -2,9 +2,12 @@
 
 cluster.py     a local cluster that ``stele up`` starts
 proxied.py     a local cluster whose nodes connect through the proxies of proxy.py
-load.py        clients that generate load and verify the results
+workload/      clients that send every kind of request, and record a history
+load.py        starts the workload here, on a test host or in a container
+checker.py     judges a history               defects.py   the violations that are known
+report.py      prints the checker's findings  search.py    searches files for erased content
 faults.py      injects faults into nodes and the network between them
 play.py        runs steps under load, and reports what the clients observed
-balancers.py   starts Envoy or HAProxy       disks.py     small disks for full-disk tests
-processes.py   lists and kills processes     quantile.py  latency quantiles
+balancers.py   starts Envoy or HAProxy        disks.py     small disks for full-disk tests
+processes.py   lists and kills processes      quantile.py  latency quantiles
 """

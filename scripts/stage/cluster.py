@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -91,6 +92,8 @@ class LocalCluster:
         self.nodes = [node for region in self.regions.values() for node in region]
         self.port_base, self._claims = claim_ports(regions)
         self.edge_port = 0
+        #: The operator's TLS context, if the cluster is secure.
+        self._tls: ssl.SSLContext | None = None
         drain = "drain_s = 0\n"
         if edge:
             self.edge_port, claim = claim_edge_ports()
@@ -264,6 +267,17 @@ class LocalCluster:
             ]
         return reasons
 
+    def wait_converged(self, within_s: float = _WAIT_TIMEOUT_S) -> None:
+        """Wait until all hints and queued writes are delivered, and all replicas are equal."""
+        self.wait_settled(within_s)
+        self.wait_replicated(within_s)
+        wait_until(self._replicas_are_equal, within_s)
+
+    def _replicas_are_equal(self) -> bool:
+        """Run anti-entropy repair, and return whether it found no difference."""
+        nodes = json.loads(self.stele("repair", "-o", "json").stdout)["nodes"]
+        return not any(job["pushed"] or job["pulled"] for job in nodes.values())
+
     def wait_replicated(self, within_s: float = _WAIT_TIMEOUT_S) -> None:
         """Wait until every region has received all earlier writes of the other regions."""
         now_ms = time.time() * 1000
@@ -277,17 +291,25 @@ class LocalCluster:
 
     def _is_ready(self, node: str) -> bool:
         try:
-            return call("GET", f"{self.ops_url(node)}/readyz").status == 200
+            return call("GET", f"{self.ops_url(node)}/readyz", tls=self._tls).status == 200
         except OSError:
             return False
 
     # Inspection ---------------------------------------------------------------------------------
 
     def http_url(self, node: str) -> str:
-        return f"http://127.0.0.1:{self.port_base + self._offset(node)}"
+        return self._url(self.port_base + self._offset(node))
 
     def ops_url(self, node: str) -> str:
-        return f"http://127.0.0.1:{self.port_base + 2000 + self._offset(node)}"
+        return self._url(self.port_base + 2000 + self._offset(node))
+
+    def _url(self, port: int) -> str:
+        return f"{'https' if self._tls else 'http'}://127.0.0.1:{port}"
+
+    @property
+    def http_urls(self) -> dict[str, list[str]]:
+        """The URLs of the nodes, by region."""
+        return {region: [*map(self.http_url, nodes)] for region, nodes in self.regions.items()}
 
     def _offset(self, node: str) -> int:
         return 100 * (1 + list(self.regions).index(node[0])) + int(node[1:])
@@ -308,7 +330,7 @@ class LocalCluster:
         return self.view(node, "status")
 
     def view(self, node: str, name: str) -> dict[str, Any]:
-        return call("GET", f"{self.ops_url(node)}/admin/{name}").json
+        return call("GET", f"{self.ops_url(node)}/admin/{name}", tls=self._tls).json
 
     def logs(self) -> str:
         return "".join(
@@ -327,7 +349,12 @@ class LocalCluster:
 
 
 def call(
-    method: str, url: str, body: object = None, headers: dict[str, str] | None = None
+    method: str,
+    url: str,
+    body: object = None,
+    headers: dict[str, str] | None = None,
+    *,
+    tls: ssl.SSLContext | None = None,
 ) -> Answer:
     """Send a request, with ``body`` as JSON. Raises URLError if the node can't be reached."""
     request = urllib.request.Request(  # noqa: S310 (a cluster that was started here)
@@ -337,7 +364,7 @@ def call(
         headers={"Content-Type": "application/json"} | (headers or {}),
     )
     try:
-        with urllib.request.urlopen(request, timeout=_REQUEST_TIMEOUT_S) as response:  # noqa: S310
+        with urllib.request.urlopen(request, timeout=_REQUEST_TIMEOUT_S, context=tls) as response:  # noqa: S310
             return Answer(response.status, dict(response.headers), response.read())
     except urllib.error.HTTPError as error:
         with error:
@@ -367,6 +394,12 @@ def claim_ports(regions: int) -> tuple[int, list[socket.socket]]:
                 yield from range(first + 1, first + 1 + NODES_MAX)
 
     return _claim(_PORT_BASES, lambda base: range(base, base + 100 * regions, 100), required_ports)
+
+
+def redis_config(nodes: int) -> str:
+    """Return the settings that open the Redis ports, within each region's block if they fit."""
+    offset = f"port_offset = {NODES_MAX // 2}\n" if nodes <= NODES_MAX // 2 else ""
+    return f"[redis]\nenabled = true\n{offset}"
 
 
 def edge_ports(port: int) -> dict[str, int]:

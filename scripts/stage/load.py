@@ -1,296 +1,133 @@
-"""A load generator that verifies its results: ``python load.py URL...``.
+"""Starts the workload's process, here or elsewhere, and collects its history."""
 
-Each client creates a document in its region, and immediately reads it in the next region, with and
-without its session token. The read without the token measures the staleness of asynchronous
-replication. Every few rounds, the client deletes a document and reads it in the same way. The
-clients use ``AsyncClient``, so a request that succeeds after retries is not a failure.
-
-The arguments are the URLs of nodes or load balancers, as ``b=URL`` if there are several regions.
-For each line on standard input, the program prints its counters since the previous line. The line
-"stop" ends the load. At EOF, it reads all documents back, and prints how many differ from the
-acknowledged writes. It also runs on other hosts and in containers, so it imports no server code.
-"""
-
-import asyncio
-import logging
+import base64
+import subprocess
 import sys
-import time
-from argparse import ArgumentParser, Namespace
-from collections import Counter, deque
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
-from itertools import cycle, islice
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar, Unpack
+from typing import Final, NamedTuple
 
 import msgspec
 
-from docservice.client import (
-    AsyncClient,
-    Deleted,
-    Document,
-    How,
-    NotFound,
-    Options,
-    Session,
-    SteleError,
-)
+from scripts.stage import checker, workload
+from scripts.stage.checker import Violation
+from scripts.stage.cluster import ClusterError
+from scripts.stage.workload.history import Operation, Result, documents_of
+from scripts.stage.workload.process import Command, Delete, Fill, ReadBack, Start
+from scripts.stage.workload.target import Target
 
-STOP: Final = "stop"
-#: The number of clients per region, their pause between documents, and their request deadline. The
-#: deadline is longer than nodes need to detect a failure.
-_CONCURRENCY: Final = 4
-_PAUSE_S: Final = 0.02
-_DEADLINE_S: Final = 10.0
-_READ_BATCH: Final = 20_000
-#: A client deletes the oldest document once in this many rounds.
-_ROUNDS_PER_DELETE: Final = 5
-T = TypeVar("T")
-
-
-class Tally(msgspec.Struct):
-    """The counters of the load clients for one interval."""
-
-    requests: int = 0
-    #: The count of each error message. "Not found" and "deleted" are results, not errors.
-    failed: dict[str, int] = msgspec.field(default_factory=Counter[str])
-    slowest_s: float = 0.0
-    #: The number of automatic retries.
-    retried: int = 0
-    #: Reads in the other region that missed an acknowledged write. ``stale`` counts those without
-    #: the session token, which is allowed. ``broken`` counts those with it, which violates the
-    #: session.
-    stale: int = 0
-    broken: int = 0
-
-    def add(self, other: "Tally") -> None:
-        self.requests += other.requests
-        self.failed = Counter(self.failed) + Counter(other.failed)
-        self.slowest_s = max(self.slowest_s, other.slowest_s)
-        self.retried += other.retried
-        self.stale += other.stale
-        self.broken += other.broken
+_LEDGER_DOCUMENTS: Final = 1_000
+_LEDGER_DELETE_EVERY: Final = 5
+#: Imports the workload from the sources in its last argument, and runs it. A container has neither
+#: this checkout nor a writable disk.
+_LOADER: Final = """
+import base64, importlib.util, json, sys, zlib
+sources = json.loads(zlib.decompress(base64.b64decode(sys.argv.pop())))
+class Importer:
+    def find_spec(self, name, *_):
+        if name in sources:
+            return importlib.util.spec_from_loader(name, self, is_package=True)
+    def create_module(self, spec):
+        return None
+    def exec_module(self, module):
+        exec(compile(*sources[module.__name__], "exec"), module.__dict__)
+sys.meta_path.insert(0, Importer())
+from scripts.stage.workload.process import main
+main()
+"""
 
 
-class Verification(msgspec.Struct):
-    """The result of the final check: how many documents were read, and how many were wrong."""
+class Launcher(NamedTuple):
+    """Where the workload's process runs. The default is this machine."""
 
-    documents: int
-    wrong: int
+    #: A command that runs its arguments elsewhere, such as ``kubectl exec -i POD --``.
+    prefix: Sequence[str] = ()
+    python: str = sys.executable
+    cwd: Path | None = None
+    env: Mapping[str, str] | None = None
 
 
-class LoadClients:
-    """The load clients of all regions. ``async with`` opens and closes their connections.
+_HERE: Final = Launcher()
 
-    Args:
-        urls: The server URLs of each region.
-        contents: The contents of the documents to create, used in rotation.
-        concurrency: The number of concurrent clients in each region.
-        pause_s: Each client's pause between two documents.
-        options: Options for ``AsyncClient``.
-    """
 
-    def __init__(
-        self,
-        urls: Mapping[str, Sequence[str]],
-        contents: Sequence[str],
-        *,
-        concurrency: int,
-        pause_s: float,
-        **options: Unpack[Options],
-    ) -> None:
-        self.clients: dict[str, AsyncClient] = {}
-        for region in urls:
-            region_options: Options = {**options, "region": region}
-            self.clients[region] = AsyncClient(urls, **region_options)
-        self._concurrency = concurrency
-        self._pause_s = pause_s
-        self._is_stopping = False
-        self._contents = cycle(contents)
-        self._connected = AsyncExitStack()
-        self._tally = Tally()
-        self._retries_reported = 0
-        #: The hash of each document's content by id; None once its delete was acknowledged.
-        self.acknowledged: dict[str, int | None] = {}
-        #: The ids of live documents, oldest first.
-        self._oldest: deque[str] = deque()
+class Load:
+    """A handle for the workload's process."""
 
-    async def __aenter__(self) -> "LoadClients":
-        for client in self.clients.values():
-            await self._connected.enter_async_context(client)
-        return self
+    def __init__(self, target: Target, process: subprocess.Popen[bytes]) -> None:
+        self.target = target
+        self.history: list[Operation] = []
+        self._process = process
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._connected.aclose()
+    def run(self, command: Command) -> list[Operation]:
+        """Run a command, and return the operations that have ended since the previous command."""
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        # If the process has exited, the read below reports that.
+        with suppress(BrokenPipeError):
+            self._process.stdin.write(msgspec.json.encode(command) + b"\n")
+            self._process.stdin.flush()
+        line = self._process.stdout.readline()
+        if not line:
+            raise ClusterError("the workload exited unexpectedly; see its output above.")
+        operations = msgspec.json.decode(line, type=list[Operation])
+        self.history += operations
+        return operations
 
-    def take(self) -> Tally:
-        """Return the counters since the previous call, and reset them."""
-        taken, self._tally = self._tally, Tally()
-        retries = sum(client.retry_count for client in self.clients.values())
-        taken.retried, self._retries_reported = retries - self._retries_reported, retries
-        return taken
+    def write(self, command: Fill | Delete) -> list[Operation]:
+        """Write in bulk while the clients are stopped. Raises ClusterError if a write fails."""
+        operations = self.run(command)
+        if failed := [write for write in operations if write.result is not Result.OK]:
+            raise ClusterError(f"{len(failed):,} writes failed, such as: {failed[0].detail}")
+        return operations
 
-    async def load(self, contents: Iterable[str]) -> None:
-        """Create many documents in the first region. Raises SteleError."""
-        contents = list(contents)
-        client = next(iter(self.clients.values()))
-        for content, created in zip(contents, await client.create_many(contents), strict=True):
-            if isinstance(created, SteleError):
-                raise created
-            self._record_create(created.id, content)
 
-    async def delete_oldest(self, count: int) -> None:
-        """Delete documents in the first region. Raises SteleError."""
-        to_delete = [self._oldest.popleft() for _ in range(count)]
-        client = next(iter(self.clients.values()))
-        for document_id, error in zip(to_delete, await client.delete_many(to_delete), strict=True):
-            if error is not None:
-                raise error
-            self.acknowledged[document_id] = None
-
-    def _record_create(self, document_id: str, content: str) -> None:
-        self.acknowledged[document_id] = hash(content)
-        self._oldest.append(document_id)
-
-    def end(self) -> None:
-        """Tell each client to stop after its current document.
-
-        Cancelling a request instead would leave its outcome unknown.
-        """
-        self._is_stopping = True
-
-    async def verify(self, clients: Iterable[AsyncClient] = ()) -> Verification:
-        """Read all documents back in each region, and compare them with the acknowledged writes.
-
-        The reads use consistency "all", because a single replica may not have the latest deletes
-        yet.
-
-        Args:
-            clients: Clients of a different cluster to check instead, such as a restored one.
-        """
-        wrong: Counter[str] = Counter()
-        for client in clients or self.clients.values():
-            remaining = iter(self.acknowledged.items())
-            while batch := dict(islice(remaining, _READ_BATCH)):
-                results = await client.get_many(batch, how=How("all"))
-                for result, content in zip(results, batch.values(), strict=True):
-                    if content is None:
-                        matches = isinstance(result, Deleted | NotFound)
-                    else:
-                        matches = isinstance(result, Document) and hash(result.content) == content
-                    if not matches:
-                        wrong[type(result).__name__] += 1
-        for kind, count in wrong.items():
-            # Print the result's type, so that a timeout is not mistaken for a lost document.
-            print(f"{count} reads unexpectedly returned {kind}", file=sys.stderr)
-        return Verification(len(self.acknowledged), wrong.total())
-
-    async def work(self) -> None:
-        """Run the load until ``end`` is called."""
-        clients = list(self.clients.values())
-        async with asyncio.TaskGroup() as tasks:
-            for local, remote in zip(clients, [*clients[1:], clients[0]], strict=True):
-                for _ in range(self._concurrency):
-                    tasks.create_task(self._run_client(local, remote))
-
-    async def _run_client(self, local: AsyncClient, remote: AsyncClient) -> None:
-        with local.session() as session:
-            for number in cycle(range(_ROUNDS_PER_DELETE)):
-                if self._is_stopping:
-                    return
-                content = next(self._contents)
-                created = await self._measure(local.create(content))
-                if not isinstance(created, SteleError):
-                    self._record_create(created.id, content)
-                    await self._check_read(remote, session, created.id, NotFound)
-                if number == _ROUNDS_PER_DELETE - 1 and self._oldest:
-                    to_delete = self._oldest.popleft()
-                    # If the delete is not acknowledged, the document may or may not exist.
-                    del self.acknowledged[to_delete]
-                    if not isinstance(await self._measure(local.delete(to_delete)), SteleError):
-                        self.acknowledged[to_delete] = None
-                        await self._check_read(remote, session, to_delete, None)
-                await asyncio.sleep(self._pause_s)
-
-    async def _check_read(
-        self,
-        remote: AsyncClient,
-        session: Session,
-        document_id: str,
-        stale: type[SteleError] | None,
-    ) -> None:
-        """Read a document in the next region, and count stale results.
-
-        Args:
-            stale: The error that a stale read raises. None means that a stale read succeeds, as it
-                does after a delete.
-        """
-
-        def is_stale(verify: object) -> bool:
-            return (
-                not isinstance(verify, SteleError) if stale is None else isinstance(verify, stale)
-            )
-
-        if len(self.clients) > 1:
-            self._tally.stale += is_stale(await self._measure(remote.get(document_id)))
-        with remote.session(session.token):
-            self._tally.broken += is_stale(await self._measure(remote.get(document_id)))
-
-    async def _measure(self, request: Awaitable[T]) -> T | SteleError:
-        started_s = time.perf_counter()
+@contextmanager
+def idle_load(target: Target, launcher: Launcher = _HERE) -> Iterator[Load]:
+    """Run the workload's process for the duration of a ``with`` block, with its clients stopped."""
+    arguments = (_LOADER, msgspec.json.encode(target).decode(), _packed_sources())
+    with subprocess.Popen(
+        [*launcher.prefix, launcher.python, "-P", "-c", *arguments],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        cwd=launcher.cwd,
+        env=launcher.env,
+    ) as process:
         try:
-            return await request
-        except (NotFound, Deleted) as absent:
-            return absent
-        except SteleError as error:
-            self._tally.failed[f"{type(error).__name__}: {error}"] += 1
-            return error
+            yield Load(target, process)
         finally:
-            self._tally.requests += 1
-            self._tally.slowest_s = max(self._tally.slowest_s, time.perf_counter() - started_s)
+            process.kill()
 
 
-def _print(message: msgspec.Struct) -> None:
-    print(msgspec.json.encode(message).decode(), flush=True)
+@contextmanager
+def running_load(target: Target, launcher: Launcher = _HERE) -> Iterator[Load]:
+    """Run the workload for the duration of a ``with`` block."""
+    with idle_load(target, launcher) as load:
+        load.run(Start())
+        yield load
 
 
-async def _serve(arguments: Namespace) -> None:
-    loop = asyncio.get_running_loop()
-    urls: dict[str, list[str]] = {}
-    for argument in arguments.urls:
-        region, _, url = argument.rpartition("=")
-        urls.setdefault(region or "a", []).append(url)
-    async with LoadClients(
-        urls,
-        [f"document {number}" for number in range(1_000)],
-        concurrency=_CONCURRENCY,
-        pause_s=arguments.pause,
-        deadline_s=_DEADLINE_S,
-        how=How(arguments.consistency),
-        **{name: file for name in ("token", "ca") if (file := getattr(arguments, name))},
-    ) as clients:
-        working = loop.create_task(clients.work())
-        while line := await loop.run_in_executor(None, sys.stdin.readline):
-            if line.strip() == STOP:
-                clients.end()
-                await working
-            _print(clients.take())
-        clients.end()
-        await working
-        _print(await clients.verify())
+def write_ledger(target: Target, launcher: Launcher = _HERE) -> list[Operation]:
+    """Create documents and delete some of them. Returns the history, for ``check_ledger``."""
+    with idle_load(target, launcher) as load:
+        created = documents_of(load.write(Fill(_LEDGER_DOCUMENTS)))
+        load.write(Delete(created[::_LEDGER_DELETE_EVERY]))
+        return load.history
 
 
-def main() -> None:
-    # The client's warnings about single servers would clutter the summary lines.
-    logging.disable()
-    parser = ArgumentParser(description=__doc__)
-    parser.add_argument("urls", nargs="+", help="Server URLs, each as URL or REGION=URL.")
-    parser.add_argument("--token", type=Path, help="File that contains the bearer token.")
-    parser.add_argument("--ca", type=Path, help="The cluster's CA certificate.")
-    parser.add_argument("--consistency", help="Consistency level (default: the cluster's).")
-    parser.add_argument("--pause", type=float, default=_PAUSE_S, help="Seconds between documents.")
-    asyncio.run(_serve(parser.parse_args()))
+def check_ledger(
+    target: Target, written: Sequence[Operation], launcher: Launcher = _HERE
+) -> list[Violation]:
+    """Read back the documents of a history, possibly from another cluster. Changes nothing."""
+    with idle_load(target, launcher) as load:
+        reads = load.run(ReadBack(documents_of(written)))
+    return checker.check([*written, *reads], target)
 
 
-if __name__ == "__main__":
-    main()
+def _packed_sources() -> str:
+    """Return the text and the path of each of the workload's modules, as ``_LOADER`` reads them."""
+    sources = dict.fromkeys(("scripts", "scripts.stage", workload.__name__), ("", ""))
+    for path in Path(workload.__file__).parent.glob("[!_]*.py"):
+        sources[f"{workload.__name__}.{path.stem}"] = (path.read_text("utf-8"), str(path))
+    return base64.b64encode(zlib.compress(msgspec.json.encode(sources))).decode()

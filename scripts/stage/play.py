@@ -1,34 +1,34 @@
-"""Runs a sequence of steps under load, and reports what the clients observed during each.
+"""Runs a sequence of steps under load, and reports what the clients observed during each."""
 
-The clients are those of ``load.py``. They run in separate processes: on this machine, on test
-hosts, or in containers.
-"""
-
-import subprocess
-import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple
 
-import msgspec
 from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
-from scripts.stage import load as program
-from scripts.stage.cluster import ClusterError
-from scripts.stage.load import STOP, Tally, Verification
+from scripts.stage import checker
+from scripts.stage.checker import Violation
+from scripts.stage.load import Load
+from scripts.stage.report import print_kinds, print_raw, print_violations
+from scripts.stage.search import find_in_database
+from scripts.stage.workload.history import FAILED, MARK_PATTERN, Operation, documents_of
+from scripts.stage.workload.kinds import KINDS
+from scripts.stage.workload.process import Command, Poll, Probe, ReadBack, Stop
+
+__all__ = ["Files", "LoadMonitor", "print_raw", "say"]
 
 _STARTED_S: Final = time.monotonic()
-#: Without -P, the modules beside load.py would shadow installed packages.
-LOAD_COMMAND: Final = (sys.executable, "-P", program.__file__)
 _FAILURES_SHOWN_MAX: Final = 20
 #: A step's effects on clients may appear up to this long after it ends.
 _AFTERMATH_S: Final = 3.0
-_Message = TypeVar("_Message", Tally, Verification)
+#: Extra time for erasure, because a busy machine may miss a deadline of a few seconds.
+_ERASURE_GRACE_S: Final = 60.0
+_SEARCH_INTERVAL_S: Final = 1.0
+_RETRIED_KINDS: Final = frozenset(kind.name for kind in KINDS if kind.is_retried)
 
 
 def say(text: str) -> None:
@@ -36,59 +36,42 @@ def say(text: str) -> None:
     print_raw(f"{time.monotonic() - _STARTED_S:6.1f} s  {text}")
 
 
-def print_raw(text: str) -> None:
-    """Print text without wrapping or markup, so that commands can be copied."""
-    Console(highlight=False).print(text, markup=False, soft_wrap=True)
+class Files(NamedTuple):
+    """The nodes' files, if they can be searched for erased content."""
+
+    #: Returns the nodes' data directories.
+    directories: Callable[[], Sequence[Path]]
+    #: The cluster's ``lifecycle.erasure_deadline_s``.
+    deadline_s: float
+    #: Returns the number of orphaned copies in a directory's quarantine, which are never erased.
+    quarantined: Callable[[Path], int] = lambda _: 0
 
 
-class Load:
-    """A handle for a load generator that runs in another process."""
+class Tally(NamedTuple):
+    """A summary of the requests that the Python client retries, which should survive a fault."""
 
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self._process = process
+    requests: int
+    #: The count of each error message. "Not found" and "deleted" are results, not errors.
+    failed: Counter[str]
+    slowest_s: float
+    stale: int
 
-    def take(self, command_line: str = "") -> Tally:
-        """Return the counters since the previous call. Passing STOP also ends the load."""
-        assert self._process.stdin is not None
-        # If the process has exited, the read below reports that.
-        with suppress(BrokenPipeError):
-            self._process.stdin.write(f"{command_line}\n")
-            self._process.stdin.flush()
-        return self._read(Tally)
-
-    def end(self) -> Verification:
-        """Make the clients read all documents back, and return the result."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        return self._read(Verification)
-
-    def _read(self, kind: type[_Message]) -> _Message:
-        assert self._process.stdout is not None
-        line = self._process.stdout.readline()
-        if not line:
-            raise ClusterError("the load generator exited unexpectedly; see its output above.")
-        return msgspec.json.decode(line, type=kind)
-
-
-@contextmanager
-def running_load(
-    command: Sequence[str], cwd: Path | None = None, env: Mapping[str, str] | None = None
-) -> Iterator[Load]:
-    """Run a load generator for the duration of a ``with`` block."""
-    with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=cwd, env=env
-    ) as process:
-        try:
-            yield Load(process)
-        finally:
-            process.kill()
+    @classmethod
+    def of(cls, operations: Sequence[Operation]) -> "Tally":
+        retried = [operation for operation in operations if operation.kind in _RETRIED_KINDS]
+        return cls(
+            len(retried),
+            Counter(operation.detail for operation in retried if operation.result in FAILED),
+            max((operation.ended_s - operation.started_s for operation in retried), default=0.0),
+            sum(operation.is_stale for operation in retried),
+        )
 
 
 class LoadMonitor:
     """Runs steps under load, and records each step's duration and its effect on clients.
 
     Args:
-        loads: The load generators, by name.
+        loads: The running workloads, by name.
         status_text: Returns extra status text. If given, a status line is printed every second.
     """
 
@@ -99,15 +82,17 @@ class LoadMonitor:
         self._status_text = status_text
         numbers = ("seconds", "requests", "failed", "slowest", "stale reads")
         self._table = AutoFitTable(("while", *numbers), numbers=numbers)
-        #: The count of failed requests, by step and error message.
+        #: The count of requests that failed despite the client's retries, by step and message.
         self.failures: Counter[str] = Counter()
-        #: The consistency violations. They are errors even during a fault.
-        self.violations: list[str] = []
+        #: The violations that ``end`` has found, including those of known defects.
+        self.violations: list[Violation] = []
 
     def run_step(self, step: str, action: Callable[[], object]) -> None:
-        """Run one step, and record the clients' counters during it."""
-        started_s, total, finished = time.monotonic(), Tally(), threading.Event()
-        reporter = threading.Thread(target=self._report_every_second, args=(step, total, finished))
+        """Run one step, and record the clients' requests during it."""
+        started_s, operations, finished = time.monotonic(), list[Operation](), threading.Event()
+        reporter = threading.Thread(
+            target=self._report_every_second, args=(step, operations, finished)
+        )
         reporter.start()
         try:
             action()
@@ -116,59 +101,93 @@ class LoadMonitor:
         finally:
             finished.set()
             reporter.join()
-        self._collect(step, total)
-        failed = sum(total.failed.values())
+        total = Tally.of(operations + self._collect(step, Poll()))
         self._table.add_row(
             step,
             f"{duration_s:.0f}",
             f"{total.requests:,}",
-            str(failed),
+            str(total.failed.total()),
             f"{total.slowest_s:.1f} s",
             f"{total.stale:,}" if total.stale else "",
         )
-        say(f"{step}: {total.requests:,} requests, {failed} failed")
+        say(f"{step}: {total.requests:,} requests, {total.failed.total()} failed")
 
-    def _report_every_second(self, step: str, total: Tally, finished: threading.Event) -> None:
+    def _report_every_second(
+        self, step: str, operations: list[Operation], finished: threading.Event
+    ) -> None:
         while self._status_text is not None and not finished.wait(1.0):
-            tally = self._collect(step, total)
+            operations += (latest := self._collect(step, Poll()))
+            tally = Tally.of(latest)
             say(
-                f"{tally.requests:4} requests {sum(tally.failed.values()):2} failed "
+                f"{tally.requests:4} requests {tally.failed.total():2} failed "
                 f"{tally.slowest_s * 1000:5.0f} ms {tally.stale:3} stale  {self._status_text()}"
             )
 
-    def _collect(self, step: str, total: Tally, command_line: str = "") -> Tally:
-        """Collect the clients' latest counters, add them to ``total``, and return them."""
-        latest = Tally()
+    def _collect(self, step: str, command: Command) -> list[Operation]:
+        """Send a command to each workload, count the failures, and return the new operations."""
+        operations = []
         for name, load in self._loads.items():
-            tally = load.take(command_line)
-            latest.add(tally)
-            for error, count in tally.failed.items():
+            operations += (latest := load.run(command))
+            for error, count in Tally.of(latest).failed.items():
                 self.failures[f"{step}, {name}: {error}"] += count
-            if tally.broken:
-                self.violations.append(
-                    f"{step}, {name}: {tally.broken} reads violated their session"
-                )
-        total.add(latest)
-        return latest
+        return operations
 
-    def end(self, settle: Callable[[], object] = lambda: None) -> bool:
-        """Verify all documents, and print the report. Returns True if there was no violation.
+    def end(self, settle: Callable[[], object] = lambda: None, files: Files | None = None) -> bool:
+        """Run the final checks and print the report. All faults must have ended.
+
+        Returns True if there was no violation, except those of known defects.
 
         Args:
             settle: Waits until the clients' writes have reached all replicas.
         """
-        self._collect("the last requests", Tally(), STOP)
+        self._collect("the last requests", Stop())
         settle()
+        for load in self._loads.values():
+            self.violations += checker.check_coverage(load.history, load.target)
+            self.violations += final_checks(load, files)
         for name, load in self._loads.items():
-            found = load.end()
-            say(f"{found.documents:,} documents read back, {found.wrong} wrong")
-            if found.wrong:
-                self.violations.append(
-                    f"{name}: {found.wrong} documents differ from what was acknowledged"
-                )
+            if len(self._loads) > 1:
+                print_raw(f"{name}:")
+            print_kinds(load.history, load.target)
         Console().print(self._table)
         for failure, count in self.failures.most_common(_FAILURES_SHOWN_MAX):
             print_raw(f"{count} x {failure}")
-        for violation in self.violations:
-            print_raw(f"WRONG: {violation}")
-        return not self.violations
+        if files is None:
+            print_raw("NOT CHECKED: erasure, because the nodes' files were not searched")
+        return print_violations(self.violations)
+
+
+def final_checks(load: Load, files: Files | None) -> list[Violation]:
+    """Read back and probe every document of a stopped workload, and judge its history."""
+    documents = documents_of(load.history)
+    reads = load.run(ReadBack(documents))
+    violations = checker.check_search(reads, _marks_in(*files.directories())) if files else []
+    load.run(Probe(documents))
+    violations += checker.check(load.history, load.target)
+    say(f"{len(documents):,} documents read back, {len(load.history):,} operations checked")
+    return violations + (_wait_for_erasure(load, files) if files else [])
+
+
+def _wait_for_erasure(load: Load, files: Files) -> list[Violation]:
+    erased, started_s = checker.erased_marks(load.history, load.target), time.monotonic()
+    while True:
+        waited_s, directories = time.monotonic() - started_s, files.directories()
+        violations = [
+            violation
+            for node in directories
+            for violation in checker.check_erasure(
+                erased, str(node), _marks_in(node), files.quarantined(node)
+            )
+        ]
+        if not violations or waited_s > files.deadline_s + _ERASURE_GRACE_S:
+            break
+        time.sleep(_SEARCH_INTERVAL_S)
+    say(
+        f"{len(erased):,} erased documents are {'still in' if violations else 'gone from'} "
+        f"the files of {len(directories)} nodes after {waited_s:.0f} s"
+    )
+    return violations
+
+
+def _marks_in(*directories: Path) -> set[str]:
+    return {mark.decode() for path in directories for mark in find_in_database(path, MARK_PATTERN)}

@@ -8,18 +8,28 @@ shared cluster file and reach the nodes directly. The proxies run in a separate 
 import asyncio
 import secrets
 import threading
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+from cluster.hosts.files import (
+    CA_CERTIFICATE_FILE,
+    CREDENTIALS_FILE_SUFFIX,
+    create_cluster_directory,
+)
+from cluster.hosts.plan import plan_secure_cluster_from_local
 from cluster.local import processes, startup
 from cluster.planner import plan_cluster
+from kvnode.config.nodefile import TrustBundle, read_trust_bundle
 from kvnode.config.template import render_cluster_file
+from kvnode.config.writing import write_credentials_file
+from kvnode.security.contexts import client_context
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.proxy import Network
+from scripts.stage.workload.target import Target
 
 _CALL_TIMEOUT_S: Final = 30.0
 
@@ -30,6 +40,7 @@ class ProxiedCluster(LocalCluster):
     Args:
         seed: The seed for the network's random choices.
         edge: Reserves ports for a load balancer, which ``balancers`` starts.
+        secure: Use TLS and tokens, which tenants need.
     """
 
     def __init__(
@@ -41,6 +52,7 @@ class ProxiedCluster(LocalCluster):
         regions: int = 1,
         config: str = "",
         edge: bool = False,
+        secure: bool = False,
     ) -> None:
         super().__init__(directory, nodes=nodes, regions=regions, config=config, edge=edge)
         self.settings = plan_cluster(
@@ -50,10 +62,19 @@ class ProxiedCluster(LocalCluster):
             port_base=self.port_base,
             config=self._config,
         )
+        secret = secrets.token_hex(32)
+        #: The directory with the files that ``stele cluster new`` would create, if ``secure``.
+        self._credentials = directory / "secure"
+        if secure:
+            self.settings, hosts = plan_secure_cluster_from_local(self.settings, ())
+            create_cluster_directory(self._credentials, self.settings, hosts, secret)
+            operator = self._trust_bundle_of("operator")
+            self._tls = client_context(operator.authority, operator.credentials[0])
         with self.var.lock_local_cluster(create=True):
             self.var.create(
                 self.settings,
                 lambda file: startup.initialise_nodes(self.var, self.settings.node, file),
+                secret,
             )
         addresses = {node.id: (node.host, node.rpc_port) for node in self.settings.node}
         self.network = Network(addresses, f"{seed}")
@@ -65,8 +86,11 @@ class ProxiedCluster(LocalCluster):
         """Start all nodes, and return when they are connected through the proxies."""
         self._run_on_loop(self.network.open())
         for node in self.nodes:
-            text = render_cluster_file(self._settings_for(node))
-            self._cluster_file_of(node).write_text(text, encoding="utf-8")
+            file, settings = self._cluster_file_of(node), self._settings_for(node)
+            if settings.secure:
+                write_credentials_file(file, settings, self._trust_bundle_of(node))
+            else:
+                file.write_text(render_cluster_file(settings), encoding="utf-8")
         self.start_in_background(*self.nodes)
         self.wait_connected()
 
@@ -84,6 +108,34 @@ class ProxiedCluster(LocalCluster):
             # The node is tracked by its pid file. Without a return code, Popen would warn that it
             # still runs.
             process.returncode = 0
+
+    def command(self, *arguments: str) -> list[str]:
+        *command, var = super().command(*arguments)
+        return [*command, self._credentials.name if self.settings.secure else var]
+
+    def target(self, tenants: Sequence[str] = ()) -> Target:
+        """Describe the running cluster for the workload. In a secure one, issue the tokens."""
+        settings, tokens = self.settings, {}
+        for tenant in tenants:
+            file = self.directory / f"{tenant}.token"
+            file.write_text(self.stele("token", "new", tenant, "--tenant", tenant).stdout, "ascii")
+            tokens[tenant] = str(file)
+        redis = {
+            region: [
+                f"{node.host}:{settings.redis.port(node.http_port)}"
+                for node in settings.region_nodes(region)
+            ]
+            for region in self.regions
+            if settings.redis.enabled
+        }
+        return Target(
+            http=self.http_urls,
+            redis=redis,
+            ca=str(self._credentials / CA_CERTIFICATE_FILE) if settings.secure else None,
+            tokens=tokens,
+            retention_s=settings.lifecycle.tombstone_retention_s,
+            clock_skew_s=settings.lifecycle.clock_skew_max_s,
+        )
 
     def reset(self, first: str, second: str) -> None:
         self._run_on_loop(self.network.reset(first, second))
@@ -105,6 +157,11 @@ class ProxiedCluster(LocalCluster):
             for peer in self.settings.node
         )
         return replace(self.settings, node=peers)
+
+    def _trust_bundle_of(self, name: str) -> TrustBundle:
+        bundle = read_trust_bundle(self._credentials / f"{name}{CREDENTIALS_FILE_SUFFIX}")
+        assert bundle is not None
+        return bundle
 
     def _cluster_file_of(self, node: str) -> Path:
         return (self.directory / f"cluster-of-{node}.toml").resolve()

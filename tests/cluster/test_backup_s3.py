@@ -16,7 +16,7 @@ import pytest
 
 from cluster.backup.locations import storage_at
 from cluster.backup.storage import BackupLocked
-from scripts.erasure.search import search, traces_of
+from scripts.stage.search import search, traces_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 

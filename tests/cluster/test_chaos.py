@@ -45,7 +45,8 @@ def test_chaos_run_loses_and_resurrects_no_document(tmp_path, monkeypatch, capfd
     chaos(duration_s, 3, regions, 7, None, tmp_path / "faults.toml")
     told = capfd.readouterr().out
     assert "PASSED: seed 7" in told
-    assert "documents read back, 0 wrong" in told
+    assert "erased documents are gone from the files" in told
+    assert "NOT CHECKED" not in told
     assert (tmp_path / "chaos" / "seed-7.toml").read_text() == as_text(plan)
 
 

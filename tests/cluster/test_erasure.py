@@ -5,8 +5,8 @@ import json
 import pytest
 
 from scripts.erasure.scenario import Scenario, configuration
-from scripts.erasure.search import search, traces_of
 from scripts.stage.cluster import call
+from scripts.stage.search import search, traces_of
 
 pytestmark = pytest.mark.cluster
 

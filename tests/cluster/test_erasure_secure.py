@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from scripts.erasure.search import search, traces_of
+from scripts.stage.search import search, traces_of
 from tests.cluster.test_hosts import PLACES, Hosts
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]

@@ -7,7 +7,10 @@ import pytest
 
 from cluster.local.balancer import find_envoy, nodes_in_rotation
 from scripts.stage.cluster import call, wait_until
-from scripts.stage.play import LOAD_COMMAND, running_load
+from scripts.stage.load import running_load
+from scripts.stage.play import LoadMonitor
+from scripts.stage.workload.history import documents_of
+from scripts.stage.workload.target import Target
 
 pytestmark = pytest.mark.cluster
 
@@ -30,11 +33,12 @@ def test_clients_see_no_errors_while_one_node_joins_and_another_leaves(make_clus
     cluster = make_cluster(config=CONFIG, edge=has_edge)
     cluster.up()
     urls = [cluster.edge_url] if has_edge else [cluster.http_url(node) for node in cluster.nodes]
-    with running_load([*LOAD_COMMAND, *urls]) as load:
-        _change_owners(cluster)
-        seen, found = load.take(), load.end()
-    assert (seen.failed, seen.broken, found.wrong) == ({}, 0, 0)
-    assert found.documents > 50
+    with running_load(Target(http={"a": urls}, load_balancer=has_edge)) as load:
+        monitor = LoadMonitor({"clients": load})
+        monitor.run_step("a4 replaces a2", lambda: _change_owners(cluster))
+        assert monitor.end()
+    assert monitor.failures == {}
+    assert len(documents_of(load.history)) > 50
     status = json.loads(cluster.stele("status", "-o", "json").stdout)
     assert [node["id"] for node in status["nodes"]] == ["a1", "a3", "a4"]
     if has_edge:

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.tables import live_tables
-from scripts.erasure.search import search
+from scripts.stage.search import search
 from tests.contract.engines import PLYVEL, LevelDBBench
 
 SECRET = b"the password is swordfish, swordfish, swordfish"

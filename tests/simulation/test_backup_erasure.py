@@ -13,7 +13,7 @@ from kvnode.codec import encode
 from kvnode.replica.hashtree import digest_of
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import format_document_id
-from scripts.erasure.search import search, traces_of
+from scripts.stage.search import search, traces_of
 from tests.simulation import clients
 from tests.simulation.checker.history import Kind
 from tests.simulation.convergence import level

@@ -8,10 +8,11 @@ doc/log_format.md, and in Snappy's format_description.txt.
 
 import base64
 import hashlib
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from cluster.zstd import zstd
 
@@ -23,6 +24,7 @@ _SNAPPY: Final = 1
 #: A literal's tag from this value on gives the size of its length instead of the length.
 _LONG_LITERAL: Final = 60
 _VARINT_CONTINUES: Final = 0x80
+T = TypeVar("T")
 
 
 def traces_of(content: bytes, fingerprint: bytes = b"") -> dict[str, bytes]:
@@ -43,15 +45,34 @@ def traces_of(content: bytes, fingerprint: bytes = b"") -> dict[str, bytes]:
 
 def search(directory: Path, traces: Mapping[str, bytes]) -> list[tuple[Path, str]]:
     """Return (file, name of the trace) for each trace in each file below a directory."""
+
+    def find(path: Path) -> list[tuple[Path, str]]:
+        forms = list(_raw_and_decoded(path))
+        return [(path, name) for name, trace in traces.items() if any(trace in f for f in forms)]
+
+    return _find_in_files(directory, find)
+
+
+def find_in_database(directory: Path, pattern: bytes) -> set[bytes]:
+    """Return the matches of a regular expression in a node's files.
+
+    Erasure does not cover corrupt databases that the node has moved aside, so those are skipped.
+    """
+
+    def find(path: Path) -> list[bytes]:
+        if path.parent.name.startswith("damaged-"):
+            return []
+        return [match for form in _raw_and_decoded(path) for match in re.findall(pattern, form)]
+
+    return set(_find_in_files(directory, find))
+
+
+def _find_in_files(directory: Path, find: Callable[[Path], list[T]]) -> list[T]:
     while True:
         # A running LevelDB may move a value to a new file, and remove one that was listed.
         with suppress(FileNotFoundError):
-            found = []
-            for path in sorted(path for path in directory.rglob("*") if path.is_file()):
-                forms = list(_raw_and_decoded(path))
-                names = [name for name, trace in traces.items() if any(trace in f for f in forms)]
-                found += [(path, name) for name in names]
-            return found
+            files = sorted(path for path in directory.rglob("*") if path.is_file())
+            return [found for path in files for found in find(path)]
 
 
 def _raw_and_decoded(path: Path) -> Iterator[bytes]:

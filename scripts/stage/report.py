@@ -1,0 +1,82 @@
+"""Prints what a workload sent, and what the checker found."""
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from rich.console import Console
+
+from cluster.commands.tables import AutoFitTable
+from scripts.stage.checker import Violation
+from scripts.stage.defects import known_defect_of
+from scripts.stage.workload.history import FAILED, MARK_BYTES, Operation, Result
+from scripts.stage.workload.kinds import KINDS, TRAITS
+from scripts.stage.workload.target import Target
+
+_VIOLATIONS_SHOWN_MAX: Final = 20
+#: How many operations are shown before and after the first operation that broke a rule.
+_CONTEXT: Final = 8
+
+
+def print_raw(text: str) -> None:
+    """Print text without wrapping or markup, so that commands can be copied."""
+    Console(highlight=False).print(text, markup=False, soft_wrap=True)
+
+
+def print_kinds(history: Sequence[Operation], target: Target) -> None:
+    """Print the results of each kind of request, and the kinds that the target could not serve.
+
+    The requests of the final checks are not counted.
+    """
+    counts = Counter(
+        (name, operation.result)
+        for operation in history
+        if not operation.is_final
+        for name in (operation.kind, *operation.traits)
+    )
+    columns = {
+        "succeeded": {Result.OK},
+        "absent or in use": set(Result) - FAILED - {Result.OK},
+        "not applied": {Result.NOT_APPLIED},
+        "unknown": {Result.UNKNOWN, Result.UNEXPECTED},
+    }
+    table = AutoFitTable(("request", *columns), numbers=tuple(columns))
+    not_run: dict[str, list[str]] = {}
+    for entry in (*KINDS, *TRAITS):
+        if reason := entry.needs.unmet_by(target):
+            not_run.setdefault(reason, []).append(entry.name)
+            continue
+        sums = (sum(counts[entry.name, result] for result in found) for found in columns.values())
+        table.add_row(entry.name, *(f"{count:,}" for count in sums))
+    Console().print(table)
+    for reason, names in not_run.items():
+        print_raw(f"NOT RUN ({reason}): {'; '.join(names)}")
+
+
+def print_violations(violations: Sequence[Violation]) -> bool:
+    """Print the violations. Returns True if known defects explain all of them."""
+    defects = [known_defect_of(violation) for violation in violations]
+    for defect, count in Counter(filter(None, defects)).items():
+        print_raw(f"KNOWN DEFECT, {count} x: {defect}")
+    wrong = [violation for violation, defect in zip(violations, defects, strict=True) if not defect]
+    explained = set()
+    for violation in wrong[:_VIOLATIONS_SHOWN_MAX]:
+        print_raw(f"WRONG: {violation}")
+        if violation.culprit is not None and violation.rule not in explained:
+            explained.add(violation.rule)
+            _print_history(violation.history, violation.culprit)
+    if len(wrong) > _VIOLATIONS_SHOWN_MAX:
+        print_raw(f"WRONG: {len(wrong) - _VIOLATIONS_SHOWN_MAX:,} more violations")
+    return not wrong
+
+
+def _print_history(history: Sequence[Operation], culprit: Operation) -> None:
+    """Print the operations around the culprit, with times relative to its start."""
+    index = history.index(culprit)
+    for operation in history[max(0, index - _CONTEXT) : index + _CONTEXT + 1]:
+        start_s, end_s = (at - culprit.started_s for at in (operation.started_s, operation.ended_s))
+        print_raw(
+            f"{'>' if operation is culprit else ' '} {start_s:7.3f} {end_s:7.3f} "
+            f"{operation.region} {operation.kind}: {operation.result.value} "
+            f"{operation.value[MARK_BYTES + 1 :]} {operation.detail}".rstrip()
+        )

@@ -1,0 +1,196 @@
+"""The clients of the workload, which decide what to request. They judge nothing.
+
+Each client repeats one *round*, a short sequence of requests. Every region has its own clients for
+each round, so a round that waits for a fault does not hold up the others. Rounds pick a random kind
+for each request and share their documents, so that all protocols and features meet.
+"""
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from scripts.stage.workload import kinds
+from scripts.stage.workload.history import FAILED, Document, Effect, Quorum, Result
+from scripts.stage.workload.kinds import KINDS, Call, Content, Kind, Trait
+from scripts.stage.workload.requests import Requests, new_content
+
+_SIZES: Final = (40, 40, 300, 2048)
+_LONG_TTL_S: Final = 86_400
+_SHORT_TTL_S: Final = 1
+#: How many recent documents are shared, and how many keys with a short TTL.
+_RECENT_MAX: Final = 500
+_EXPIRING_MAX: Final = 4
+#: A key with a short TTL is replaced with a new key after about this many creates.
+_CREATES_PER_EXPIRING_KEY: Final = 50
+_BULK_SIZE: Final = 4
+#: The longest delay between the requests of a race.
+_RACE_SPREADS_S: Final = (0.0, 0.005, 0.03)
+
+
+class Clients:
+    """Runs all rounds concurrently, from ``run`` until ``stop``."""
+
+    def __init__(self, requests: Requests) -> None:
+        self._requests, self._target = requests, requests.target
+        self._regions = list(self._target.http)
+        self._kinds = [kind for kind in KINDS if requests.supports(kind)]
+        self._recent_by_key: deque[Document] = deque(maxlen=_RECENT_MAX)
+        self._recent_by_id: deque[Document] = deque(maxlen=_RECENT_MAX)
+        self._expiring: deque[Document] = deque()
+        self._is_stopping = False
+
+    async def run(self) -> None:
+        rounds = [self._use_session, self._create, self._revisit, self._reuse_expiring_key] * 2
+        async with asyncio.TaskGroup() as tasks:
+            for region in self._regions:
+                for play in (*rounds, self._use_bulk):
+                    tasks.create_task(self._repeat(play, region))
+
+    def stop(self) -> None:
+        """End each client after its round. Cancelling would leave outcomes unknown."""
+        self._is_stopping = True
+
+    async def _repeat(self, play: Callable[[str], Awaitable[None]], region: str) -> None:
+        while not self._is_stopping:
+            await play(region)
+            await asyncio.sleep(2 * random.random() * self._target.pause_s)
+
+    # Rounds -------------------------------------------------------------------------------------
+
+    async def _use_session(self, region: str) -> None:
+        """Create or delete a document, and read it in the next region without and with a token."""
+        requests = self._requests
+        remote = self._regions[self._regions.index(region) - 1]
+        document = requests.new_document(region, has_key=False)
+        writer, reader = (
+            requests.connections[document.tenant, name].client for name in (region, remote)
+        )
+        kind, content = kinds.CLIENT_CREATE, self._new_content()
+        if random.random() < 0.2 and (known := self._recent_with_id(document.tenant)):
+            kind, content, document = kinds.CLIENT_DELETE, Content(), random.choice(known)
+        name, calls = f"{random.getrandbits(32):08x}", [Call(document)]
+        with writer.session() as session:
+            (write,) = await requests.send(kind, [Call(document, content)], region, session=name)
+        if write.result is not Result.OK:
+            return
+        if remote != region:
+            (read,) = await requests.send(kinds.CLIENT_GET, calls, remote)
+            stale = Result.NOT_FOUND if kind is kinds.CLIENT_CREATE else Result.OK
+            read.is_stale = read.result is stale
+        with reader.session(session.token):
+            await requests.send(kinds.CLIENT_GET, calls, remote, session=name)
+        self._recent_by_id.append(document)
+
+    async def _create(self, region: str) -> None:
+        """Create a document, possibly in a race, and let another tenant try to reach it."""
+        document = self._requests.new_document(region, has_key=random.random() < 0.8)
+        kind = self._choose_kind(document, Effect.CREATE)
+        call = Call(document, self._new_content())
+        if document.has_key and random.random() < 0.5:
+            await self._race(document, [Effect.CREATE] * random.choice((2, 3)) + [Effect.READ])
+        else:
+            await self._requests.send(kind, [call], region)
+            if document.has_key and not kind.is_exclusive and random.random() < 0.5:
+                await self._requests.send(kind, [call], region)
+        if not (document.has_key or document.id):
+            return
+        await self._send(document, Effect.READ)
+        if self._requests.supports(kinds.OTHER_TENANT) and random.random() < 0.3:
+            await self._use_as_other_tenant(document)
+        (self._recent_by_key if document.has_key else self._recent_by_id).append(document)
+
+    async def _use_as_other_tenant(self, document: Document) -> None:
+        """Use a document's key or id as another tenant, for whom it names another document."""
+        tenant = random.choice([name for name in self._target.tenants if name != document.tenant])
+        effects = [Effect.READ, random.choice((Effect.TAKE, Effect.DELETE, Effect.ERASE))]
+        if document.has_key and (not document.id or random.random() < 0.7):
+            other = Document(tenant, document.name, True, document.region)
+            effects.insert(random.choice((1, 2)), Effect.CREATE)
+        else:
+            other = Document(tenant, document.id, False, document.region, document.id)
+        for effect in effects:
+            await self._send(other, effect, kinds.OTHER_TENANT)
+
+    async def _revisit(self, _: str) -> None:
+        """Do anything to a recent document, and read it afterwards."""
+        recent = self._recent_by_key if random.random() < 0.7 else self._recent_by_id
+        if not recent:
+            return
+        # Most revisits remove their document, so the newest ones are the likeliest to be live.
+        document = recent[-1] if random.random() < 0.5 else random.choice(recent)
+        effect = random.choice([*Effect, Effect.TAKE])
+        if effect is Effect.TAKE:
+            await self._race(document, [effect] * random.choice((1, 2, 4)) + [Effect.READ])
+        elif effect is not Effect.CREATE or document.has_key:
+            await self._send(document, effect)
+        await self._send(document, Effect.READ)
+
+    async def _reuse_expiring_key(self, region: str) -> None:
+        """Set a key with a short TTL again and again, as the client of a cache does."""
+        if len(self._expiring) < _EXPIRING_MAX:
+            document = self._requests.new_document(region, has_key=True)
+        else:
+            document = self._expiring.popleft()
+        call = Call(document, self._new_content(_SHORT_TTL_S))
+        kind = self._choose_kind(document, Effect.CREATE)
+        (create,) = await self._requests.send(kind, [call], document.region)
+        await self._send(document, Effect.READ)
+        if create.result not in FAILED and random.randrange(_CREATES_PER_EXPIRING_KEY):
+            self._expiring.append(document)
+
+    async def _use_bulk(self, region: str) -> None:
+        """Create several documents, delete one, and read them together with some older ones."""
+        requests, tenant = self._requests, random.choice(self._target.tenants)
+        new = [
+            requests.new_document(region, has_key=False, tenant=tenant) for _ in range(_BULK_SIZE)
+        ]
+        creates = [Call(document, self._new_content()) for document in new]
+        await requests.send(kinds.BULK_CREATE, creates, region)
+        if created := [document for document in new if document.id]:
+            await requests.send(kinds.BULK_DELETE, [Call(created[0])], region)
+            documents = created + self._recent_with_id(tenant)[-_BULK_SIZE:]
+            await requests.send(kinds.BULK_GET, [*map(Call, documents)], region)
+            self._recent_by_id.append(created[-1])
+        await asyncio.sleep(_BULK_SIZE * self._target.pause_s)
+
+    # Choices ------------------------------------------------------------------------------------
+
+    async def _race(self, document: Document, effects: Sequence[Effect]) -> None:
+        spread_s = random.choice(_RACE_SPREADS_S)
+
+        async def send(effect: Effect) -> None:
+            await asyncio.sleep(random.random() * spread_s)
+            await self._send(document, effect, *[kinds.RACING] * (effects.count(effect) > 1))
+
+        await asyncio.gather(*map(send, effects))
+
+    async def _send(self, document: Document, effect: Effect, *traits: Trait) -> None:
+        """Send a random kind of request with this effect. Without such a kind, send a read."""
+        kind, region = self._choose_kind(document, effect), random.choice(self._regions)
+        content = self._new_content() if effect is Effect.CREATE else Content()
+        # Creates of one key in different regions may both succeed, unless one reaches all regions.
+        if effect is Effect.CREATE and kind.quorum is not Quorum.EVERY_REGION:
+            region = document.region
+        await self._requests.send(kind, [Call(document, content)], region, *traits)
+
+    def _choose_kind(self, document: Document, effect: Effect) -> Kind:
+        usable = [kind for kind in self._kinds if kind.can_address(document)]
+        matching = [kind for kind in usable if kind.effect is effect]
+        return random.choice(matching or [kind for kind in usable if kind.effect is Effect.READ])
+
+    def _new_content(self, ttl_s: int | None = None) -> Content:
+        is_binary, has_media_type = (
+            self._requests.supports(trait) and random.random() < 0.3
+            for trait in (kinds.BINARY, kinds.MEDIA_TYPE)
+        )
+        return Content(
+            new_content(random.choice(_SIZES), is_binary=is_binary),
+            random.choice(kinds.MEDIA_TYPES) if has_media_type else "",
+            ttl_s or (_LONG_TTL_S if random.random() < 0.2 else None),
+        )
+
+    def _recent_with_id(self, tenant: str) -> list[Document]:
+        recent = (*self._recent_by_key, *self._recent_by_id)
+        return [document for document in recent if document.id and document.tenant == tenant]

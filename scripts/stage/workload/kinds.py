@@ -1,0 +1,343 @@
+"""The kinds of request: how each is sent, what it promises, and what its responses mean.
+
+To add a kind, add a row to KINDS. The clients then mix it with the other kinds of the same effect,
+the checker judges it by its effect and its quorum, and the report counts it.
+"""
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from docservice import client
+from scripts.stage.workload.connections import Connections, RedisError, Response
+from scripts.stage.workload.history import Document, Effect, Quorum, Result
+from scripts.stage.workload.target import Needs, Target
+
+MEDIA_TYPES: Final = ("image/png", "application/x-stage")
+_JSON: Final = {"Content-Type": "application/json"}
+#: The statuses with which a cluster may respond during a fault.
+_FAULT_STATUSES: Final = frozenset({408, 429, 502, 503, 504, 507})
+_RESULTS_BY_CODE: Final = {
+    "not-found": Result.NOT_FOUND,
+    "deleted": Result.GONE,
+    "key-reused": Result.KEY_IN_USE,
+    "object-conflict": Result.KEY_IN_USE,
+    "precondition-failed": Result.KEY_IN_USE,
+}
+
+
+class Content(msgspec.Struct, frozen=True):
+    """What a create stores."""
+
+    data: bytes = b""
+    media_type: str = ""
+    ttl_s: int | None = None
+
+
+class Call(NamedTuple):
+    """The arguments of a request for one document. Only a create has content."""
+
+    document: Document
+    content: Content = Content()
+
+
+class Reply(NamedTuple):
+    """What a response says about one document. The fields are those of ``Operation``."""
+
+    result: Result
+    data: bytes | None = None
+    media_type: str | None = None
+    id: str = ""
+    region: str = ""
+    detail: str = ""
+
+
+#: Sends one request, and returns a reply for each call. May raise NotSent or NoResponse.
+Send = Callable[[Connections, Sequence[Call]], Awaitable[list[Reply]]]
+
+
+class Kind(msgspec.Struct, frozen=True):
+    """A kind of request."""
+
+    name: str
+    effect: Effect
+    send: Send
+    quorum: Quorum = Quorum.WEAK
+    needs: Needs = Needs()
+    #: Whether the request names its document by key. A keyed create must be elected by a majority.
+    by_key: bool = False
+    #: Whether the Python client retries the request, so that it survives the loss of a node.
+    is_retried: bool = False
+    #: Whether a create fails even if its key already has the same content.
+    is_exclusive: bool = False
+
+    def can_address(self, document: Document) -> bool:
+        if self.effect is Effect.CREATE:
+            return self.by_key == document.has_key
+        return document.has_key if self.by_key else bool(document.id)
+
+
+class Trait(NamedTuple):
+    """A property that requests of many kinds can have. The report counts it like a kind."""
+
+    name: str
+    needs: Needs = Needs()
+
+
+def _single(send: Callable[..., Awaitable[Reply]], *arguments: object, **options: object) -> Send:
+    """Adapt a function that handles one call, and bind its leading arguments."""
+
+    async def send_single(connections: Connections, calls: Sequence[Call]) -> list[Reply]:
+        (call,) = calls
+        return [await send(*arguments, connections, call, **options)]
+
+    return send_single
+
+
+def _failure(status: int, code: str, outcome: str, detail: str) -> Reply:
+    if code in _RESULTS_BY_CODE:
+        return Reply(_RESULTS_BY_CODE[code])
+    result = Result.NOT_APPLIED if outcome == "not_applied" else Result.UNKNOWN
+    return Reply(result if status in _FAULT_STATUSES else Result.UNEXPECTED, detail=detail)
+
+
+# Plain HTTP ---------------------------------------------------------------------------------------
+
+
+def _http_reply(response: Response, data: bytes | None = None, media_type: str = "") -> Reply:
+    status, headers = response.status, response.headers
+    if status < 300:
+        location = headers.get("Content-Location") or headers.get("Location", "")
+        found = location.removeprefix("/documents/") if location.startswith("/documents/") else ""
+        reply = Reply(Result.OK, data, None if data is None else media_type, found)
+    else:
+        is_problem = headers.get("Content-Type", "").startswith("application/problem+json")
+        problem = json.loads(response.body) if is_problem else {}
+        detail = f"{status} {problem.get('detail', response.body[:200])}"
+        reply = _failure(status, problem.get("code", ""), problem.get("outcome", ""), detail)
+    return reply._replace(region=headers.get("Stele-Region", ""))
+
+
+async def _post(query: str, connections: Connections, call: Call) -> Reply:
+    content, fields = call.content, dict[str, Any]()
+    if content.data.isascii():
+        fields["content"] = content.data.decode()
+    else:
+        fields |= {"content": b64encode(content.data).decode(), "encoding": "base64"}
+    if content.media_type:
+        fields["attributes"] = {"media_type": content.media_type}
+    if content.ttl_s:
+        fields["ttl_seconds"] = content.ttl_s
+    key = {"Idempotency-Key": call.document.name} if call.document.has_key else {}
+    body = json.dumps(fields).encode()
+    return _http_reply(await connections.http("POST", f"/documents?{query}", body, _JSON | key))
+
+
+async def _documents(request: str, connections: Connections, call: Call) -> Reply:
+    """Send a request without a body. ``request`` is a method and a path with {id} or {key}."""
+    method, path = request.format(id=call.document.id, key=call.document.name).split()
+    response = await connections.http(method, path)
+    if response.status != 200:
+        return _http_reply(response)
+    found = json.loads(response.body)
+    data = b64decode(found["content"]) if found.get("encoding") else found["content"].encode()
+    return _http_reply(response, data, found.get("attributes", {}).get("media_type", ""))
+
+
+async def _put_object(headers: dict[str, str], connections: Connections, call: Call) -> Reply:
+    content = call.content
+    headers = headers | {"Stele-TTL": str(content.ttl_s or 0)}
+    if content.media_type:
+        headers["Content-Type"] = content.media_type
+    path = f"/objects/{call.document.name}"
+    return _http_reply(await connections.http("PUT", path, content.data, headers))
+
+
+async def _object(method: str, connections: Connections, call: Call) -> Reply:
+    response = await connections.http(method, f"/objects/{call.document.name}")
+    # An object without a media type is served with a default type.
+    media_type = response.headers.get("Content-Type", "")
+    data = response.body if response.status == 200 else None
+    reply = _http_reply(response, data, media_type if media_type in MEDIA_TYPES else "")
+    return reply._replace(result=Result.NO_VALUE) if reply.result is Result.NOT_FOUND else reply
+
+
+# The Redis protocol -------------------------------------------------------------------------------
+
+
+async def _redis(command: str, connections: Connections, call: Call, *, nx: bool = False) -> Reply:
+    content, words = call.content, list[str | bytes]((command, call.document.name))
+    if command == "SET":
+        words += [content.data, *["NX"] * nx]
+        words += ["EX", str(content.ttl_s)] if content.ttl_s else []
+    try:
+        reply = await connections.redis(*words)
+    except RedisError as error:
+        return Reply(_result_of_redis_error(str(error)), detail=str(error))
+    if reply in (None, 0):
+        return Reply(Result.KEY_IN_USE if nx else Result.NO_VALUE)
+    return Reply(Result.OK, reply if isinstance(reply, bytes) else None)
+
+
+def _result_of_redis_error(message: str) -> Result:
+    if message.startswith(("TRYAGAIN", "OOM")):
+        return Result.NOT_APPLIED
+    if message.startswith("ERR outcome unknown"):
+        return Result.UNKNOWN
+    return Result.KEY_IN_USE if "write-once" in message else Result.UNEXPECTED
+
+
+# The Python client --------------------------------------------------------------------------------
+
+
+def _client_reply(found: object) -> Reply:
+    match found:
+        case client.Document():
+            return Reply(Result.OK, found.data, found.media_type or "", found.id)
+        case client.CreatedDocument():
+            return Reply(Result.OK, id=found.id)
+        case client.SteleError():
+            # An error without a problem is a connection that failed.
+            problem = getattr(found, "problem", None)
+            status, code = (problem.status, problem.code) if problem else (503, "")
+            return _failure(status, code, found.outcome, f"{type(found).__name__}: {found}")
+        case _:
+            return Reply(Result.OK)
+
+
+def _new_document(content: Content) -> client.NewDocument:
+    return client.NewDocument(content.data, content.ttl_s, media_type=content.media_type or None)
+
+
+async def _client(method: str, connections: Connections, call: Call) -> Reply:
+    try:
+        if method != "create":
+            return _client_reply(await getattr(connections.client, method)(call.document.id))
+        new = _new_document(call.content)
+        return _client_reply(
+            await connections.client.create(
+                new.content, ttl_seconds=new.ttl_seconds, media_type=new.media_type
+            )
+        )
+    except client.SteleError as error:
+        return _client_reply(error)
+
+
+async def _create_many(connections: Connections, calls: Sequence[Call]) -> list[Reply]:
+    documents = [_new_document(call.content) for call in calls]
+    return [*map(_client_reply, await connections.client.create_many(documents))]
+
+
+async def _delete_many(connections: Connections, calls: Sequence[Call]) -> list[Reply]:
+    ids = [call.document.id for call in calls]
+    return [*map(_client_reply, await connections.client.delete_many(ids))]
+
+
+async def _get_many(
+    how: client.How | None, connections: Connections, calls: Sequence[Call]
+) -> list[Reply]:
+    """Read each document by its id if that is known, and otherwise by its key."""
+    documents, get_many = [call.document for call in calls], connections.client.get_many
+    ids = [document.id for document in documents]
+    keys = [document.name for document in documents if not document.id]
+    by_id = iter(await get_many([*filter(None, ids)], how=how))
+    by_key = iter(await get_many(keys=keys, how=how))
+    return [_client_reply(next(by_id if known else by_key)) for known in ids]
+
+
+# The table ----------------------------------------------------------------------------------------
+
+_CREATE, _READ, _DELETE, _ERASE, _TAKE = Effect
+_WEAK, _REGION, _EVERY_REGION = Quorum
+_QUORUM: Final = "consistency=quorum&sloppy=false"
+_EACH_QUORUM: Final = "consistency=each_quorum&sloppy=false"
+_RELEASE_0_2: Final = Needs(release=(0, 2))
+_REDIS: Final = Needs(release=(0, 2), redis=True)
+_keyed = partial(Kind, by_key=True)
+_retried = partial(Kind, is_retried=True)
+
+
+def _http(request: str) -> Send:
+    return _single(_documents, request)
+
+
+CLIENT_CREATE: Final = _retried("client create", _CREATE, _single(_client, "create"))
+CLIENT_GET: Final = _retried("client get", _READ, _single(_client, "get"))
+CLIENT_DELETE: Final = _retried("client delete", _DELETE, _single(_client, "delete"))
+BULK_CREATE: Final = _retried("bulk create", _CREATE, _create_many)
+BULK_GET: Final = _retried("bulk get", _READ, partial(_get_many, None))
+BULK_DELETE: Final = _retried("bulk delete", _DELETE, _delete_many)
+#: Only for the final reads, because it fails while any replica is down.
+BULK_GET_ALL: Final = Kind("bulk get, all", _READ, partial(_get_many, client.How("all")), _REGION)
+POST_EVERYWHERE: Final = _keyed(
+    "POST with key, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _EVERY_REGION
+)
+GET_BY_KEY: Final = _keyed(
+    "GET by key, each_quorum", _READ, _http(f"GET /documents?key={{key}}&{_EACH_QUORUM}"),
+    _EVERY_REGION,
+)  # fmt: skip
+TAKE_BY_ID: Final = Kind(
+    "take by id", _TAKE, _http("POST /documents/{id}/take"), _EVERY_REGION, _RELEASE_0_2
+)
+TAKE_BY_KEY: Final = _keyed(
+    "take by key", _TAKE, _http("POST /documents/take?key={key}"), _EVERY_REGION, _RELEASE_0_2
+)
+
+# fmt: off
+KINDS: Final = (
+    CLIENT_CREATE,
+    BULK_CREATE,
+    Kind("POST, quorum", _CREATE, _single(_post, _QUORUM), _REGION),
+    _keyed("POST with key, quorum", _CREATE, _single(_post, _QUORUM), _REGION),
+    POST_EVERYWHERE,
+    _keyed("PUT /objects", _CREATE, _single(_put_object, {}), _WEAK, _RELEASE_0_2),
+    _keyed("PUT /objects, If-None-Match", _CREATE, _single(_put_object, {"If-None-Match": "*"}),
+           _WEAK, _RELEASE_0_2, is_exclusive=True),
+    _keyed("Redis SET", _CREATE, _single(_redis, "SET"), _EVERY_REGION, _REDIS),
+    _keyed("Redis SET NX", _CREATE, _single(_redis, "SET", nx=True), _EVERY_REGION, _REDIS,
+           is_exclusive=True),
+
+    CLIENT_GET,
+    BULK_GET,
+    Kind("GET by id, quorum", _READ, _http(f"GET /documents/{{id}}?{_QUORUM}"), _REGION),
+    _keyed("GET by key, quorum", _READ, _http(f"GET /documents?key={{key}}&{_QUORUM}"), _REGION),
+    GET_BY_KEY,
+    _keyed("GET /objects", _READ, _single(_object, "GET"), _WEAK, _RELEASE_0_2),
+    _keyed("Redis GET", _READ, _single(_redis, "GET"), _REGION, _REDIS),
+
+    CLIENT_DELETE,
+    BULK_DELETE,
+    _keyed("DELETE by key, quorum", _DELETE, _http(f"DELETE /documents?key={{key}}&{_QUORUM}"),
+           _REGION),
+    _keyed("DELETE /objects", _DELETE, _single(_object, "DELETE"), _WEAK, _RELEASE_0_2),
+    Kind("erase by id, quorum", _ERASE, _http(f"DELETE /documents/{{id}}?erase=true&{_QUORUM}"),
+         _REGION, _RELEASE_0_2),
+    _keyed("erase by key, each_quorum", _ERASE,
+           _http(f"DELETE /documents?key={{key}}&erase=true&{_EACH_QUORUM}"),
+           _EVERY_REGION, _RELEASE_0_2),
+
+    Kind("client take", _TAKE, _single(_client, "take"), _EVERY_REGION, _RELEASE_0_2),
+    TAKE_BY_ID,
+    TAKE_BY_KEY,
+    _keyed("Redis GETDEL", _TAKE, _single(_redis, "GETDEL"), _EVERY_REGION, _REDIS),
+    _keyed("Redis DEL", _TAKE, _single(_redis, "DEL"), _EVERY_REGION, _REDIS),
+)
+# fmt: on
+
+TTL: Final = Trait("with a TTL")
+BINARY: Final = Trait("with binary content", _RELEASE_0_2)
+MEDIA_TYPE: Final = Trait("with a media type", _RELEASE_0_2)
+IN_SESSION: Final = Trait("in a session")
+OTHER_REGION: Final = Trait("from another region", Needs(regions=2))
+OTHER_TENANT: Final = Trait("from another tenant", Needs(tenants=2))
+RACING: Final = Trait("in a race")
+TRAITS: Final = (TTL, BINARY, MEDIA_TYPE, IN_SESSION, OTHER_REGION, OTHER_TENANT, RACING)
+
+
+def expected_of(target: Target) -> list[str]:
+    """Return the names of the kinds and traits that a target can serve."""
+    return [entry.name for entry in (*KINDS, *TRAITS) if not entry.needs.unmet_by(target)]

@@ -1,0 +1,122 @@
+"""Sends requests of any kind, and records each as an operation of the history."""
+
+import asyncio
+import random
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from scripts.stage.workload import kinds
+from scripts.stage.workload.connections import Connections, NoResponse, NotSent
+from scripts.stage.workload.history import (
+    MARK_BYTES,
+    Document,
+    Effect,
+    Operation,
+    Result,
+    value_of,
+)
+from scripts.stage.workload.kinds import Call, Kind, Reply, Trait
+from scripts.stage.workload.target import Target
+
+#: The history uses a monotonic clock, shifted so that it is comparable between processes.
+_EPOCH_S: Final = time.time() - time.monotonic()
+
+
+def new_content(size: int, *, is_binary: bool = False) -> bytes:
+    """Return ``size`` bytes that start with a new mark."""
+    rest = size - MARK_BYTES
+    padding = random.randbytes(rest).hex().encode()
+    if is_binary:
+        padding = b"\xff\x00" + random.randbytes(rest)
+    return b"MARK%024x%b" % (random.getrandbits(96), padding[:rest])
+
+
+class Requests:
+    """Sends requests to a target. It must be created on the event loop."""
+
+    def __init__(self, target: Target) -> None:
+        self.target = target
+        self.connections = {
+            (tenant, region): Connections(target, tenant, region)
+            for tenant in target.tenants
+            for region in target.http
+        }
+        #: The names of the kinds and traits that have succeeded at least once.
+        self.succeeded: set[str] = set()
+        self._unreported: list[Operation] = []
+
+    async def aclose(self) -> None:
+        await asyncio.gather(*(connections.close() for connections in self.connections.values()))
+
+    def supports(self, entry: Kind | Trait) -> bool:
+        return not entry.needs.unmet_by(self.target)
+
+    def new_operations(self) -> list[Operation]:
+        """Return the operations that have ended since the previous call."""
+        operations, self._unreported = self._unreported, []
+        return operations
+
+    def new_document(self, region: str, *, has_key: bool, tenant: str | None = None) -> Document:
+        """Return an unused name, which is unique even among workloads that share a cluster."""
+        tenant = random.choice(self.target.tenants) if tenant is None else tenant
+        return Document(tenant, f"stage-{random.getrandbits(64):016x}", has_key, region)
+
+    async def send(
+        self,
+        kind: Kind,
+        calls: Sequence[Call],
+        region: str,
+        *traits: Trait,
+        session: str = "",
+        is_final: bool = False,
+    ) -> list[Operation]:
+        """Send one request for documents of one tenant, and return an operation for each."""
+        connections = self.connections[calls[0].document.tenant, region]
+        started_s = _EPOCH_S + time.monotonic()
+        try:
+            replies = await kind.send(connections, calls)
+        except (NotSent, NoResponse) as error:
+            result = Result.NOT_APPLIED if isinstance(error, NotSent) else Result.UNKNOWN
+            replies = [Reply(result, detail=str(error))] * len(calls)
+        ended_s = _EPOCH_S + time.monotonic()
+        operations = []
+        for (document, content), reply in zip(calls, replies, strict=True):
+            document.id = document.id or reply.id
+            data, media_type = reply.data, reply.media_type
+            if kind.effect is Effect.CREATE:
+                data, media_type = content.data, "" if kind.needs.redis else content.media_type
+            applicable = {
+                kinds.TTL: content.ttl_s,
+                kinds.BINARY: reply.data and not reply.data.isascii(),
+                kinds.MEDIA_TYPE: reply.media_type,
+                kinds.IN_SESSION: session,
+                kinds.OTHER_REGION: region != document.region,
+            } | dict.fromkeys(traits, True)
+            operation = Operation(
+                kind=kind.name,
+                effect=kind.effect,
+                document=document,
+                region=reply.region or region,
+                started_s=started_s,
+                ended_s=ended_s,
+                result=self._result_of(reply),
+                quorum=kind.quorum,
+                value="" if data is None else value_of(data),
+                media_type=media_type,
+                ttl_s=content.ttl_s,
+                session=session,
+                is_final=is_final,
+                traits=tuple(trait.name for trait, applies in applicable.items() if applies),
+                detail=reply.detail,
+            )
+            if operation.result is Result.OK:
+                self.succeeded.update((kind.name, *operation.traits))
+            operations.append(operation)
+        self._unreported += operations
+        return operations
+
+    def _result_of(self, reply: Reply) -> Result:
+        # Behind a load balancer, a response describes only the last of several attempts.
+        is_doubtful = self.target.load_balancer and reply.result is Result.NOT_APPLIED
+        return Result.UNKNOWN if is_doubtful else reply.result

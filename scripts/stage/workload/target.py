@@ -1,0 +1,52 @@
+"""Describes the cluster under test, and what a kind of request needs from it."""
+
+import msgspec
+
+
+class Target(msgspec.Struct, frozen=True, kw_only=True):
+    """All that the workload knows about a cluster. Paths are those of the workload's process."""
+
+    #: The URLs of nodes or load balancers, by region.
+    http: dict[str, list[str]]
+    #: The Redis ports as HOST:PORT, by region. They must have the default consistency settings.
+    redis: dict[str, list[str]] = {}
+    #: The file with the CA certificate, if the cluster uses TLS.
+    ca: str | None = None
+    #: The token file of each tenant.
+    tokens: dict[str, str] = {}
+    #: The consistency level of the Python client's requests. None is the cluster's default.
+    consistency: str | None = None
+    #: Each client's pause between two rounds of requests.
+    pause_s: float = 0.05
+    #: The oldest release that a node runs during the workload. None is this checkout.
+    release: tuple[int, int] | None = None
+    #: Whether the URLs belong to a load balancer that repeats requests.
+    load_balancer: bool = False
+    #: The cluster's ``lifecycle.tombstone_retention_s`` and ``lifecycle.clock_skew_max_s``.
+    retention_s: float = 30 * 86_400.0
+    clock_skew_s: float = 5.0
+
+    @property
+    def tenants(self) -> list[str]:
+        return list(self.tokens) or [""]
+
+
+class Needs(msgspec.Struct, frozen=True, kw_only=True):
+    """The requirements of a kind of request."""
+
+    release: tuple[int, int] = (0, 1)
+    redis: bool = False
+    tenants: int = 1
+    regions: int = 1
+
+    def unmet_by(self, target: Target) -> str:
+        """Return the reason why a target cannot serve the request, or "" if it can."""
+        if target.release is not None and target.release < self.release:
+            return "needs release {}.{}".format(*self.release)
+        if self.redis and not target.redis:
+            return "no Redis port"
+        if len(target.tenants) < self.tenants:
+            return f"needs the tokens of {self.tenants} tenants"
+        if len(target.http) < self.regions:
+            return f"needs {self.regions} regions"
+        return ""

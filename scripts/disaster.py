@@ -23,7 +23,8 @@ from scripts.stage.load import check_ledger, idle_load
 from scripts.stage.play import Tally, print_raw, say
 from scripts.stage.report import print_violations
 from scripts.stage.workload.history import Operation, documents_of
-from scripts.stage.workload.process import Delete, Fill, Start, Stop
+from scripts.stage.workload.kinds import CLIENT_DELETE
+from scripts.stage.workload.process import Start, Stop
 from scripts.stage.workload.target import Target
 
 _SOURCE_CONFIG: Final = "[storage]\nballast_bytes = 0\n"
@@ -48,7 +49,7 @@ def _back_up(cluster: LocalCluster, backup: Path, count: int) -> list[Operation]
 
     with idle_load(Target(http=cluster.http_urls, pause_s=_PAUSE_S)) as load:
         for start in range(0, count, _LOAD_BATCH):
-            load.write(Fill(min(_LOAD_BATCH, count - start)))
+            load.fill(min(_LOAD_BATCH, count - start))
         say(f"{count:,} documents were created")
         load.run(Start())
         with ThreadPoolExecutor() as threads:
@@ -62,8 +63,8 @@ def _back_up(cluster: LocalCluster, backup: Path, count: int) -> list[Operation]
             print_raw(f"a client saw {times} x {error}")
         cluster.start("a2")
         back_up("again")
-        load.write(Fill(_CHANGES // 2))
-        load.write(Delete(documents_of(load.history[: _CHANGES // 2])))
+        load.fill(_CHANGES // 2)
+        load.send_each(CLIENT_DELETE, documents_of(load.history[: _CHANGES // 2]))
         back_up(f"after {_CHANGES:,} changes")
         return load.history
 

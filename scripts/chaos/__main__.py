@@ -32,7 +32,7 @@ from scripts.stage.play import Files, LoadMonitor, print_raw, say
 from scripts.stage.proxied import ProxiedCluster
 
 _RETENTION_S: Final = 12.0
-_ERASURE_DEADLINE_S: Final = 6.0
+_ERASURE_DEADLINE_S: Final = 4.0
 _TENANTS: Final = ("shop", "bank")
 #: All intervals and windows are shortened from days or hours to seconds.
 _CONFIG: Final = f"""\

@@ -25,16 +25,16 @@ from scripts.command import run
 from scripts.stage.checker import Violation
 from scripts.stage.cluster import ClusterError
 from scripts.stage.faults import Fault, Faults, Kind
+from scripts.stage.final import Files, final_checks
 from scripts.stage.load import Load, idle_load
-from scripts.stage.play import Files, final_checks
 from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.report import print_violations
-from scripts.stage.workload.history import Operation, Result, by_document, documents_of
-from scripts.stage.workload.process import Fill, RaceTakes
+from scripts.stage.workload.history import Operation, Result, by_document
+from scripts.stage.workload.process import RaceTakes
 
 _RACERS: Final = 8
 _RECOVERY_TIMEOUT_S: Final = 300.0
-_ERASURE_DEADLINE_S: Final = 30.0
+_ERASURE_DEADLINE_S: Final = 10.0
 _CONFIG: Final = f"[lifecycle]\nerasure_deadline_s = {_ERASURE_DEADLINE_S}\n"
 
 
@@ -79,7 +79,7 @@ class Races:
 
     def run_phase(self, phase: Phase, count: int) -> list[Violation]:
         """Run a phase, and return a violation if it had no fault but a document has no winner."""
-        cluster, documents = self._cluster, documents_of(self._load.write(Fill(count)))
+        cluster, documents = self._cluster, self._load.fill(count)
         cluster.wait_replicated(_RECOVERY_TIMEOUT_S)
         if phase.down:
             cluster.kill(phase.down)
@@ -102,9 +102,6 @@ class Races:
         """Take every document again after all faults have ended, and judge the whole history."""
         cluster = self._cluster
         cluster.wait_converged(_RECOVERY_TIMEOUT_S)
-        # The search of the files needs a live document, to show that it can find one.
-        self._load.write(Fill(len(cluster.regions)))
-        cluster.wait_replicated(_RECOVERY_TIMEOUT_S)
         directories = [*map(cluster.var.node_directory, cluster.nodes)]
         return final_checks(self._load, Files(lambda: directories, _ERASURE_DEADLINE_S))
 

@@ -4,6 +4,7 @@ cluster.py     a local cluster that ``stele up`` starts
 proxied.py     a local cluster whose nodes connect through the proxies of proxy.py
 workload/      clients that send every kind of request, and record a history
 load.py        starts the workload here, on a test host or in a container
+final.py       reads back, probes and searches the files after the last fault
 checker.py     judges a history               defects.py   the violations that are known
 report.py      prints the checker's findings  search.py    searches files for erased content
 faults.py      injects faults into nodes and the network between them

@@ -43,7 +43,7 @@ class Violation(NamedTuple):
     problem: str
     #: The operation that broke the rule, and the history of its document.
     culprit: Operation | None = None
-    history: Sequence[Operation] = ()
+    history: "DocumentHistory | None" = None
 
     def __str__(self) -> str:
         if self.culprit is None:
@@ -296,7 +296,7 @@ def check(history: Iterable[Operation], target: Target) -> list[Violation]:
         document = DocumentHistory(operations, target)
         for rule in RULES:
             violations += [
-                Violation(rule.__name__, problem, culprit, operations)
+                Violation(rule.__name__, problem, culprit, document)
                 for culprit, problem in rule(document)
             ]
     return violations
@@ -341,8 +341,8 @@ def check_erasure(
     return [Violation(check_erasure.__name__, problem)]
 
 
-def check_search(reads: Iterable[Operation], found: set[str]) -> list[Violation]:
+def check_search(live: Iterable[Operation], found: set[str]) -> list[Violation]:
     """Check that a search finds live content. Otherwise, finding no erased one proves nothing."""
-    if any(read.value[:MARK_BYTES] in found for read in reads):
+    if any(operation.value[:MARK_BYTES] in found for operation in live):
         return []
     return [Violation(check_search.__name__, "the search finds no live document in the files")]

@@ -14,8 +14,9 @@ import msgspec
 from scripts.stage import checker, workload
 from scripts.stage.checker import Violation
 from scripts.stage.cluster import ClusterError
-from scripts.stage.workload.history import Operation, Result, documents_of
-from scripts.stage.workload.process import Command, Delete, Fill, ReadBack, Start
+from scripts.stage.workload.history import Document, Operation, Result, documents_of
+from scripts.stage.workload.kinds import CLIENT_DELETE, Kind
+from scripts.stage.workload.process import Command, Fill, ReadBack, SendEach, Start
 from scripts.stage.workload.target import Target
 
 _LEDGER_DOCUMENTS: Final = 1_000
@@ -75,12 +76,25 @@ class Load:
         self.history += operations
         return operations
 
-    def write(self, command: Fill | Delete) -> list[Operation]:
-        """Write in bulk while the clients are stopped. Raises ClusterError if a write fails."""
-        operations = self.run(command)
-        if failed := [write for write in operations if write.result is not Result.OK]:
-            raise ClusterError(f"{len(failed):,} writes failed, such as: {failed[0].detail}")
-        return operations
+    def fill(self, count: int) -> list[Document]:
+        """Create documents in bulk while the clients are stopped. Raises ClusterError."""
+        return _require_success(self.run(Fill(count)), count)
+
+    def send_each(self, kind: Kind, documents: list[Document]) -> list[Document]:
+        """Send a request for each document while the clients are stopped. Raises ClusterError."""
+        return _require_success(self.run(SendEach(kind.name, documents)), len(documents))
+
+
+def _require_success(operations: list[Operation], count: int) -> list[Document]:
+    """Return the documents with their ids, if ``count`` operations have succeeded."""
+    documents = [operation.document for operation in operations if operation.result is Result.OK]
+    if len(documents) < count:
+        last = [operation for operation in operations if operation.result is not Result.OK][-1]
+        raise ClusterError(
+            f"{last.kind} failed for {count - len(documents):,} of {count:,} documents: "
+            f"{last.detail or last.result.value}"
+        )
+    return documents
 
 
 @contextmanager
@@ -111,8 +125,8 @@ def running_load(target: Target, launcher: Launcher = _HERE) -> Iterator[Load]:
 def write_ledger(target: Target, launcher: Launcher = _HERE) -> list[Operation]:
     """Create documents and delete some of them. Returns the history, for ``check_ledger``."""
     with idle_load(target, launcher) as load:
-        created = documents_of(load.write(Fill(_LEDGER_DOCUMENTS)))
-        load.write(Delete(created[::_LEDGER_DELETE_EVERY]))
+        created = load.fill(_LEDGER_DOCUMENTS)
+        load.send_each(CLIENT_DELETE, created[::_LEDGER_DELETE_EVERY])
         return load.history
 
 

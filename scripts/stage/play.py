@@ -4,7 +4,6 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from rich.console import Console
@@ -12,39 +11,19 @@ from rich.console import Console
 from cluster.commands.tables import AutoFitTable
 from scripts.stage import checker
 from scripts.stage.checker import Violation
+from scripts.stage.final import Files, final_checks
 from scripts.stage.load import Load
-from scripts.stage.report import print_kinds, print_raw, print_violations
-from scripts.stage.search import find_in_database
-from scripts.stage.workload.history import FAILED, MARK_PATTERN, Operation, documents_of
+from scripts.stage.report import print_kinds, print_raw, print_violations, say
+from scripts.stage.workload.history import FAILED, Operation
 from scripts.stage.workload.kinds import KINDS
-from scripts.stage.workload.process import Command, Poll, Probe, ReadBack, Stop
+from scripts.stage.workload.process import Command, Poll, Stop
 
 __all__ = ["Files", "LoadMonitor", "print_raw", "say"]
 
-_STARTED_S: Final = time.monotonic()
 _FAILURES_SHOWN_MAX: Final = 20
 #: A step's effects on clients may appear up to this long after it ends.
 _AFTERMATH_S: Final = 3.0
-#: Extra time for erasure, because a busy machine may miss a deadline of a few seconds.
-_ERASURE_GRACE_S: Final = 60.0
-_SEARCH_INTERVAL_S: Final = 1.0
 _RETRIED_KINDS: Final = frozenset(kind.name for kind in KINDS if kind.is_retried)
-
-
-def say(text: str) -> None:
-    """Print a progress message, with the seconds since the program started."""
-    print_raw(f"{time.monotonic() - _STARTED_S:6.1f} s  {text}")
-
-
-class Files(NamedTuple):
-    """The nodes' files, if they can be searched for erased content."""
-
-    #: Returns the nodes' data directories.
-    directories: Callable[[], Sequence[Path]]
-    #: The cluster's ``lifecycle.erasure_deadline_s``.
-    deadline_s: float
-    #: Returns the number of orphaned copies in a directory's quarantine, which are never erased.
-    quarantined: Callable[[Path], int] = lambda _: 0
 
 
 class Tally(NamedTuple):
@@ -152,42 +131,4 @@ class LoadMonitor:
         Console().print(self._table)
         for failure, count in self.failures.most_common(_FAILURES_SHOWN_MAX):
             print_raw(f"{count} x {failure}")
-        if files is None:
-            print_raw("NOT CHECKED: erasure, because the nodes' files were not searched")
         return print_violations(self.violations)
-
-
-def final_checks(load: Load, files: Files | None) -> list[Violation]:
-    """Read back and probe every document of a stopped workload, and judge its history."""
-    documents = documents_of(load.history)
-    reads = load.run(ReadBack(documents))
-    violations = checker.check_search(reads, _marks_in(*files.directories())) if files else []
-    load.run(Probe(documents))
-    violations += checker.check(load.history, load.target)
-    say(f"{len(documents):,} documents read back, {len(load.history):,} operations checked")
-    return violations + (_wait_for_erasure(load, files) if files else [])
-
-
-def _wait_for_erasure(load: Load, files: Files) -> list[Violation]:
-    erased, started_s = checker.erased_marks(load.history, load.target), time.monotonic()
-    while True:
-        waited_s, directories = time.monotonic() - started_s, files.directories()
-        violations = [
-            violation
-            for node in directories
-            for violation in checker.check_erasure(
-                erased, str(node), _marks_in(node), files.quarantined(node)
-            )
-        ]
-        if not violations or waited_s > files.deadline_s + _ERASURE_GRACE_S:
-            break
-        time.sleep(_SEARCH_INTERVAL_S)
-    say(
-        f"{len(erased):,} erased documents are {'still in' if violations else 'gone from'} "
-        f"the files of {len(directories)} nodes after {waited_s:.0f} s"
-    )
-    return violations
-
-
-def _marks_in(*directories: Path) -> set[str]:
-    return {mark.decode() for path in directories for mark in find_in_database(path, MARK_PATTERN)}

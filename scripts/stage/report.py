@@ -1,5 +1,6 @@
-"""Prints what a workload sent, and what the checker found."""
+"""Prints progress, what a workload sent, and what the checker found."""
 
+import time
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final
@@ -13,9 +14,15 @@ from scripts.stage.workload.history import FAILED, MARK_BYTES, Operation, Result
 from scripts.stage.workload.kinds import KINDS, TRAITS
 from scripts.stage.workload.target import Target
 
+_STARTED_S: Final = time.monotonic()
 _VIOLATIONS_SHOWN_MAX: Final = 20
 #: How many operations are shown before and after the first operation that broke a rule.
 _CONTEXT: Final = 8
+
+
+def say(text: str) -> None:
+    """Print a progress message, with the seconds since the program started."""
+    print_raw(f"{time.monotonic() - _STARTED_S:6.1f} s  {text}")
 
 
 def print_raw(text: str) -> None:
@@ -62,9 +69,9 @@ def print_violations(violations: Sequence[Violation]) -> bool:
     explained = set()
     for violation in wrong[:_VIOLATIONS_SHOWN_MAX]:
         print_raw(f"WRONG: {violation}")
-        if violation.culprit is not None and violation.rule not in explained:
+        if violation.history and violation.culprit and violation.rule not in explained:
             explained.add(violation.rule)
-            _print_history(violation.history, violation.culprit)
+            _print_history(violation.history.operations, violation.culprit)
     if len(wrong) > _VIOLATIONS_SHOWN_MAX:
         print_raw(f"WRONG: {len(wrong) - _VIOLATIONS_SHOWN_MAX:,} more violations")
     return not wrong

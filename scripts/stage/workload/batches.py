@@ -3,18 +3,19 @@
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
 from typing import Final, TypeVar
 
 from scripts.stage.workload import kinds
-from scripts.stage.workload.history import FAILED, Document, Result
+from scripts.stage.workload.history import FAILED, Document, Effect, Result
 from scripts.stage.workload.kinds import Call, Content, Kind
-from scripts.stage.workload.requests import Requests, new_content
+from scripts.stage.workload.requests import Requests, new_content, new_document
 
 _CONTENT_BYTES: Final = 500
-_BATCH_SIZE: Final = 20_000
+_READ_BATCH: Final = 20_000
 _CONCURRENCY: Final = 8
 #: A failing request is repeated for this long, and at least _ATTEMPTS_MIN times, so that a slow
 #: machine is not mistaken for a cluster that makes no progress.
@@ -28,18 +29,20 @@ U = TypeVar("U")
 async def fill(requests: Requests, total: int) -> None:
     """Create documents in bulk, spread over all tenants and regions."""
     for index, (tenant, region) in enumerate(requests.connections):
-        new = partial(requests.new_document, region, has_key=False, tenant=tenant)
+        new = partial(new_document, tenant, region, has_key=False)
         share = range(index, total, len(requests.connections))
-        if calls := [Call(new(), Content(new_content(_CONTENT_BYTES))) for _ in share]:
+        if calls := [Call(new(), _new_content()) for _ in share]:
             await requests.send(kinds.BULK_CREATE, calls, region)
 
 
-async def delete(requests: Requests, documents: Sequence[Document]) -> None:
-    """Delete documents in bulk."""
-    for tenant, region in requests.connections:
-        own = [found for found in documents if (found.tenant, found.region) == (tenant, region)]
-        if own:
-            await requests.send(kinds.BULK_DELETE, [*map(Call, own)], region)
+async def send_each(requests: Requests, kind: Kind, documents: Sequence[Document]) -> None:
+    """Send a request of one kind for each document, and repeat those that fail."""
+
+    async def is_done(document: Document) -> bool:
+        call = Call(document, _new_content() if kind.effect is Effect.CREATE else Content())
+        return (await requests.send(kind, [call], document.region))[0].result not in FAILED
+
+    await _repeat_for_each(is_done, documents)
 
 
 async def race_takes(
@@ -58,15 +61,15 @@ async def race_takes(
 
 async def read_back(requests: Requests, documents: Sequence[Document]) -> None:
     """Read every document from all its replicas, in each region."""
+
+    async def read(region: str, calls: list[Call]) -> list[Call]:
+        reads = await requests.send(kinds.BULK_GET_ALL, calls, region, is_final=True)
+        return [Call(read.document) for read in reads if read.result in FAILED]
+
     for tenant, region in requests.connections:
-        for batch in _batches([document for document in documents if document.tenant == tenant]):
-            calls, started_s = [*map(Call, batch)], time.monotonic()
-            for attempt in count(1):
-                reads = await requests.send(kinds.BULK_GET_ALL, calls, region, is_final=True)
-                calls = [Call(read.document) for read in reads if read.result in FAILED]
-                if not calls or _is_hopeless(attempt, started_s):
-                    break
-                await asyncio.sleep(_RETRY_S)
+        own = [document for document in documents if document.tenant == tenant]
+        for start in range(0, len(own), _READ_BATCH):
+            await _repeat(partial(read, region), [*map(Call, own[start : start + _READ_BATCH])])
 
 
 async def probe(requests: Requests, documents: Sequence[Document]) -> None:
@@ -75,38 +78,45 @@ async def probe(requests: Requests, documents: Sequence[Document]) -> None:
     Deleted documents are taken too, which would reveal a late second winner.
     """
     regions, can_take = list(requests.target.http), requests.supports(kinds.TAKE_BY_ID)
+    rejections = Counter[tuple[str, str]]()
 
     async def send(kind: Kind, call: Call) -> Result:
         return (await requests.send(kind, [call], random.choice(regions), is_final=True))[0].result
 
-    async def attempt_once(document: Document) -> Result:
+    async def is_done(document: Document) -> bool:
         take = kinds.TAKE_BY_KEY if document.has_key else kinds.TAKE_BY_ID
         result = await send(take if can_take else kinds.GET_BY_KEY, Call(document))
         if result is Result.NOT_FOUND and document.has_key:
-            content = Content(new_content(_CONTENT_BYTES))
-            return await send(kinds.POST_EVERYWHERE, Call(document, content))
-        return result
+            result = await send(kinds.POST_WITH_KEY, Call(document, _new_content()))
+        if result is not Result.KEY_IN_USE:
+            return result not in FAILED
+        # A rejection is no sign of slowness, so it gets only the minimum of attempts.
+        rejections[document.tenant, document.name] += 1
+        return rejections[document.tenant, document.name] == _ATTEMPTS_MIN
 
-    pending = [document for document in documents if can_take or document.has_key]
-    started_s = time.monotonic()
-    for attempt in count(1):
-        # A rejection is no sign of slowness, so a key in use gets only the minimum of attempts.
-        repeated = FAILED | ({Result.KEY_IN_USE} if attempt < _ATTEMPTS_MIN else set())
-        results = await _map_concurrently(attempt_once, pending)
-        pending = [
-            left for left, result in zip(pending, results, strict=True) if result in repeated
-        ]
-        if not pending or _is_hopeless(attempt, started_s):
+    await _repeat_for_each(is_done, [found for found in documents if can_take or found.has_key])
+
+
+def _new_content() -> Content:
+    return Content(new_content(_CONTENT_BYTES))
+
+
+async def _repeat(attempt: Callable[[list[T]], Awaitable[list[T]]], pending: list[T]) -> None:
+    """Call ``attempt``, which returns the items that are still pending, until none is left."""
+    deadline_s = time.monotonic() + PATIENCE_S
+    for attempts in count(1):
+        pending = await attempt(pending)
+        if not pending or (attempts >= _ATTEMPTS_MIN and time.monotonic() > deadline_s):
             return
         await asyncio.sleep(_RETRY_S)
 
 
-def _is_hopeless(attempts: int, started_s: float) -> bool:
-    return attempts >= _ATTEMPTS_MIN and time.monotonic() > started_s + PATIENCE_S
+async def _repeat_for_each(is_done: Callable[[T], Awaitable[bool]], items: Iterable[T]) -> None:
+    async def attempt(pending: list[T]) -> list[T]:
+        done = await _map_concurrently(is_done, pending)
+        return [item for item, item_is_done in zip(pending, done, strict=True) if not item_is_done]
 
-
-def _batches(documents: Sequence[Document]) -> Iterator[Sequence[Document]]:
-    return (documents[at : at + _BATCH_SIZE] for at in range(0, len(documents), _BATCH_SIZE))
+    await _repeat(attempt, list(items))
 
 
 async def _map_concurrently(function: Callable[[T], Awaitable[U]], items: Iterable[T]) -> list[U]:

@@ -14,7 +14,7 @@ from typing import Final
 from scripts.stage.workload import kinds
 from scripts.stage.workload.history import FAILED, Document, Effect, Quorum, Result
 from scripts.stage.workload.kinds import KINDS, Call, Content, Kind, Trait
-from scripts.stage.workload.requests import Requests, new_content
+from scripts.stage.workload.requests import Requests, new_content, new_document
 
 _SIZES: Final = (40, 40, 300, 2048)
 _LONG_TTL_S: Final = 86_400
@@ -63,7 +63,7 @@ class Clients:
         """Create or delete a document, and read it in the next region without and with a token."""
         requests = self._requests
         remote = self._regions[self._regions.index(region) - 1]
-        document = requests.new_document(region, has_key=False)
+        document = self._new_document(region, has_key=False)
         writer, reader = (
             requests.connections[document.tenant, name].client for name in (region, remote)
         )
@@ -85,7 +85,7 @@ class Clients:
 
     async def _create(self, region: str) -> None:
         """Create a document, possibly in a race, and let another tenant try to reach it."""
-        document = self._requests.new_document(region, has_key=random.random() < 0.8)
+        document = self._new_document(region, has_key=random.random() < 0.8)
         kind = self._choose_kind(document, Effect.CREATE)
         call = Call(document, self._new_content())
         if document.has_key and random.random() < 0.5:
@@ -130,7 +130,7 @@ class Clients:
     async def _reuse_expiring_key(self, region: str) -> None:
         """Set a key with a short TTL again and again, as the client of a cache does."""
         if len(self._expiring) < _EXPIRING_MAX:
-            document = self._requests.new_document(region, has_key=True)
+            document = self._new_document(region, has_key=True)
         else:
             document = self._expiring.popleft()
         call = Call(document, self._new_content(_SHORT_TTL_S))
@@ -143,9 +143,7 @@ class Clients:
     async def _use_bulk(self, region: str) -> None:
         """Create several documents, delete one, and read them together with some older ones."""
         requests, tenant = self._requests, random.choice(self._target.tenants)
-        new = [
-            requests.new_document(region, has_key=False, tenant=tenant) for _ in range(_BULK_SIZE)
-        ]
+        new = [new_document(tenant, region, has_key=False) for _ in range(_BULK_SIZE)]
         creates = [Call(document, self._new_content()) for document in new]
         await requests.send(kinds.BULK_CREATE, creates, region)
         if created := [document for document in new if document.id]:
@@ -179,6 +177,9 @@ class Clients:
         usable = [kind for kind in self._kinds if kind.can_address(document)]
         matching = [kind for kind in usable if kind.effect is effect]
         return random.choice(matching or [kind for kind in usable if kind.effect is Effect.READ])
+
+    def _new_document(self, region: str, *, has_key: bool) -> Document:
+        return new_document(random.choice(self._target.tenants), region, has_key=has_key)
 
     def _new_content(self, ttl_s: int | None = None) -> Content:
         is_binary, has_media_type = (

@@ -273,12 +273,17 @@ BULK_GET: Final = _retried("bulk get", _READ, partial(_get_many, None))
 BULK_DELETE: Final = _retried("bulk delete", _DELETE, _delete_many)
 #: Only for the final reads, because it fails while any replica is down.
 BULK_GET_ALL: Final = Kind("bulk get, all", _READ, partial(_get_many, client.How("all")), _REGION)
-POST_EVERYWHERE: Final = _keyed(
+POST: Final = Kind("POST, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _EVERY_REGION)
+POST_WITH_KEY: Final = _keyed(
     "POST with key, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _EVERY_REGION
 )
 GET_BY_KEY: Final = _keyed(
     "GET by key, each_quorum", _READ, _http(f"GET /documents?key={{key}}&{_EACH_QUORUM}"),
     _EVERY_REGION,
+)  # fmt: skip
+ERASE_BY_ID: Final = Kind(
+    "erase by id, quorum", _ERASE, _http(f"DELETE /documents/{{id}}?erase=true&{_QUORUM}"),
+    _REGION, _RELEASE_0_2,
 )  # fmt: skip
 TAKE_BY_ID: Final = Kind(
     "take by id", _TAKE, _http("POST /documents/{id}/take"), _EVERY_REGION, _RELEASE_0_2
@@ -291,9 +296,9 @@ TAKE_BY_KEY: Final = _keyed(
 KINDS: Final = (
     CLIENT_CREATE,
     BULK_CREATE,
-    Kind("POST, quorum", _CREATE, _single(_post, _QUORUM), _REGION),
+    POST,
     _keyed("POST with key, quorum", _CREATE, _single(_post, _QUORUM), _REGION),
-    POST_EVERYWHERE,
+    POST_WITH_KEY,
     _keyed("PUT /objects", _CREATE, _single(_put_object, {}), _WEAK, _RELEASE_0_2),
     _keyed("PUT /objects, If-None-Match", _CREATE, _single(_put_object, {"If-None-Match": "*"}),
            _WEAK, _RELEASE_0_2, is_exclusive=True),
@@ -314,8 +319,7 @@ KINDS: Final = (
     _keyed("DELETE by key, quorum", _DELETE, _http(f"DELETE /documents?key={{key}}&{_QUORUM}"),
            _REGION),
     _keyed("DELETE /objects", _DELETE, _single(_object, "DELETE"), _WEAK, _RELEASE_0_2),
-    Kind("erase by id, quorum", _ERASE, _http(f"DELETE /documents/{{id}}?erase=true&{_QUORUM}"),
-         _REGION, _RELEASE_0_2),
+    ERASE_BY_ID,
     _keyed("erase by key, each_quorum", _ERASE,
            _http(f"DELETE /documents?key={{key}}&erase=true&{_EACH_QUORUM}"),
            _EVERY_REGION, _RELEASE_0_2),

@@ -16,7 +16,7 @@ import msgspec
 from scripts.stage.workload import batches
 from scripts.stage.workload.clients import Clients
 from scripts.stage.workload.history import Document
-from scripts.stage.workload.kinds import expected_of
+from scripts.stage.workload.kinds import KINDS, expected_of
 from scripts.stage.workload.requests import Requests
 from scripts.stage.workload.target import Target
 
@@ -41,9 +41,10 @@ class Fill(msgspec.Struct, tag=True):
     count: int
 
 
-class Delete(msgspec.Struct, tag=True):
-    """See ``batches.delete``."""
+class SendEach(msgspec.Struct, tag=True):
+    """See ``batches.send_each``."""
 
+    kind: str
     documents: list[Document]
 
 
@@ -67,7 +68,7 @@ class Probe(msgspec.Struct, tag=True):
     documents: list[Document]
 
 
-Command = Start | Poll | Stop | Fill | Delete | RaceTakes | ReadBack | Probe
+Command = Start | Poll | Stop | Fill | SendEach | RaceTakes | ReadBack | Probe
 
 
 async def _serve(target: Target) -> None:
@@ -83,8 +84,9 @@ async def _serve(target: Target) -> None:
                     await running
                 case Fill(count):
                     await batches.fill(requests, count)
-                case Delete(documents):
-                    await batches.delete(requests, documents)
+                case SendEach(name, documents):
+                    (kind,) = (kind for kind in KINDS if kind.name == name)
+                    await batches.send_each(requests, kind, documents)
                 case RaceTakes(documents, racers, lasts_s):
                     await batches.race_takes(requests, documents, racers, lasts_s)
                 case ReadBack(documents):

@@ -23,6 +23,11 @@ from scripts.stage.workload.target import Target
 _EPOCH_S: Final = time.time() - time.monotonic()
 
 
+def new_document(tenant: str, region: str, *, has_key: bool) -> Document:
+    """Return an unused name, which is unique even among workloads that share a cluster."""
+    return Document(tenant, f"stage-{random.getrandbits(64):016x}", has_key, region)
+
+
 def new_content(size: int, *, is_binary: bool = False) -> bytes:
     """Return ``size`` bytes that start with a new mark."""
     rest = size - MARK_BYTES
@@ -56,11 +61,6 @@ class Requests:
         """Return the operations that have ended since the previous call."""
         operations, self._unreported = self._unreported, []
         return operations
-
-    def new_document(self, region: str, *, has_key: bool, tenant: str | None = None) -> Document:
-        """Return an unused name, which is unique even among workloads that share a cluster."""
-        tenant = random.choice(self.target.tenants) if tenant is None else tenant
-        return Document(tenant, f"stage-{random.getrandbits(64):016x}", has_key, region)
 
     async def send(
         self,

@@ -1,0 +1,82 @@
+"""The checks that follow the last fault: read everything back, probe it, and search the files."""
+
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from scripts.stage import checker
+from scripts.stage.checker import Violation
+from scripts.stage.load import Load
+from scripts.stage.report import print_raw, say
+from scripts.stage.search import find_in_database
+from scripts.stage.workload import kinds
+from scripts.stage.workload.history import MARK_PATTERN, Document, documents_of
+from scripts.stage.workload.process import Probe, ReadBack
+from scripts.stage.workload.requests import new_document
+
+#: Extra time for erasure, because a busy machine may miss a deadline of a few seconds.
+_ERASURE_GRACE_S: Final = 60.0
+_SEARCH_INTERVAL_S: Final = 1.0
+#: If tombstones are retained for longer than this, their purge is not waited for.
+_PURGE_WAIT_MAX_S: Final = 30.0
+
+
+class Files(NamedTuple):
+    """The nodes' files, if they can be searched for erased content."""
+
+    #: Returns the nodes' data directories.
+    directories: Callable[[], Sequence[Path]]
+    #: The cluster's ``lifecycle.erasure_deadline_s``.
+    deadline_s: float
+    #: Returns the number of orphaned copies in a directory's quarantine, which are never erased.
+    quarantined: Callable[[Path], int] = lambda _: 0
+
+
+def final_checks(load: Load, files: Files | None) -> list[Violation]:
+    """Check a workload whose clients have stopped, on a cluster whose replicas have converged."""
+    stopped_s, target, documents = time.monotonic(), load.target, documents_of(load.history)
+    obstacle = kinds.ERASE_BY_ID.needs.unmet_by(target)
+    if files is None or obstacle:
+        print_raw(f"NOT CHECKED ({obstacle or 'no access to the files'}): erasure from the disks")
+        return _check_history(load, documents, [])
+    tenant, region = target.tenants[0], next(iter(target.http))
+    spared = load.send_each(kinds.POST, [new_document(tenant, region, has_key=False) for _ in "12"])
+    creates = load.history[-len(spared) :]
+    violations = _check_history(load, documents, spared)
+    if late := _wait_for_erasure(load, files):
+        return violations + late
+    # A small database has so few files that rewriting any key range clears all the others too. A
+    # range that a node has failed to mark therefore shows only if nothing else is being erased.
+    purge_s = stopped_s + (target.retention_s if target.retention_s < _PURGE_WAIT_MAX_S else 0.0)
+    time.sleep(max(0.0, purge_s - time.monotonic()) + files.deadline_s)
+    violations += checker.check_search(creates, _marks_in(*files.directories()))
+    load.send_each(kinds.ERASE_BY_ID, spared[:1])
+    load.run(Probe(spared[1:]))
+    return violations + _wait_for_erasure(load, files)
+
+
+def _check_history(load: Load, probed: list[Document], spared: list[Document]) -> list[Violation]:
+    load.run(ReadBack(probed + spared))
+    load.run(Probe(probed))
+    say(f"{len(probed):,} documents read back, {len(load.history):,} operations checked")
+    return checker.check(load.history, load.target)
+
+
+def _wait_for_erasure(load: Load, files: Files) -> list[Violation]:
+    erased, started_s = checker.erased_marks(load.history, load.target), time.monotonic()
+    while True:
+        waited_s, violations = time.monotonic() - started_s, list[Violation]()
+        for node in files.directories():
+            found, quarantined = _marks_in(node), files.quarantined(node)
+            violations += checker.check_erasure(erased, str(node), found, quarantined)
+        if violations and waited_s > files.deadline_s + _ERASURE_GRACE_S:
+            return violations
+        if not violations:
+            say(f"{len(erased):,} erased documents are gone from the files after {waited_s:.0f} s")
+            return []
+        time.sleep(_SEARCH_INTERVAL_S)
+
+
+def _marks_in(*directories: Path) -> set[str]:
+    return {mark.decode() for path in directories for mark in find_in_database(path, MARK_PATTERN)}

@@ -1,0 +1,229 @@
+"""Each rule of the workload's checker, on made-up histories that just break it and just keep it."""
+
+import msgspec
+import pytest
+
+from scripts.stage import checker
+from scripts.stage.defects import known_defect_of
+from scripts.stage.report import print_kinds, print_violations
+from scripts.stage.workload.history import Document, Effect, Operation, Quorum, Result
+from scripts.stage.workload.kinds import expected_of
+from scripts.stage.workload.target import Target
+
+TARGET = Target(http={"a": []}, retention_s=100.0, clock_skew_s=0.5)
+OK, NOT_FOUND, GONE, NO_VALUE, IN_USE, NOT_APPLIED, UNKNOWN, UNEXPECTED = Result
+WEAK, REGION, EVERYWHERE = Quorum
+
+
+def request(effect):
+    def build(result=OK, value="", *, tenant="shop", **fields):
+        document = Document(tenant, "key", True, "a")
+        defaults = {"kind": effect.value, "region": "a", "quorum": REGION}
+        return {"effect": effect, "document": document, "result": result, "value": value} | (
+            defaults | fields
+        )
+
+    return build
+
+
+create, read, delete, erase, take = map(request, Effect)
+
+
+def final(step):
+    return step | {"is_final": True}
+
+
+def history(*steps):
+    """Run the steps one second apart. A list is a race, and a number is a pause."""
+    operations, now_s = [], 0.0
+    for step in steps:
+        if isinstance(step, int):
+            now_s += step
+            continue
+        racers = step if isinstance(step, list) else [step]
+        operations += [Operation(started_s=now_s, ended_s=now_s + 0.9, **each) for each in racers]
+        now_s += 1
+    return operations
+
+
+def broken_rules(*steps, ignored=(checker.documents_are_readable,)):
+    names = {rule.__name__ for rule in ignored}
+    return {found.rule for found in checker.check(history(*steps), TARGET)} - names
+
+
+X, Y = create(OK, "x"), create(OK, "y")
+BRIEF = create(OK, "x", ttl_s=3)
+IN_SESSION = {"quorum": WEAK, "session": "s"}
+BLOCKED = [final(take(NOT_FOUND)), final(create(IN_USE, "z"))]
+
+BAD = {
+    checker.responses_are_expected: [[read(UNEXPECTED)]],
+    checker.content_is_intact: [
+        [X, read(OK, "garbled")],
+        [X, read(OK, "x", tenant="bank")],
+        [create(OK, "x", media_type="a/b"), read(OK, "x", media_type="")],
+    ],
+    checker.writes_survive: [
+        [X, read(NOT_FOUND)],
+        [X, read(NO_VALUE, region="b", quorum=EVERYWHERE)],
+        [create(OK, "x", quorum=WEAK), final(read(NOT_FOUND, quorum=WEAK))],
+        [create(OK, "x", **IN_SESSION), read(NOT_FOUND, region="b", **IN_SESSION)],
+        [X, delete(NOT_APPLIED), read(GONE)],
+        [X, delete(NO_VALUE), read(GONE)],
+        [X, delete(OK, tenant="bank"), read(GONE)],
+        [X, [take(GONE), take(GONE)]],
+        [X, read(GONE), delete(OK)],
+        [BRIEF, read(GONE)],
+    ],
+    checker.removals_last: [
+        [X, delete(), read(OK, "x")],
+        [X, take(OK, "x"), read(OK, "x")],
+        [X, erase(), take(OK, "x")],
+        [X, delete(quorum=WEAK), 500, final(read(OK, "x"))],
+        [X, delete(**IN_SESSION), read(OK, "x", **IN_SESSION)],
+    ],
+    checker.tombstones_are_retained: [[X, delete(), read(NOT_FOUND)]],
+    checker.values_expire: [[BRIEF, 4, read(OK, "x", quorum=WEAK)]],
+    checker.keys_have_one_value: [
+        [[X, Y]],
+        [X, create(OK, "y", region="b", quorum=EVERYWHERE)],
+        [[X, create(UNKNOWN, "y")], read(OK, "y")],
+    ],
+    checker.takes_have_one_winner: [
+        [X, [take(OK, "x"), take(OK, "x")]],
+        [X, [take(OK, "x"), take(OK)]],
+    ],
+    checker.rejected_creates_have_no_effect: [
+        [create(NOT_APPLIED, "x"), read(OK, "x")],
+        [BRIEF, 5, create(GONE, "y"), read(OK, "y")],
+    ],
+    checker.creates_lose_only_to_others: [
+        [create(IN_USE, "x")],
+        [create(UNKNOWN, "x"), create(IN_USE, "x")],
+        [create(OK, "x", tenant="bank"), create(IN_USE, "y")],
+    ],
+    checker.documents_can_be_taken: [
+        [X, final(take(NOT_APPLIED))],
+        [X, take(UNKNOWN), final(read(OK, "x")), final(take(GONE))],
+    ],
+    checker.free_keys_can_be_set: [
+        [create(NOT_APPLIED, "x"), *BLOCKED],
+        [final(take(NOT_FOUND)), final(create(UNKNOWN, "z"))],
+    ],
+}
+GOOD = {
+    "a protocol without media types": [create(OK, "x", media_type="a/b"), read(OK, "x")],
+    "a read during the create": [[X, read(NOT_FOUND)]],
+    "a weak read": [X, read(NOT_FOUND, quorum=WEAK)],
+    "a weak write": [create(OK, "x", quorum=WEAK), read(NOT_FOUND)],
+    "a read in another region": [X, read(NOT_FOUND, region="b")],
+    "another session": [create(OK, "x", **IN_SESSION), read(NOT_FOUND, quorum=WEAK, session="t")],
+    "a session after the purge": [X, delete(**IN_SESSION), 100, read(OK, "x", **IN_SESSION)],
+    "an unknown create that is late": [create(UNKNOWN, "x"), read(NOT_FOUND), 50, read(OK, "x")],
+    "an unknown delete that is late": [X, delete(UNKNOWN), read(OK, "x"), 50, read(GONE)],
+    "a read during the delete": [X, [delete(), read(OK, "x")]],
+    "a purged tombstone": [X, delete(), 100, read(NOT_FOUND)],
+    "an expired document": [BRIEF, 1, read(GONE), read(NOT_FOUND)],
+    "a slow create with a TTL": [create(UNKNOWN, "x", ttl_s=3), 50, read(OK, "x")],
+    "a key set after its expiry": [BRIEF, 5, Y, read(OK, "y")],
+    "a key set after its purge": [X, take(), 100, Y, take()],
+    "a conflict between regions": [[X, create(OK, "y", region="b")]],
+    "two tenants with one key": [X, create(OK, "y", tenant="bank"), read(OK, "x")],
+    "a race of creates": [[X, create(IN_USE, "y")], read(OK, "x")],
+    "a create of a deleted key": [delete(), create(GONE, "x")],
+    "a repeated create": [create(NOT_APPLIED, "x"), X, X, read(OK, "x")],
+    "a race of takes": [X, [take(OK, "x"), take(GONE), take(NOT_APPLIED)]],
+    "a take that lost its response": [X, [take(UNKNOWN), take(GONE)]],
+    "a slow final take": [X, final(read(OK, "x")), final(take(UNKNOWN)), 500, final(take(GONE))],
+    "a key that is set at last": [create(UNKNOWN, "x"), *BLOCKED, final(create(OK, "y"))],
+}
+
+
+@pytest.mark.parametrize(
+    ("rule", "steps"), [(rule.__name__, steps) for rule, cases in BAD.items() for steps in cases]
+)
+def test_bad_history_breaks_exactly_its_rule(rule, steps):
+    assert broken_rules(*steps) == {rule}
+
+
+@pytest.mark.parametrize("name", GOOD)
+def test_allowed_history_breaks_no_rule(name):
+    assert broken_rules(*GOOD[name]) == set()
+
+
+def test_every_rule_has_a_bad_history():
+    assert {*BAD, checker.documents_are_readable} == set(checker.RULES)
+
+
+def test_every_document_needs_a_definite_final_read_in_each_region():
+    target = msgspec.structs.replace(TARGET, http={"a": [], "b": []})
+    steps = [X, final(read(OK, "x")), final(read(NOT_APPLIED, region="b"))]
+    assert [found.problem for found in checker.check(history(*steps), target)] == [
+        "cannot be read in region b"
+    ]
+    assert checker.check(history(*steps, final(read(OK, "x", region="b"))), target) == []
+
+
+def test_kind_that_should_have_run_and_never_succeeded_is_a_violation():
+    first, *others = expected_of(TARGET)
+    served = [read(OK, kind=name) for name in others]
+    (violation,) = checker.check_coverage(history(*served, read(UNKNOWN, kind=first)), TARGET)
+    assert first in violation.problem
+    assert checker.check_coverage(history(*served, read(OK, kind=first)), TARGET) == []
+
+
+def test_report_names_the_kinds_that_a_target_cannot_serve(capsys):
+    print_kinds([], msgspec.structs.replace(TARGET, release=(0, 1)))
+    assert "NOT RUN (needs release 0.2): PUT /objects; " in capsys.readouterr().out
+    print_kinds([], TARGET)
+    report = capsys.readouterr().out
+    assert "NOT RUN (no Redis port): Redis SET; " in report
+    assert "NOT RUN (needs the tokens of 2 tenants): from another tenant" in report
+    assert "needs release" not in report
+
+
+@pytest.mark.parametrize(
+    ("steps", "erased"),
+    [
+        ([X, erase()], {"x"}),
+        ([[X, take(OK, "x")]], {"x"}),
+        ([X, take(), 100, Y], {"x"}),
+        ([X, delete()], set()),
+        ([X, erase(UNKNOWN)], set()),
+        ([X, erase(tenant="bank")], set()),
+    ],
+)
+def test_only_acknowledged_erasures_and_takes_must_leave_the_files(steps, erased):
+    assert checker.erased_marks(history(*steps), TARGET) == erased
+
+
+def test_erased_content_in_a_node_is_a_violation_unless_it_is_quarantined():
+    assert checker.check_erasure({"x"}, "a1", {"y"}, 0) == []
+    assert checker.check_erasure({"x"}, "a1", {"x", "y"}, 1) == []
+    (violation,) = checker.check_erasure({"x"}, "a1", {"x", "y"}, 0)
+    assert str(violation) == "a1 still holds 1 erased documents, such as x"
+
+
+def test_search_that_finds_no_live_content_is_a_violation():
+    reads = history(read(OK, "x"), read(GONE))
+    assert checker.check_search(reads, {"x"}) == []
+    assert len(checker.check_search(reads, {"y"})) == 1
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_known"),
+    [
+        ([create(NOT_APPLIED, "x"), *BLOCKED], True),
+        ([BRIEF, 5, *BLOCKED], False),
+        ([create(UNKNOWN, "x"), final(take(NOT_FOUND)), final(create(NOT_APPLIED, "z"))], False),
+        ([BRIEF, 5, create(IN_USE, "y"), read(OK, "y")], True),
+        ([X, delete(), 100, create(GONE, "y"), read(OK, "y")], True),
+        ([X, delete(), create(GONE, "y"), read(OK, "y")], False),
+        ([BRIEF, 5, create(NOT_APPLIED, "y"), read(OK, "y")], False),
+    ],
+)
+def test_known_defects_excuse_only_their_own_circumstances(steps, is_known, capsys):
+    violations = checker.check(history(*steps), msgspec.structs.replace(TARGET, http={}))
+    assert [known_defect_of(found) is not None for found in violations] == [is_known]
+    assert print_violations(violations) == is_known
+    assert capsys.readouterr().out.startswith("KNOWN DEFECT, 1 x" if is_known else "WRONG")

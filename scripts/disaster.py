@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import typer
+from msgspec.structs import replace
 
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
@@ -25,7 +26,6 @@ from scripts.stage.report import print_violations
 from scripts.stage.workload.history import Operation, documents_of
 from scripts.stage.workload.kinds import CLIENT_DELETE
 from scripts.stage.workload.process import Start, Stop
-from scripts.stage.workload.target import Target
 
 _SOURCE_CONFIG: Final = "[storage]\nballast_bytes = 0\n"
 _TARGET_CONFIG: Final = "[storage]\nballast_bytes = 0\n[replication]\npartitions = 64\ncopies = 2\n"
@@ -47,7 +47,7 @@ def _back_up(cluster: LocalCluster, backup: Path, count: int) -> list[Operation]
         size_mb = _directory_bytes(backup) / 1e6
         say(f"backed up {label} in {seconds:.0f} s; the backup has {size_mb:,.0f} MB")
 
-    with idle_load(Target(http=cluster.http_urls, pause_s=_PAUSE_S)) as load:
+    with idle_load(replace(cluster.target(), pause_s=_PAUSE_S)) as load:
         for start in range(0, count, _LOAD_BATCH):
             load.fill(min(_LOAD_BATCH, count - start))
         say(f"{count:,} documents were created")
@@ -92,7 +92,7 @@ def disaster(
                 seconds = cluster.show("restore", str(target))
                 say(f"restored in {seconds:.0f} s into a different topology")
                 cluster.wait_replicated()
-                violations = check_ledger(Target(http=cluster.http_urls), history)
+                violations = check_ledger(cluster.target(), history)
         except ClusterError as error:
             typer.echo(f"disaster: {error}", err=True)
             raise typer.Exit(1) from error

@@ -21,7 +21,6 @@ from scripts.browser import chromium, find_chromium, open_page
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
 from scripts.stage.load import running_load
-from scripts.stage.workload.target import Target
 
 _PICTURE: Final = Path("docs/console.png")
 _CONFIG: Final = "[storage]\nballast_bytes = 0\n"
@@ -41,7 +40,7 @@ def _capture(root: Path) -> None:
         stack.callback(rmtree, root)
         cluster = stack.enter_context(closing(LocalCluster(root, regions=2, config=_CONFIG)))
         cluster.up()
-        stack.enter_context(running_load(Target(http=cluster.http_urls)))
+        stack.enter_context(running_load(cluster.target()))
         browser = stack.enter_context(chromium())
         context = browser.new_context(viewport={"width": 1280, "height": 1000})
         page = open_page(context, f"{cluster.ops_url('a1')}/ui", page_errors)

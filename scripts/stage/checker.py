@@ -95,12 +95,15 @@ class DocumentHistory:
 
     def must_see(self, read: Operation, write: Operation) -> bool:
         """Whether a read is promised to reflect an acknowledged write."""
+        if read.is_final and not write.is_final:
+            # The two may have been timed by the clocks of different machines.
+            return True
         if read.started_s < write.ended_s:
             return False
         if read.session and read.session == write.session:
             return read.ended_s < write.started_s + self.target.retention_s
         is_strict = Quorum.WEAK not in (read.quorum, write.quorum)
-        return read.is_final or (is_strict and _share_a_region(read, write))
+        return is_strict and _share_a_region(read, write)
 
 
 #: Yields each operation that breaks the rule, with the problem.

@@ -24,9 +24,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from cluster.directory import ClusterDirectory
+from cluster.hosts.files import CA_CERTIFICATE_FILE, CREDENTIALS_FILE_SUFFIX
 from cluster.local import processes, startup
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.nodefile import TrustBundle, read_trust_bundle
+from kvnode.security.contexts import client_context
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.processes import kill_all_under
+from scripts.stage.workload.target import Target
 
 NODES_MAX: Final = 10
 _PORT_BASES: Final = [
@@ -92,6 +97,8 @@ class LocalCluster:
         self.nodes = [node for region in self.regions.values() for node in region]
         self.port_base, self._claims = claim_ports(regions)
         self.edge_port = 0
+        #: Where a secure cluster has the files that ``stele cluster new`` creates.
+        self.credentials = directory / "secure"
         #: The operator's TLS context, if the cluster is secure.
         self._tls: ssl.SSLContext | None = None
         drain = "drain_s = 0\n"
@@ -102,6 +109,16 @@ class LocalCluster:
         ports = "".join(f"{key} = {port}\n" for key, port in edge_ports(self.edge_port).items())
         self._config = directory / "config.toml"
         self._config.write_text(f"{config}\n[edge]\n{ports}{drain}", encoding="utf-8")
+
+    def use_credentials(self) -> None:
+        """Reach the nodes over TLS from now on, with the operator's file in ``credentials``."""
+        operator = self.trust_bundle_of("operator")
+        self._tls = client_context(operator.authority, operator.credentials[0])
+
+    def trust_bundle_of(self, name: str) -> TrustBundle:
+        bundle = read_trust_bundle(self.credentials / f"{name}{CREDENTIALS_FILE_SUFFIX}")
+        assert bundle is not None
+        return bundle
 
     # Commands -----------------------------------------------------------------------------------
 
@@ -124,7 +141,8 @@ class LocalCluster:
         )
 
     def command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-m", "cluster", *arguments, "--var", "var"]
+        var = self.credentials.name if self._tls else "var"
+        return [sys.executable, "-m", "cluster", *arguments, "--var", var]
 
     @property
     def up_options(self) -> list[str]:
@@ -310,6 +328,30 @@ class LocalCluster:
     def http_urls(self) -> dict[str, list[str]]:
         """The URLs of the nodes, by region."""
         return {region: [*map(self.http_url, nodes)] for region, nodes in self.regions.items()}
+
+    def target(self, tenants: Sequence[str] = ()) -> Target:
+        """Describe the running cluster for the workload. In a secure one, issue the tokens."""
+        settings, tokens = read_cluster_file(self.var.cluster_file), {}
+        for tenant in tenants:
+            file = self.directory / f"{tenant}.token"
+            file.write_text(self.stele("token", "new", tenant, "--tenant", tenant).stdout, "ascii")
+            tokens[tenant] = str(file)
+        redis = {
+            region: [
+                f"{node.host}:{settings.redis.port(node.http_port)}"
+                for node in settings.region_nodes(region)
+            ]
+            for region in self.regions
+            if settings.redis.enabled
+        }
+        return Target(
+            http=self.http_urls,
+            redis=redis,
+            ca=str(self.credentials / CA_CERTIFICATE_FILE) if self._tls else None,
+            tokens=tokens,
+            retention_s=settings.lifecycle.tombstone_retention_s,
+            clock_skew_s=settings.lifecycle.clock_skew_max_s,
+        )
 
     def _offset(self, node: str) -> int:
         return 100 * (1 + list(self.regions).index(node[0])) + int(node[1:])

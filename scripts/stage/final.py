@@ -35,7 +35,7 @@ class Files(NamedTuple):
 
 def final_checks(load: Load, files: Files | None) -> list[Violation]:
     """Check a workload whose clients have stopped, on a cluster whose replicas have converged."""
-    stopped_s, target, documents = time.monotonic(), load.target, documents_of(load.history)
+    target, documents = load.target, documents_of(load.history)
     obstacle = kinds.ERASE_BY_ID.needs.unmet_by(target)
     if files is None or obstacle:
         print_raw(f"NOT CHECKED ({obstacle or 'no access to the files'}): erasure from the disks")
@@ -47,9 +47,10 @@ def final_checks(load: Load, files: Files | None) -> list[Violation]:
     if late := _wait_for_erasure(load, files):
         return violations + late
     # A small database has so few files that rewriting any key range clears all the others too. A
-    # range that a node has failed to mark therefore shows only if nothing else is being erased.
-    purge_s = stopped_s + (target.retention_s if target.retention_s < _PURGE_WAIT_MAX_S else 0.0)
-    time.sleep(max(0.0, purge_s - time.monotonic()) + files.deadline_s)
+    # range that a node has failed to mark therefore shows only if nothing else is being erased or
+    # purged. So two documents are erased last. They have no key, whose vote would mark a range.
+    purge_s = target.retention_s if target.retention_s < _PURGE_WAIT_MAX_S else 0.0
+    time.sleep(purge_s + files.deadline_s)
     violations += checker.check_search(creates, _marks_in(*files.directories()))
     load.send_each(kinds.ERASE_BY_ID, spared[:1])
     load.run(Probe(spared[1:]))

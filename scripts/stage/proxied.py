@@ -8,28 +8,23 @@ shared cluster file and reach the nodes directly. The proxies run in a separate 
 import asyncio
 import secrets
 import threading
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from cluster.hosts.files import (
-    CA_CERTIFICATE_FILE,
-    CREDENTIALS_FILE_SUFFIX,
     create_cluster_directory,
 )
 from cluster.hosts.plan import plan_secure_cluster_from_local
 from cluster.local import processes, startup
 from cluster.planner import plan_cluster
-from kvnode.config.nodefile import TrustBundle, read_trust_bundle
 from kvnode.config.template import render_cluster_file
 from kvnode.config.writing import write_credentials_file
-from kvnode.security.contexts import client_context
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.proxy import Network
-from scripts.stage.workload.target import Target
 
 _CALL_TIMEOUT_S: Final = 30.0
 
@@ -63,13 +58,10 @@ class ProxiedCluster(LocalCluster):
             config=self._config,
         )
         secret = secrets.token_hex(32)
-        #: The directory with the files that ``stele cluster new`` would create, if ``secure``.
-        self._credentials = directory / "secure"
         if secure:
             self.settings, hosts = plan_secure_cluster_from_local(self.settings, ())
-            create_cluster_directory(self._credentials, self.settings, hosts, secret)
-            operator = self._trust_bundle_of("operator")
-            self._tls = client_context(operator.authority, operator.credentials[0])
+            create_cluster_directory(self.credentials, self.settings, hosts, secret)
+            self.use_credentials()
         with self.var.lock_local_cluster(create=True):
             self.var.create(
                 self.settings,
@@ -88,7 +80,7 @@ class ProxiedCluster(LocalCluster):
         for node in self.nodes:
             file, settings = self._cluster_file_of(node), self._settings_for(node)
             if settings.secure:
-                write_credentials_file(file, settings, self._trust_bundle_of(node))
+                write_credentials_file(file, settings, self.trust_bundle_of(node))
             else:
                 file.write_text(render_cluster_file(settings), encoding="utf-8")
         self.start_in_background(*self.nodes)
@@ -108,34 +100,6 @@ class ProxiedCluster(LocalCluster):
             # The node is tracked by its pid file. Without a return code, Popen would warn that it
             # still runs.
             process.returncode = 0
-
-    def command(self, *arguments: str) -> list[str]:
-        *command, var = super().command(*arguments)
-        return [*command, self._credentials.name if self.settings.secure else var]
-
-    def target(self, tenants: Sequence[str] = ()) -> Target:
-        """Describe the running cluster for the workload. In a secure one, issue the tokens."""
-        settings, tokens = self.settings, {}
-        for tenant in tenants:
-            file = self.directory / f"{tenant}.token"
-            file.write_text(self.stele("token", "new", tenant, "--tenant", tenant).stdout, "ascii")
-            tokens[tenant] = str(file)
-        redis = {
-            region: [
-                f"{node.host}:{settings.redis.port(node.http_port)}"
-                for node in settings.region_nodes(region)
-            ]
-            for region in self.regions
-            if settings.redis.enabled
-        }
-        return Target(
-            http=self.http_urls,
-            redis=redis,
-            ca=str(self._credentials / CA_CERTIFICATE_FILE) if settings.secure else None,
-            tokens=tokens,
-            retention_s=settings.lifecycle.tombstone_retention_s,
-            clock_skew_s=settings.lifecycle.clock_skew_max_s,
-        )
 
     def reset(self, first: str, second: str) -> None:
         self._run_on_loop(self.network.reset(first, second))
@@ -157,11 +121,6 @@ class ProxiedCluster(LocalCluster):
             for peer in self.settings.node
         )
         return replace(self.settings, node=peers)
-
-    def _trust_bundle_of(self, name: str) -> TrustBundle:
-        bundle = read_trust_bundle(self._credentials / f"{name}{CREDENTIALS_FILE_SUFFIX}")
-        assert bundle is not None
-        return bundle
 
     def _cluster_file_of(self, node: str) -> Path:
         return (self.directory / f"cluster-of-{node}.toml").resolve()

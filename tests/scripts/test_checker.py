@@ -68,6 +68,7 @@ BAD = {
         [X, read(NO_VALUE, region="b", quorum=EVERYWHERE)],
         [create(OK, "x", quorum=WEAK), final(read(NOT_FOUND, quorum=WEAK))],
         [create(OK, "x", **IN_SESSION), read(NOT_FOUND, region="b", **IN_SESSION)],
+        [X, -60, final(read(NOT_FOUND))],
         [X, delete(NOT_APPLIED), read(GONE)],
         [X, delete(NO_VALUE), read(GONE)],
         [X, delete(OK, tenant="bank"), read(GONE)],

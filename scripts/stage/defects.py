@@ -16,11 +16,12 @@ def _is_blocked_by_a_vote(history: DocumentHistory, probe: Operation) -> bool:
     )
 
 
-def _met_a_purge(history: DocumentHistory, rejected: Operation) -> bool:
+def _met_a_purge(history: DocumentHistory, request: Operation) -> bool:
+    """Whether a request found its key in use or gone after a record was due for its purge."""
     purges_s = [create.started_s + create.ttl_s for create in history.creates if create.ttl_s]
     purges_s += [removal.started_s + history.target.retention_s for removal in history.removals]
-    is_conflict = rejected.result in (Result.KEY_IN_USE, Result.GONE)
-    return is_conflict and any(due_s < rejected.ended_s for due_s in purges_s)
+    found_a_record = request.result in (Result.KEY_IN_USE, Result.GONE, Result.NO_VALUE)
+    return found_a_record and any(due_s < request.ended_s for due_s in purges_s)
 
 
 #: The description of each defect, the rule that it breaks, and a test of the circumstances.
@@ -33,6 +34,11 @@ _KNOWN_DEFECTS: Final = (
     (
         "a create that is rejected during a purge takes effect",
         checker.rejected_creates_have_no_effect,
+        _met_a_purge,
+    ),
+    (
+        "a replica that has yet to purge a key hides the key's next value",
+        checker.writes_survive,
         _met_a_purge,
     ),
 )

@@ -3,7 +3,7 @@
     service.py         the entry point of every protocol: authentication and quotas
     authentication.py  checks tokens                   quotas.py   per-tenant rate limits
     documents.py       creates, reads, deletes and takes documents
-    objects.py         write-once puts, for protocols that have only keys and bytes
+    keys.py            the rules for write-once keys, for /objects and Redis
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs
     session.py         read-your-writes session tokens
@@ -15,6 +15,6 @@
     process.py         start-up code shared by nodes and standalone document services
     standin.py         runs the API in memory, for application tests
 
-All decisions about a document are made in ``documents.py``. ``client/`` imports nothing from the
-other modules.
+All decisions about a document are made in ``documents.py``, and those about a key in ``keys.py``.
+``client/`` imports nothing from the other modules.
 """

@@ -2,9 +2,9 @@
 
 A protocol adapter, such as ``docservice.http``, parses a request and calls
 ``Service.authorize_and_charge_quota``, which returns a ``Caller``. The adapter then calls a method
-of ``Caller.document_service``, counts the bytes against the quota in ``Caller.quota_account``, and
-formats the result. Every protocol thus gets authentication, quotas, tenants, sessions, events,
-metrics and batching.
+of ``Caller.document_service`` or ``Caller.key_service``, counts the bytes against the quota in
+``Caller.quota_account``, and formats the result. Every protocol thus gets authentication, quotas,
+tenants, sessions, events, metrics and batching.
 
 ``Caller`` objects are cached by token, and the least recently used are evicted first. An entry is
 valid until its token expires, or until revocations, quotas or an identity provider's keys change. A
@@ -20,6 +20,7 @@ import msgspec
 from docservice.authentication import Authenticator
 from docservice.documents import DocumentService
 from docservice.events import DocumentEventLogger
+from docservice.keys import KeyService
 from docservice.quotas import QuotaAccount, Quotas
 from docservice.session import SessionTokenCodec
 from kvnode.admin.metrics.requests import CoordinatorMetrics
@@ -42,6 +43,7 @@ class Caller(msgspec.Struct, frozen=True):
     """
 
     document_service: DocumentService
+    key_service: KeyService
     permissions: Grant | None = None
     quota_account: QuotaAccount | None = None
 
@@ -80,7 +82,7 @@ class Service:
         self.session_tokens = SessionTokenCodec(secret)
         self.authenticator = authenticator
         self.quotas: Quotas | None = None
-        self._wall_ms = clock.wall_ms
+        self._clock, self._wall_ms = clock, clock.wall_ms
         #: The default tenant's documents. Adapters use the ``document_service`` of a caller.
         self.documents = DocumentService(
             store,
@@ -94,7 +96,11 @@ class Service:
             events=DocumentEventLogger(log, clock, settings.log.documents_per_s),
         )
         #: The caller of all requests in a cluster without tokens; otherwise None.
-        self.anonymous_caller = Caller(self.documents) if authenticator is None else None
+        self.anonymous_caller = (
+            Caller(self.documents, KeyService(self.documents, clock))
+            if authenticator is None
+            else None
+        )
         self._callers_by_token: ApproximateLruCache[tuple[Caller, Grant, QuotaAccount]] = (
             ApproximateLruCache(_AUTH_CACHE_BYTES_MAX)
         )
@@ -137,7 +143,9 @@ class Service:
         assert self.quotas is not None
         grant = self.authenticator.verify_token(token, address)
         account = self.quotas.account_for_tenant(grant.tenant)
-        cached = Caller(self.documents.for_tenant(grant.tenant), grant, account), grant, account
+        documents = self.documents.for_tenant(grant.tenant)
+        caller = Caller(documents, KeyService(documents, self._clock), grant, account)
+        cached = caller, grant, account
         self._callers_by_token.put(token, cached, len(token) + _AUTH_CACHE_ENTRY_BYTES)
         return cached
 

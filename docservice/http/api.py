@@ -120,7 +120,7 @@ class DocumentApi:
         )
         #: Converts a query string to read and write quorums, and caches the result.
         self.parse_quorums = lru_cache(_PARSED_QUERY_CACHE_SIZE)(self._parse_quorums_uncached)
-        self._object_api = ObjectApi(service, replies, self.parse_quorums, clock)
+        self._object_api = ObjectApi(service.settings, replies, clock)
         self.create_api = CreateApi(
             service,
             replies,

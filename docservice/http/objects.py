@@ -6,24 +6,20 @@ tools, which send no session token and know nothing about Stele.
 Rules
 -----
 1. The key is the rest of the path, percent-decoded. Slashes, dots and plus signs are part of it.
-2. Absent, expired and deleted documents are all 404. Deleting an absent key writes no tombstone, so
-   the key can still be used.
-3. Writes need a majority, unless the query asks for another consistency. Unknown parameters are
-   ignored, unless they resemble one of Stele's own.
-4. A PUT never overwrites. It returns 201 for a new key, 200 if the key already has the same
-   content, and otherwise 409.
+2. Unknown query parameters are ignored, unless they resemble one of Stele's own.
+3. ``docservice.keys`` decides every outcome. A key without a value is 404. A PUT returns 201 for a
+   new key, and 200 if the key already has the same content. A conflict is 409, or 412 if the PUT
+   has ``If-None-Match: *`` and the key has a value.
 """
 
-from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 import msgspec
 
 from docservice.client.arguments import KEY_RULE
-from docservice.consistency import Quorums
 from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE, NewDocument
-from docservice.documents import ContentTooLarge, CreateSuccess, DocumentDeleted, DocumentService
+from docservice.documents import ContentTooLarge
 from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified, parse_delete_condition
 from docservice.http.digests import DIGEST_HEADERS, verify_digests
 from docservice.http.headers import (
@@ -34,6 +30,7 @@ from docservice.http.headers import (
     content_coding,
     drop_foreign_parameters,
     extract_erase_parameter,
+    parse_consistency,
     parse_timeout_ms,
     parse_ttl_s,
     percent_decode_key,
@@ -43,45 +40,39 @@ from docservice.http.problems import method_not_allowed, quote_safely
 from docservice.http.ranges import requested_range
 from docservice.http.replies import OBJECTS_PREFIX, Reply, ReplyWriter
 from docservice.http.server.messages import Headers, HttpExchange, Request, RequestRefused
-from docservice.objects import UnchangedPutResult, put, with_majority_writes
-from docservice.service import Caller, Service
+from docservice.keys import KeyQuorums, KeyService, UnchangedPutResult, object_quorums
+from docservice.service import Caller
 from docservice.session import Session
 from kvnode.attributes import NO_ATTRIBUTES, Attributes
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.ports import Clock
-from kvnode.store import ReadOptions
-from kvnode.topology.ids import DocumentId
+from kvnode.topology.settings import ClusterSettings
 from kvnode.work import await_callback_result
 
 _ALLOWED_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
+#: How many parsed query strings are cached. Clients use only a few different ones.
+_PARSED_QUERY_CACHE_SIZE: Final = 64
 
 
 class ObjectApi:
-    """Serves the requests for ``/objects/KEY``, whose body is a document's raw content.
+    """Serves the requests for ``/objects/KEY``, whose body is a document's raw content."""
 
-    Args:
-        parse_quorums: A function that parses a query string into read and write quorums.
-    """
-
-    def __init__(
-        self,
-        service: Service,
-        replies: ReplyWriter,
-        parse_quorums: Callable[[str], Quorums],
-        clock: Clock,
-    ) -> None:
+    def __init__(self, settings: ClusterSettings, replies: ReplyWriter, clock: Clock) -> None:
         self._replies = replies
-        self._parse_quorums = parse_quorums
         self._now_s = clock.monotonic_s
-        self._timeout_ms_max = service.settings.http.request_timeout_ms
-        self._default_ttl_s = service.settings.documents.object_ttl_s
-        self._default_quorums = with_majority_writes(parse_quorums(""), service.documents.copies)
+        self._timeout_ms_max = settings.http.request_timeout_ms
+        self._default_ttl_s = settings.documents.object_ttl_s
+        self._content_bytes_max = settings.documents.content_bytes_max
+        self._default_quorums = object_quorums(settings)
+        self._parse_quorums = lru_cache(_PARSED_QUERY_CACHE_SIZE)(
+            lambda query: object_quorums(settings, **parse_consistency(query))
+        )
 
     async def respond(
         self, exchange: HttpExchange, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
         """Serve a request. Raises RequestRefused, ClientGone or an error of the service."""
-        request, documents = exchange.request, caller.document_service
+        request, keys = exchange.request, caller.key_service
         if request.method not in _ALLOWED_METHODS:
             raise method_not_allowed(request.method, ", ".join(_ALLOWED_METHODS))
         key = percent_decode_key(path[len(OBJECTS_PREFIX) :])
@@ -95,28 +86,19 @@ class ObjectApi:
         quorums = self._parse_quorums(known) if known else self._default_quorums
         if request.method == "PUT":
             return await self._put(exchange, caller, session, key, quorums)
-        document_id = documents.id_of_key(key)
-        try:
-            if request.method == "DELETE":
-                reply = await self._delete(request, documents, session, document_id, quorums, erase)
-            else:
-                reply = await self._get(request, documents, session, document_id, quorums.read)
-        except DocumentDeleted as deleted:
-            raise RequestRefused("not-found", str(deleted)) from None
-        return self._replies.add_content_location(reply, document_id)
+        if request.method == "DELETE":
+            reply = await self._delete(request.headers, keys, session, key, quorums, erase)
+        else:
+            reply = await self._get(request, keys, session, key, quorums)
+        return self._replies.add_content_location(reply, keys.id_of_key(key))
 
     async def _get(
-        self,
-        request: Request,
-        documents: DocumentService,
-        session: Session,
-        document_id: DocumentId,
-        options: ReadOptions,
+        self, request: Request, keys: KeyService, session: Session, key: str, quorums: KeyQuorums
     ) -> Reply:
         headers = request.headers
         deadline_s = self._now_s() + self._request_timeout_s(headers)
-        local = documents.read_local(document_id, options, session)
-        found = local or await documents.read(document_id, options, deadline_s, session)
+        local = keys.get_local(key, quorums, session)
+        found = local or await keys.get(key, quorums, deadline_s, session)
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
             headers, found.stored_document
         ):
@@ -128,13 +110,14 @@ class ObjectApi:
         return reply
 
     async def _put(
-        self, exchange: HttpExchange, caller: Caller, session: Session, key: str, quorums: Quorums
+        self,
+        exchange: HttpExchange,
+        caller: Caller,
+        session: Session,
+        key: str,
+        quorums: KeyQuorums,
     ) -> Reply:
-        headers, documents, replies = (
-            exchange.request.headers,
-            caller.document_service,
-            self._replies,
-        )
+        headers, replies = exchange.request.headers, self._replies
         attributes, exclusive = (
             _attributes_from_headers(headers),
             _has_if_none_match_wildcard(headers),
@@ -143,7 +126,7 @@ class ObjectApi:
             parse_ttl_s(headers, self._default_ttl_s),
             self._request_timeout_s(headers),
         )
-        content = await _read_content(exchange, documents.content_bytes_max)
+        content = await _read_content(exchange, self._content_bytes_max)
         if caller.quota_account is not None:
             caller.quota_account.charge(len(content))
         if not DIGEST_HEADERS.isdisjoint(headers):
@@ -157,9 +140,7 @@ class ObjectApi:
             partial(request_log_fields, headers, request_id),
         )
         try:
-            result: CreateSuccess | UnchangedPutResult = await await_callback_result(
-                partial(put, documents, new, quorums, deadline_s, session, get_log_fields)
-            )
+            result = await caller.key_service.put(new, quorums, deadline_s, session, get_log_fields)
         except IdempotencyKeyReused:
             if exclusive:
                 raise RequestRefused(
@@ -178,26 +159,18 @@ class ObjectApi:
 
     async def _delete(
         self,
-        request: Request,
-        documents: DocumentService,
+        headers: Headers,
+        keys: KeyService,
         session: Session,
-        document_id: DocumentId,
-        quorums: Quorums,
+        key: str,
+        quorums: KeyQuorums,
         erase: bool,
     ) -> Reply:
-        headers, request_id = request.headers, self._replies.new_request_id()
-        condition = parse_delete_condition(headers)
+        request_id, condition = self._replies.new_request_id(), parse_delete_condition(headers)
         deadline_s = self._now_s() + self._request_timeout_s(headers)
-        try:
-            # The tombstone of an absent key would block that key.
-            await documents.read(document_id, quorums.read, deadline_s, session)
-        except DocumentDeleted:
-            # The content of a deleted document is still recoverable, so it can be erased.
-            if not erase:
-                raise
         get_log_fields = partial(request_log_fields, headers, request_id)
-        stored = await documents.delete(
-            document_id, quorums, deadline_s, session, condition, get_log_fields, erase=erase
+        stored = await keys.delete(
+            key, quorums, deadline_s, session, condition, get_log_fields, erase=erase
         )
         return self._replies.deleted_response(stored, session, request_id)
 

@@ -255,8 +255,8 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
             ),
         },
         [
-            *(*common_codes, "invalid-id", "content-too-large", "unsupported-media-type"),
-            *("object-conflict", "precondition-failed", "upgrade-not-finalized"),
+            *(*common_codes, *_READ_ERROR_CODES, "content-too-large", "unsupported-media-type"),
+            *("object-conflict", "upgrade-not-finalized"),
             *("write-timeout", "disk-low", "short-of-memory", "digest-mismatch"),
         ],
         description="Content-Type is stored as the media type. Unless the query sets a "

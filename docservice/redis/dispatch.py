@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from docservice.authentication import TokenMissing
-from docservice.documents import DocumentService
+from docservice.keys import KeyService
 from docservice.quotas import QuotaAccount
 from docservice.redis import replies
 from docservice.redis.client import NO_TRANSACTIONS_MESSAGE, Client, ClientCommands
@@ -63,7 +63,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
     name: str
     arity: range
     latency_histogram: DurationHistogram
-    run: Callable[[Client, DocumentService, list[bytes]], ReplyOrCoroutine]
+    run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine]
     scopes: tuple[Scope, ...]
     takes_many_keys: bool
 
@@ -117,7 +117,7 @@ class Dispatcher:
                     client, command, arguments
                 )
                 account = caller.quota_account
-                outcome = command.run(client, caller.document_service, arguments)
+                outcome = command.run(client, caller.key_service, arguments)
             else:
                 outcome = command.run(client, arguments)
         except Exception as error:  # noqa: BLE001 (see rule 3)
@@ -204,7 +204,7 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         name: str,
         arity_min: int,
         arity_max: int,
-        run: Callable[[Client, DocumentService, list[bytes]], ReplyOrCoroutine],
+        run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine],
         *scopes: Scope,
         takes_many_keys: bool = False,
     ) -> KeyCommand:

@@ -2,27 +2,19 @@
 
 Rules
 -----
-1. Redis clients have no sessions and cannot choose a consistency level, yet they expect to read
-   their own writes on any connection. So writes always use a strict (not sloppy) majority quorum.
-   By default, reads use one too.
-2. When several SET NX, GETDEL or DEL commands race for a key, programs expect only one to succeed,
-   for example to acquire a lock. These commands therefore need a majority in every region. GETDEL
-   and DEL use Stele's atomic read-and-erase operation (a *take*), which writes nothing for an
-   absent key.
+1. ``docservice.keys`` decides every outcome. GET is a get, SET a put, and SET NX a create-only put.
+2. GETDEL and DEL are takes, because programs expect only one of several racing commands to succeed.
 3. A command with several keys is not atomic. It handles ``concurrency`` keys at a time.
 """
 
-import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import aclosing
-from functools import partial
 from typing import Any, Final
 
-from docservice import objects
-from docservice.consistency import Quorums
 from docservice.creation import NewDocument
-from docservice.documents import DocumentDeleted, DocumentNotFound, DocumentService, FoundDocument
+from docservice.documents import FoundDocument
+from docservice.keys import KeyNotFound, KeyService, redis_quorums
 from docservice.redis.arguments import parse_set_options, to_idempotency_key, ttl_seconds
 from docservice.redis.client import Client
 from docservice.redis.replies import (
@@ -34,99 +26,73 @@ from docservice.redis.replies import (
     integer_reply,
 )
 from docservice.session import Session
-from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, ShortOfMemory, StoreError
+from kvnode.errors import IdempotencyKeyReused, ShortOfMemory, StoreError
 from kvnode.ports import Clock
-from kvnode.record import NEVER_EXPIRES_MS, Create
-from kvnode.store import ReadOptions, WriteOptions
-from kvnode.topology.ids import DocumentId
-from kvnode.topology.settings import ClusterSettings, resolve_quorum
-from kvnode.work import await_callback_result, next_iteration, run_concurrently
+from kvnode.record import NEVER_EXPIRES_MS
+from kvnode.topology.settings import ClusterSettings
+from kvnode.work import next_iteration, run_concurrently
 
 #: The reply, or a coroutine that returns it.
 ReplyOrCoroutine = bytes | Coroutine[Any, Any, bytes]
-#: Reads or takes one document within a deadline. None means that the key has no value.
-_DocumentFetcher = Callable[[DocumentService, DocumentId, float], Awaitable[FoundDocument | None]]
+#: Reads or takes one key within a deadline. None means that the key has no value.
+_DocumentFetcher = Callable[[KeyService, str, float], Awaitable[FoundDocument | None]]
 
 MGET_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The maximum number of keys that one connection processes concurrently.
 _CONCURRENT_KEYS_MAX: Final = 64
 #: Concurrency is reduced so that the values in flight fit into this size, even at their largest.
 _VALUE_BYTES_IN_FLIGHT_MAX: Final = 8 * 1024 * 1024
-#: The first pause of a SET that waits for a concurrent one. Each further pause is twice as long.
-_SET_CONFLICT_BACKOFF_INITIAL_S: Final = 0.002
 
 
 class KeyCommands:
     """Implements the Redis commands that take keys, such as GET, with one public method each."""
 
     def __init__(self, settings: ClusterSettings, clock: Clock) -> None:
-        redis, majority = settings.redis, resolve_quorum("quorum", settings.replication.copies)
+        self._quorums = redis_quorums(settings)
         self._now_s, self._wall_ms = clock.monotonic_s, clock.wall_ms
         self._timeout_s = settings.http.request_timeout_ms / 1000
         #: How many keys one connection may process concurrently.
         self.concurrency = min(
             _CONCURRENT_KEYS_MAX, _VALUE_BYTES_IN_FLIGHT_MAX // settings.documents.content_bytes_max
         )
-        self._majority_read_options = self._read_options = ReadOptions(majority, sloppy=False)
-        if redis.read_consistency == "one":
-            self._read_options = ReadOptions(1, sloppy=settings.replication.sloppy)
-        has_regions = len(settings.region_names) > 1
-        everywhere = WriteOptions(majority, sloppy=False, quorum_in_each_region=has_regions)
-        self._set_nx_quorums = self._write_quorums = Quorums(
-            self._majority_read_options, everywhere
-        )
-        if redis.write_consistency == "quorum":
-            self._write_quorums = Quorums(
-                self._majority_read_options, WriteOptions(majority, sloppy=False)
-            )
 
     # Reading.
 
-    def get(
-        self, client: Client, documents: DocumentService, arguments: list[bytes]
-    ) -> ReplyOrCoroutine:
-        document_id = documents.id_of_key(to_idempotency_key(arguments[1]))
-        found = documents.read_local(document_id, self._read_options, Session())
+    def get(self, client: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
+        key = to_idempotency_key(arguments[1])
+        found = keys.get_local(key, self._quorums, Session())
         if found is not None:
             return bulk_string(found.stored_document.content)
         return self._fetch_and_encode_value(
-            self._read, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.resp_version]
+            self._read, keys, key, NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
-    def mget(
-        self, client: Client, documents: DocumentService, arguments: list[bytes]
-    ) -> ReplyOrCoroutine:
+    def mget(self, client: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
         return self._fetch_and_encode_values(
-            client, documents, arguments[1:], NULL_REPLY_BY_PROTOCOL[client.resp_version]
+            client, keys, arguments[1:], NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
-    async def exists(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
+    async def exists(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
         count = 0
-        async with aclosing(
-            self._fetch_in_batches(self._read, documents, arguments[1:])
-        ) as batches:
+        async with aclosing(self._fetch_in_batches(self._read, keys, arguments[1:])) as batches:
             async for batch in batches:
                 count += sum(_raise_if_error(result) is not None for result in batch)
         return integer_reply(count)
 
-    async def strlen(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
-        found = await self._read(
-            documents, _document_id_of_key(documents, arguments[1]), self._new_deadline_s()
-        )
+    async def strlen(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
+        found = await self._read(keys, to_idempotency_key(arguments[1]), self._new_deadline_s())
         return integer_reply(0 if found is None else len(found.stored_document.content))
 
-    async def ttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
-        left_ms = await self._remaining_ttl_ms(documents, arguments[1])
+    async def ttl(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
+        left_ms = await self._remaining_ttl_ms(keys, arguments[1])
         return integer_reply(left_ms if left_ms < 0 else (left_ms + 500) // 1000)
 
-    async def pttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
-        return integer_reply(await self._remaining_ttl_ms(documents, arguments[1]))
+    async def pttl(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
+        return integer_reply(await self._remaining_ttl_ms(keys, arguments[1]))
 
-    async def _remaining_ttl_ms(self, documents: DocumentService, key: bytes) -> int:
+    async def _remaining_ttl_ms(self, keys: KeyService, key: bytes) -> int:
         """Return a key's remaining TTL, or -1 if it has no TTL, or -2 if it does not exist."""
-        found = await self._read(
-            documents, _document_id_of_key(documents, key), self._new_deadline_s()
-        )
+        found = await self._read(keys, to_idempotency_key(key), self._new_deadline_s())
         if found is None:
             return -2
         create = found.stored_document
@@ -137,19 +103,19 @@ class KeyCommands:
     async def _fetch_and_encode_value(
         self,
         fetch: _DocumentFetcher,
-        documents: DocumentService,
-        document_id: DocumentId,
+        keys: KeyService,
+        key: str,
         null: bytes,
     ) -> bytes:
-        found = await fetch(documents, document_id, self._new_deadline_s())
+        found = await fetch(keys, key, self._new_deadline_s())
         return null if found is None else bulk_string(found.stored_document.content)
 
     async def _fetch_and_encode_values(
-        self, client: Client, documents: DocumentService, keys: list[bytes], null: bytes
+        self, client: Client, keys: KeyService, names: list[bytes], null: bytes
     ) -> bytes:
         values: list[bytes] = []
         size = 0
-        async with aclosing(self._fetch_in_batches(self._read, documents, keys)) as batches:
+        async with aclosing(self._fetch_in_batches(self._read, keys, names)) as batches:
             async for batch in batches:
                 contents = [
                     None if found is None else found.stored_document.content
@@ -173,56 +139,46 @@ class KeyCommands:
                 )
         return array_reply(values)
 
-    async def _read(
-        self, documents: DocumentService, document_id: DocumentId, deadline_s: float
-    ) -> FoundDocument | None:
+    async def _read(self, keys: KeyService, key: str, deadline_s: float) -> FoundDocument | None:
         try:
-            return await documents.read(document_id, self._read_options, deadline_s, Session())
-        except (DocumentNotFound, DocumentDeleted):
+            return await keys.get(key, self._quorums, deadline_s, Session())
+        except KeyNotFound:
             return None
 
     # Writing.
 
-    def set(
-        self, client: Client, documents: DocumentService, arguments: list[bytes]
-    ) -> ReplyOrCoroutine:
+    def set(self, client: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
         ttl_s, is_exclusive = parse_set_options(arguments[3:])
         new = NewDocument(
             arguments[2], ttl_s, to_idempotency_key(arguments[1]), fail_if_key_exists=is_exclusive
         )
         return self._store_value(
-            documents, new, key_exists_reply=NULL_REPLY_BY_PROTOCOL[client.resp_version]
+            keys, new, key_exists_reply=NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
-    def setnx(
-        self, _: Client, documents: DocumentService, arguments: list[bytes]
-    ) -> ReplyOrCoroutine:
+    def setnx(self, _: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
         new = NewDocument(
             arguments[2], None, to_idempotency_key(arguments[1]), fail_if_key_exists=True
         )
         return self._store_value(
-            documents, new, success_reply=integer_reply(1), key_exists_reply=integer_reply(0)
+            keys, new, success_reply=integer_reply(1), key_exists_reply=integer_reply(0)
         )
 
-    def setex(
-        self, _: Client, documents: DocumentService, arguments: list[bytes]
-    ) -> ReplyOrCoroutine:
+    def setex(self, _: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
         ttl_s = ttl_seconds(arguments[2], b"EX", "setex")
         return self._store_value(
-            documents, NewDocument(arguments[3], ttl_s, to_idempotency_key(arguments[1]))
+            keys, NewDocument(arguments[3], ttl_s, to_idempotency_key(arguments[1]))
         )
 
-    def psetex(
-        self, _: Client, documents: DocumentService, arguments: list[bytes]
-    ) -> ReplyOrCoroutine:
+    def psetex(self, _: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
         ttl_s = ttl_seconds(arguments[2], b"PX", "psetex")
         return self._store_value(
-            documents, NewDocument(arguments[3], ttl_s, to_idempotency_key(arguments[1]))
+            keys, NewDocument(arguments[3], ttl_s, to_idempotency_key(arguments[1]))
         )
 
     async def _store_value(
         self,
-        documents: DocumentService,
+        keys: KeyService,
         new: NewDocument,
         success_reply: bytes = OK,
         key_exists_reply: bytes = b"",
@@ -233,72 +189,28 @@ class KeyCommands:
             success_reply: The reply on success.
             key_exists_reply: The reply if SET NX finds that the key already exists.
         """
-        quorums = self._set_nx_quorums if new.fail_if_key_exists else self._write_quorums
-        deadline_s = self._new_deadline_s()
         try:
-            await await_callback_result(
-                partial(
-                    objects.put,
-                    documents,
-                    new,
-                    quorums,
-                    deadline_s,
-                    Session(),
-                    _redis_protocol_log_fields,
-                )
+            await keys.put(
+                new, self._quorums, self._new_deadline_s(), Session(), _redis_protocol_log_fields
             )
         except IdempotencyKeyReused:
-            winner = await self._wait_for_concurrent_set(documents, new, deadline_s)
-            if new.fail_if_key_exists:
-                return key_exists_reply
-            if winner.content != new.content:
+            if not new.fail_if_key_exists:
                 raise
+            return key_exists_reply
         return success_reply
-
-    async def _wait_for_concurrent_set(
-        self, documents: DocumentService, loser: NewDocument, deadline_s: float
-    ) -> Create:
-        """Wait until the document of a concurrent SET of the same key is readable, and return it.
-
-        ``loser`` is the document of this SET, which lost the race. The race can be decided before
-        the winner has written its value. Without this wait, a client could be told that the key
-        exists, and its next GET could still find nothing.
-        """
-        assert loser.key is not None
-        document_id, pause_s = documents.id_of_key(loser.key), _SET_CONFLICT_BACKOFF_INITIAL_S
-        while True:
-            try:
-                found = await documents.read(
-                    document_id, self._majority_read_options, deadline_s, Session()
-                )
-            except DocumentDeleted as deleted:
-                raise IdempotencyKeyDeleted(str(deleted)) from None
-            except DocumentNotFound:
-                if self._now_s() + 2 * pause_s >= deadline_s:
-                    raise CommandError(
-                        IdempotencyKeyReused.code,
-                        "TRYAGAIN another SET has claimed the key and has not finished; if this "
-                        "error persists, that SET was interrupted and you need a new key",
-                    ) from None
-                await asyncio.sleep(pause_s)
-                pause_s *= 2
-            else:
-                return found.stored_document
 
     # Deleting.
 
-    def getdel(
-        self, client: Client, documents: DocumentService, arguments: list[bytes]
-    ) -> ReplyOrCoroutine:
-        document_id = _document_id_of_key(documents, arguments[1])
+    def getdel(self, client: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
+        key = to_idempotency_key(arguments[1])
         return self._fetch_and_encode_value(
-            _read_and_erase, documents, document_id, NULL_REPLY_BY_PROTOCOL[client.resp_version]
+            _read_and_erase, keys, key, NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
-    async def delete(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
+    async def delete(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
         """Run DEL or UNLINK."""
-        count, keys = 0, list(dict.fromkeys(arguments[1:]))
-        async with aclosing(self._fetch_in_batches(_read_and_erase, documents, keys)) as batches:
+        count, names = 0, list(dict.fromkeys(arguments[1:]))
+        async with aclosing(self._fetch_in_batches(_read_and_erase, keys, names)) as batches:
             async for batch in batches:
                 count += sum(isinstance(result, FoundDocument) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
@@ -311,15 +223,15 @@ class KeyCommands:
         return self._now_s() + self._timeout_s
 
     async def _fetch_in_batches(
-        self, fetch: _DocumentFetcher, documents: DocumentService, keys: list[bytes]
+        self, fetch: _DocumentFetcher, keys: KeyService, names: list[bytes]
     ) -> AsyncGenerator[Sequence[FoundDocument | Exception | None], None]:
         """Fetch keys in concurrent batches that share one deadline, and yield results in order."""
-        deadline_s, remaining, has_large_value = self._new_deadline_s(), deque(keys), False
+        deadline_s, remaining, has_large_value = self._new_deadline_s(), deque(names), False
 
         async def fetch_or_error(key: bytes) -> FoundDocument | Exception | None:
             nonlocal has_large_value
             try:
-                found = await fetch(documents, _document_id_of_key(documents, key), deadline_s)
+                found = await fetch(keys, to_idempotency_key(key), deadline_s)
             except Exception as error:  # noqa: BLE001 (the command raises it)
                 has_large_value |= isinstance(error, ShortOfMemory)
                 return error
@@ -340,10 +252,6 @@ class KeyCommands:
                 await next_iteration()
 
 
-def _document_id_of_key(documents: DocumentService, key: bytes) -> DocumentId:
-    return documents.id_of_key(to_idempotency_key(key))
-
-
 def _redis_protocol_log_fields() -> dict[str, str]:
     """Return the log fields that mark a request as coming from the Redis port."""
     return {"protocol": "redis"}
@@ -355,12 +263,10 @@ def _raise_if_error(result: FoundDocument | Exception | None) -> FoundDocument |
     return result
 
 
-async def _read_and_erase(
-    documents: DocumentService, document_id: DocumentId, deadline_s: float
-) -> FoundDocument | None:
+async def _read_and_erase(keys: KeyService, key: str, deadline_s: float) -> FoundDocument | None:
     try:
-        return await documents.take(document_id, deadline_s, Session(), _redis_protocol_log_fields)
-    except (DocumentNotFound, DocumentDeleted):
+        return await keys.take(key, deadline_s, Session(), _redis_protocol_log_fields)
+    except KeyNotFound:
         return None
 
 

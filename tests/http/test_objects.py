@@ -104,10 +104,21 @@ async def test_missing_object_returns_404_and_deleting_it_leaves_its_key_usable(
     assert [record.create for record in served.store.records.values()] == [None, None]
 
 
-async def test_put_uses_a_majority_quorum_unless_the_query_overrides_it(served):
-    for target, quorum in (("/objects/a?x=1", 2), ("/objects/b?x=1&w=1", 1)):
-        await put(served, target, b"x")
-        assert served.store.asked.quorum == quorum
+@one_loop
+@pytest.mark.parametrize(
+    ("query", "quorum"),
+    [
+        *(("x=1", 2), ("r=1", 2), ("r=all", 2), ("sloppy=false", 2)),
+        *(("x=1&w=1", 1), ("w=all", 3), ("consistency=one", 1)),
+    ],
+)
+async def test_writes_need_a_majority_unless_the_query_names_the_write_quorum(
+    served, query, quorum
+):
+    await put(served, f"/objects/k?{query}", b"x")
+    assert served.store.asked.quorum == quorum
+    assert (await served.call("DELETE", f"/objects/k?{query}")).status == 204
+    assert served.store.asked.quorum == quorum
 
 
 @pytest.mark.parametrize(

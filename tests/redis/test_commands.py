@@ -7,15 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from docservice import objects
 from docservice.client.arguments import is_key
-from docservice.redis import keyspace
 from docservice.redis.arguments import HASHED_KEY_PREFIX, to_idempotency_key
-from kvnode.errors import IdempotencyKeyReused, Unavailable, WriteTimeout
+from kvnode.errors import Unavailable, WriteTimeout
 from kvnode.store import ReadOptions, WriteOptions
-from kvnode.topology.settings import HttpSettings, RedisSettings
+from kvnode.topology.settings import RedisSettings
 from kvnode.views.rates import Traffic
-from tests.redis.support import NIL, OK, PONG, bulk, command, serving, until
+from tests.redis.support import NIL, OK, PONG, bulk, serving
 
 
 async def test_overwriting_a_key_is_an_error_and_changes_nothing(wire):
@@ -186,25 +184,6 @@ async def test_commands_use_the_configured_consistency_levels(regions, settings,
         assert await served.call("GET", "SET") == bulk("v")
         is_local = reads.quorum == 1 and served.http.own is not None
         assert store.arrived == before + (not is_local)
-
-
-@pytest.mark.parametrize(("options", "reply"), [(["NX"], NIL), (["EX", 5], OK)])
-async def test_set_command_that_lost_a_race_waits_until_the_winning_value_is_stored(
-    served, wire, monkeypatch, options, reply
-):
-    put, store = objects.put, served.http.store
-    monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](IdempotencyKeyReused()))
-    wire.send(command("SET", "k", "v", *options))
-    await until(lambda: store.arrived >= 2)
-    monkeypatch.setattr(keyspace.objects, "put", put)
-    assert await served.call("SET", "k", "v") == OK
-    assert await wire.reply() == reply
-
-
-async def test_set_nx_returns_tryagain_if_the_competing_set_never_finishes(monkeypatch):
-    monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](IdempotencyKeyReused()))
-    async with serving(http=HttpSettings(request_timeout_ms=20)) as served:
-        assert (await served.call("SET", "k", "v", "NX")).startswith(b"-TRYAGAIN another SET")
 
 
 async def test_only_one_concurrent_setnx_succeeds_even_with_equal_values(served):

@@ -207,6 +207,22 @@ def test_http_server_and_document_service_logic_do_not_import_each_other(imports
         assert [(a, b) for a, b in service if within(b, protocol) and not within(a, protocol)] == []
 
 
+def test_adapters_for_keys_reach_documents_only_through_the_key_service(modules, imports):
+    """So the rules for keys, and the choice of quorums, exist once for HTTP and Redis."""
+    adapters = ["docservice.http.objects", "docservice.redis"]
+    quorums = ["docservice.consistency", "kvnode.store"]
+    assert [(a, b) for a, b in imports if within(a, adapters) and within(b, quorums)] == []
+    bypasses = [
+        f"{module}:{node.lineno}"
+        for module, tree in modules.items()
+        if within(module, adapters)
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute)
+        and (node.attr == "document_service" or ast.unparse(node).endswith("service.documents"))
+    ]
+    assert bypasses == []
+
+
 def test_no_module_has_global_state_or_iterates_over_a_set(modules):
     """Simulated nodes share an interpreter, and set order would make seeds irreproducible."""
     empty = {"[]", "{}", "set()", "dict()", "list()", "deque()"}

@@ -1,0 +1,261 @@
+"""The rules for write-once keys, which ``/objects/KEY`` and the Redis port share.
+
+A key names the document that has it as its idempotency key. The protocol adapters only parse
+requests, call an operation with their protocol's ``KeyQuorums``, and format the result.
+
+Rules
+-----
+1. A key has no value if its document is absent, expired or deleted. Deleting or taking an absent
+   key writes no tombstone, so the key can still be used.
+2. A put never overwrites. It succeeds if the key already has the same content, even with another
+   TTL or media type, and the document keeps those of the first put. A create-only put succeeds only
+   if it has created the document.
+3. A put that loses to a concurrent put waits until the winner is readable. The race can be decided
+   before the winner is stored. Without the wait, the loser could not compare the contents, and
+   its client could be told that the key has a value, and then read nothing.
+4. Writes need a majority of the replicas, unless a request names another write quorum. Any two
+   majorities share a replica, so only one of two racing puts in a region can win. Clients in that
+   region also read their own writes without a session token, because a read reports "not found"
+   only if a majority of the replicas lack the document.
+5. If several takes race, only one gets the value. A take always needs a majority in every region.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from docservice.client.model import Consistency
+from docservice.consistency import Quorums, consistency_to_quorums
+from docservice.creation import NewDocument, content_as_bytes
+from docservice.documents import (
+    CreateSuccess,
+    DocumentDeleted,
+    DocumentNotFound,
+    DocumentService,
+    FoundDocument,
+)
+from docservice.events import GetLogFields
+from docservice.session import Session
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError, Unavailable
+from kvnode.ports import Clock
+from kvnode.record import Create
+from kvnode.store import ReadOptions, WriteOptions, WriteResult
+from kvnode.topology.ids import DocumentId
+from kvnode.topology.settings import ClusterSettings, Quorum, resolve_quorum
+from kvnode.work import await_callback_result
+
+#: The first pause of a put that waits for a concurrent one. Each further pause is twice as long.
+_WINNER_POLL_INITIAL_S: Final = 0.002
+
+
+class KeyNotFound(StoreError):
+    """The key has no value: its document is absent, has expired or was deleted."""
+
+    code = DocumentNotFound.code
+
+    def __init__(self, cause: DocumentNotFound | DocumentDeleted) -> None:
+        super().__init__(str(cause))
+        #: How many replicas responded, and how many responses were required.
+        self.acked, self.required = cause.acked, cause.required
+
+
+class KeyClaimed(Unavailable):
+    """Another put has won the key, but its document was not readable before the deadline."""
+
+
+class UnchangedPutResult(msgspec.Struct, frozen=True, gc=False):
+    """The result of a put that changed nothing, because the key already had the same content.
+
+    The existing document is known to be stored on a write quorum of the replicas.
+    """
+
+    document_id: DocumentId
+    stored_document: Create
+
+
+class KeyQuorums(msgspec.Struct, frozen=True):
+    """The quorums that a protocol uses for the operations on keys."""
+
+    #: For a get, and for the read that precedes a delete.
+    read: ReadOptions
+    #: For a put and a delete.
+    write: WriteOptions
+    #: For a create-only put.
+    create_only: WriteOptions
+
+
+def object_quorums(
+    settings: ClusterSettings,
+    consistency: Consistency | None = None,
+    r: Quorum | None = None,
+    w: Quorum | None = None,
+    sloppy: bool | None = None,
+) -> KeyQuorums:
+    """Return the quorums of a request to ``/objects``, given its query parameters.
+
+    The cluster's defaults apply, except that the default write quorum is at least a majority.
+    Raises InvalidConsistency.
+    """
+    defaults = settings.replication
+    if w is None:
+        w = max(resolve_quorum(defaults.write_quorum, defaults.copies), _majority(settings))
+    quorums = consistency_to_quorums(defaults, consistency, r, w, sloppy)
+    # Unless the request asks for ``each_quorum``, each region elects its own winner. An election in
+    # every region that a network partition interrupts would block its key forever.
+    create_only = quorums.write
+    return KeyQuorums(quorums.read, quorums.write, create_only)
+
+
+def redis_quorums(settings: ClusterSettings) -> KeyQuorums:
+    """Return the quorums of the Redis port.
+
+    Redis clients have no sessions and cannot choose a consistency level, yet they expect to read
+    their own writes on any connection. So the quorums are strict (not sloppy) majorities, unless
+    the settings relax them. Programs use SET NX as a lock, so it always needs every region.
+    """
+    read = ReadOptions(_majority(settings), sloppy=False)
+    if settings.redis.read_consistency == "one":
+        read = ReadOptions(1, settings.replication.sloppy)
+    write = create_only = _majority_in_every_region(settings)
+    if settings.redis.write_consistency == "quorum":
+        write = WriteOptions(_majority(settings), sloppy=False)
+    return KeyQuorums(read, write, create_only)
+
+
+def _majority(settings: ClusterSettings) -> int:
+    return resolve_quorum("quorum", settings.replication.copies)
+
+
+def _majority_in_every_region(settings: ClusterSettings) -> WriteOptions:
+    has_regions = len(settings.region_names) > 1
+    return WriteOptions(_majority(settings), sloppy=False, quorum_in_each_region=has_regions)
+
+
+class KeyService:
+    """Gets, puts, deletes and takes the keys of one tenant.
+
+    Besides the errors that it names, each coroutine may raise an error of the store.
+    """
+
+    def __init__(self, documents: DocumentService, clock: Clock) -> None:
+        self._documents = documents
+        self._now_s = clock.monotonic_s
+        #: Returns the id of a key's document.
+        self.id_of_key = documents.id_of_key
+
+    def get_local(self, key: str, quorums: KeyQuorums, session: Session) -> FoundDocument | None:
+        """Try to read a key from this node's own database. If that returns None, call ``get``."""
+        return self._documents.read_local(self.id_of_key(key), quorums.read, session)
+
+    async def get(
+        self, key: str, quorums: KeyQuorums, deadline_s: float, session: Session
+    ) -> FoundDocument:
+        """Read a key's value. Raises KeyNotFound."""
+        try:
+            return await self._documents.read(
+                self.id_of_key(key), quorums.read, deadline_s, session
+            )
+        except (DocumentNotFound, DocumentDeleted) as error:
+            raise KeyNotFound(error) from None
+
+    async def put(
+        self,
+        new: NewDocument,
+        quorums: KeyQuorums,
+        deadline_s: float,
+        session: Session,
+        get_log_fields: GetLogFields = dict,
+    ) -> CreateSuccess | UnchangedPutResult:
+        """Store a document under its key. The put is create-only if ``new.fail_if_key_exists``.
+
+        Raises:
+            IdempotencyKeyReused: The key has a readable value, and either its content differs or
+                the put is create-only.
+            IdempotencyKeyDeleted: The key's document was deleted or has expired.
+            KeyClaimed: Another put has won the key, and has not finished.
+        """
+        documents, is_create_only = self._documents, new.fail_if_key_exists
+        options = quorums.create_only if is_create_only else quorums.write
+        try:
+            created: CreateSuccess = await await_callback_result(
+                partial(documents.create, new, options, deadline_s, session, get_log_fields)
+            )
+        except IdempotencyKeyReused:
+            assert new.key is not None
+            document_id = self.id_of_key(new.key)
+            winner = await self._wait_for_winner(document_id, options, deadline_s, session)
+            create = winner.stored_document
+            if is_create_only or create.content != content_as_bytes(new.content):
+                raise
+            await documents.ensure_stored_on_quorum(document_id, create, options, deadline_s)
+            return UnchangedPutResult(document_id, create)
+        # A create-only put has a nonce, so its replay can only be this put, resent by the store.
+        if created.replayed and not is_create_only:
+            return UnchangedPutResult(created.document_id, created.stored_document)
+        return created
+
+    async def _wait_for_winner(
+        self, document_id: DocumentId, write: WriteOptions, deadline_s: float, session: Session
+    ) -> FoundDocument:
+        """Wait until the document that has won a key is readable, and return it.
+
+        Only this region is read, because the client's next read goes there too.
+        """
+        options, pause_s = ReadOptions(write.quorum, write.sloppy), _WINNER_POLL_INITIAL_S
+        while True:
+            try:
+                return await self._documents.read(document_id, options, deadline_s, session)
+            except DocumentDeleted as deleted:
+                raise IdempotencyKeyDeleted(str(deleted)) from None
+            except DocumentNotFound as absent:
+                if self._now_s() + 2 * pause_s >= deadline_s:
+                    raise KeyClaimed(
+                        "another write has claimed the key and has not finished; if this error "
+                        "persists, that write was interrupted and you need a new key",
+                        acked=absent.acked,
+                        required=absent.required,
+                    ) from None
+            await asyncio.sleep(pause_s)
+            pause_s *= 2
+
+    async def delete(
+        self,
+        key: str,
+        quorums: KeyQuorums,
+        deadline_s: float,
+        session: Session,
+        condition: Callable[[Create | None], bool] | None = None,
+        get_log_fields: GetLogFields = dict,
+        *,
+        erase: bool = False,
+    ) -> WriteResult:
+        """Delete a key's value. Unlike takes, concurrent deletes may all succeed.
+
+        ``condition`` and ``erase`` are as in ``DocumentService.delete``. Raises KeyNotFound or
+        ConditionFailed.
+        """
+        documents, document_id = self._documents, self.id_of_key(key)
+        try:
+            await documents.read(document_id, quorums.read, deadline_s, session)
+        except (DocumentNotFound, DocumentDeleted) as error:
+            # The content of a deleted document is still recoverable, so it can be erased.
+            if not (erase and isinstance(error, DocumentDeleted)):
+                raise KeyNotFound(error) from None
+        both = Quorums(quorums.read, quorums.write)
+        return await documents.delete(
+            document_id, both, deadline_s, session, condition, get_log_fields, erase=erase
+        )
+
+    async def take(
+        self, key: str, deadline_s: float, session: Session, get_log_fields: GetLogFields = dict
+    ) -> FoundDocument:
+        """Read a key's value and erase it in one step. Raises KeyNotFound."""
+        try:
+            return await self._documents.take(
+                self.id_of_key(key), deadline_s, session, get_log_fields
+            )
+        except (DocumentNotFound, DocumentDeleted) as error:
+            raise KeyNotFound(error) from None

@@ -101,6 +101,7 @@ async def test_take_request_has_an_unknown_outcome_if_it_times_out(served):
         ("GET", "", {}, 405),
         ("DELETE", "", {}, 405),
         ("POST", "?w=1", {}, 400),
+        ("POST", "?consistency=quorum", {}, 400),
         ("POST", "", {"Idempotency_Key": "k"}, 400),
         ("POST", "", {"If_Match": "*"}, 400),
         ("POST", "", {"Accept": "text/html"}, 406),

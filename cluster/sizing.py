@@ -20,7 +20,8 @@ from kvnode.topology.watching import FULL_MESH_NODES_MAX
 
 #: Each coefficient has its unit and its source: a row of ``make bench``, ``make growth`` (the
 #: difference between 12 and 3 nodes) or ``make repair-cost``, or the section on large databases in
-#: docs/internals/performance.md.
+#: docs/internals/performance.md. The costs of a read and a create vary from run to run, so they
+#: only approximate the saturated rows of ``make bench PEERS=1``. A test checks the difference.
 RESOURCE_COST_COEFFICIENTS: Final = {
     "read": 52.0,  # us of CPU for a read on a replica; bench: read, R=1
     "hop": 249.0,  # us to forward a read to another node; growth

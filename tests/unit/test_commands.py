@@ -50,6 +50,12 @@ def stele(capsys, *arguments, exit_code=0, content=b""):
     return printed.out, printed.err
 
 
+def test_capacity_example_in_the_manual_is_what_the_command_prints(capsys):
+    page = (ROOT / "docs/capacity.md").read_text()
+    command, shown = re.search(r"    stele (.+?)\n\n```\n(.+?)```", page, re.DOTALL).groups()
+    assert stele(capsys, *command.split())[0].split() == shown.split()
+
+
 def test_capacity_command_works_without_a_cluster(capsys):
     load = ("--reads", "1e6", "--writes", "1e4", "--documents", "1e9", "--regions", "3")
     told, _ = stele(capsys, "capacity", *load)

@@ -3,18 +3,14 @@
 ``tests/scripts/test_growth.py`` compares the model with clusters of several sizes.
 """
 
-import re
-from pathlib import Path
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.sizing import RESOURCE_COST_COEFFICIENTS, Workload, node_usage, plan_capacity
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
+from scripts.bench.results import lines_of
 
-DOCS = Path(__file__).parents[2] / "docs"
-PERFORMANCE = DOCS / "internals" / "performance.md"
 #: How far measurements may drift before the model needs new coefficients. On a shared machine the
 #: same create may take 50 % longer.
 LENIENCE = 0.5
@@ -67,11 +63,5 @@ def test_modelled_read_cost_on_three_nodes_matches_the_measurement():
 @pytest.mark.parametrize(("name", "row"), [("read", "read, R=1"), ("create", "create, W=1")])
 def test_cpu_coefficients_match_the_benchmark_table(name, row):
     """This fails when the table is updated and the model needs to follow."""
-    assert RESOURCE_COST_COEFFICIENTS[name] == pytest.approx(_cpu_us(row), rel=LENIENCE)
-
-
-def _cpu_us(row):
-    """The column "CPU us" of a row of docs/internals/performance.md."""
-    found = re.search(rf"^\| {re.escape(row)} +\|(.*)$", PERFORMANCE.read_text(), re.MULTILINE)
-    assert found, row
-    return float(found[1].split("|")[3])
+    cpu_us = {line[""]: line["Stele"] for line in lines_of("peers")}[f"{row}, saturated"]
+    assert RESOURCE_COST_COEFFICIENTS[name] == pytest.approx(cpu_us, rel=LENIENCE)

@@ -322,8 +322,7 @@ def run(*arguments, shell, out=None, var=ROOT / "var"):
 def test_closed_output_stream_does_not_change_the_exit_code(tmp_path):
     """Regression: `stele status | grep -q zone` failed under `pipefail`.
 
-    A closed stream acts like the null device, where it used to cause a traceback. A full disk is
-    reported once, and not again at exit.
+    A closed stream acts like the null device. A full disk is reported once, and not again at exit.
     """
     # Nothing listens there.
     stopped = plan_cluster(cluster_id="ab" * 16, nodes=1, regions=1, port_base=1, config=None)
@@ -341,9 +340,9 @@ def test_closed_output_stream_does_not_change_the_exit_code(tmp_path):
         assert run(program, "--help", shell=">&-") == (0, "")
 
 
-PAGES = [*ROOT.glob("docs/**/*.md"), *(ROOT / name for name in ("deploy/README.md",))]
+PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "deploy/README.md"]
 PAGES += [ROOT / "kvnode/rpc/PROTOCOL.md", ROOT / "kvnode/storage/FORMAT.md"]
-PAGES += [ROOT / name for name in ("cluster/backup/FORMAT.md", "README.md", "ARCHITECTURE.md")]
+PAGES += [ROOT / "cluster/backup/FORMAT.md"]
 
 
 def anchors(page):

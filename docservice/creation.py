@@ -1,7 +1,15 @@
-"""Builds the ids and the records of new documents."""
+"""Builds the ids and the records of new documents.
+
+Every create takes the same two steps. ``prepare_document`` converts it to bytes when it arrives,
+and ``new_documents`` builds the records of a whole batch.
+
+A *plain* document is text within the default size limit that has no attributes and is not a
+create-only write. Nothing is stored with its content, not even its key, so every cluster format
+allows it.
+"""
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -10,8 +18,14 @@ import msgspec
 from kvnode import native
 from kvnode.attributes import NO_ATTRIBUTES, Attributes, StoredAttributes, encode_attributes
 from kvnode.codec import encode
-from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, V1_CONTENT_BYTES_MAX, Create, Record
-from kvnode.store import BATCH_RECORDS_MAX
+from kvnode.ports import Entropy
+from kvnode.record import (
+    DEFAULT_CONTENT_BYTES_MAX,
+    FINGERPRINT_BYTES,
+    NEVER_EXPIRES_MS,
+    Create,
+    Record,
+)
 from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
@@ -24,11 +38,10 @@ from kvnode.topology.ids import (
 #: New documents in two forms. The first list is for the store, and alternates between a stored id
 #: and its encoded record. The second is for the response, and has the client-visible ids.
 NewIdsAndRecords = tuple[list[bytes], list[tuple[DocumentId, Create]]]
-#: The size limit of a batch of creates, unless it has only one document.
-BATCH_BYTES_MAX: Final = BATCH_RECORDS_MAX * V1_CONTENT_BYTES_MAX
 #: How many copies of its content a create holds at once: the request, the document, its record,
 #: and LevelDB's batch. The store counts the messages to other replicas itself.
 CREATE_BYTES_PER_CONTENT_BYTE: Final = 4
+_NONCE_BYTES: Final = 10
 
 
 class NewDocument(msgspec.Struct, frozen=True, gc=False):
@@ -46,65 +59,44 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     fail_if_key_exists: bool = False
 
 
-def fits_v1_record_format(new: NewDocument) -> bool:
-    """Return whether a document fits version 1 of the record format.
+class PreparedDocument(msgspec.Struct, frozen=True, gc=False):
+    """A new document whose content and attributes are the bytes that its record will hold."""
 
-    The content must be a ``str`` of at most 2 KiB. The document must have no attributes, and must
-    not be a create-only write (``fail_if_key_exists``). The native core builds only version 1
-    records.
-    """
-    content = new.content
-    return (
-        isinstance(content, str)
-        and (len(content) if content.isascii() else len(content.encode())) <= V1_CONTENT_BYTES_MAX
-        and new.attributes is NO_ATTRIBUTES
-        and not new.fail_if_key_exists
-    )
+    content: bytes
+    attributes: bytes
+    #: 0 if the document has no TTL.
+    ttl_s: int
+    key: str | None
 
 
-def with_content_as_str_or_bytes(new: NewDocument) -> NewDocument:
-    """Return the document with its content as ``str`` or ``bytes``, depending on its record format.
-
-    The content becomes ``str`` if the document fits version 1 of the format, and ``bytes`` if it
-    needs version 2. Later steps can then tell the version from the content's type alone.
-    """
-    content = content_as_bytes(new.content)
+def prepare_document(new: NewDocument, entropy: Entropy) -> PreparedDocument:
+    """Encode a new document's content and attributes."""
+    content, attributes, binary = new.content, b"", False
+    if isinstance(content, str):
+        content = content.encode()
+    else:
+        binary = not _is_utf8(content)
     if (
-        len(content) <= V1_CONTENT_BYTES_MAX
-        and new.attributes == NO_ATTRIBUTES
-        and not new.fail_if_key_exists
-        and _is_utf8(content)
+        binary
+        or new.fail_if_key_exists
+        or len(content) > DEFAULT_CONTENT_BYTES_MAX
+        or (new.attributes is not NO_ATTRIBUTES and new.attributes != NO_ATTRIBUTES)
     ):
-        return NewDocument(content.decode(), new.ttl_s, new.key)
-    return msgspec.structs.replace(new, content=content)
+        nonce = entropy.random_bytes(_NONCE_BYTES) if new.fail_if_key_exists else b""
+        attributes = encode_attributes(
+            StoredAttributes.from_client_attributes(
+                new.attributes, binary=binary, key=new.key, nonce=nonce
+            )
+        )
+    return PreparedDocument(content, attributes, new.ttl_s or 0, new.key)
 
 
 def content_as_bytes(content: str | bytes) -> bytes:
     return content.encode() if isinstance(content, str) else content
 
 
-def split_into_batches(wanted: Sequence[NewDocument]) -> list[list[int]]:
-    """Group documents into write batches, and return each batch as a list of indexes.
-
-    Documents with ``str`` content (record version 1) get their own batch, so that they are stored
-    even if the cluster does not allow version 2 yet. The other documents are split by size.
-    """
-    plain: list[int] = []
-    batches, size = [plain], BATCH_BYTES_MAX + 1
-    for index, new in enumerate(wanted):
-        if isinstance(new.content, str):
-            plain.append(index)
-            continue
-        size += len(new.content)
-        if size > BATCH_BYTES_MAX:
-            batches.append([])
-            size = len(new.content)
-        batches[-1].append(index)
-    return batches if plain else batches[1:]
-
-
 def new_documents(
-    wanted: list[NewDocument],
+    wanted: list[PreparedDocument],
     now_ms: int,
     random: bytes,
     partition: int,
@@ -116,9 +108,7 @@ def new_documents(
     """Build the ids and the encoded records of new documents.
 
     Args:
-        random: UUID7_RANDOM_BYTES random bytes per document. A document without an idempotency key
-            uses them for its id. A create-only (``fail_if_key_exists``) write uses them as a nonce,
-            to distinguish its own record from an identical one.
+        random: UUID7_RANDOM_BYTES random bytes for the id of each document without a key.
         partition: A document without an idempotency key gets an id in this partition.
         partitions: The number of partitions in the cluster.
         mask: The tenant's id mask. A stored id is the client-visible id XOR this mask.
@@ -126,37 +116,22 @@ def new_documents(
     flat: list[bytes] = []
     built: list[tuple[DocumentId, Create]] = []
     for new in wanted:
-        content, ttl_s, random_part = content_as_bytes(new.content), new.ttl_s or 0, b""
+        content, attributes, ttl_s = new.content, new.attributes, new.ttl_s
         checksum = hashlib.sha256(content).digest()
-        if new.key is None or new.fail_if_key_exists:
-            random_part, random = random[:UUID7_RANDOM_BYTES], random[UUID7_RANDOM_BYTES:]
         if new.key is None:
+            random_part, random = random[:UUID7_RANDOM_BYTES], random[UUID7_RANDOM_BYTES:]
             document_id = uuid7(now_ms, random_part, PartitionId(partition), partitions)
         else:
             document_id = id_from_idempotency_key(cluster_id, tenant, new.key)
-        attributes = (
-            b"" if fits_v1_record_format(new) else _encode_new_attributes(new, content, random_part)
-        )
         fingerprint = bytes(FINGERPRINT_BYTES)
         if attributes or new.key is not None:
-            fingerprint = _idempotency_fingerprint(checksum, ttl_s, attributes)
+            fingerprint = _fingerprint(checksum, ttl_s, attributes)
         stored_id = xor_id_with_tenant_mask(document_id, int.from_bytes(mask, "big"))
         expires_at_ms = now_ms + 1000 * ttl_s if ttl_s else NEVER_EXPIRES_MS
         create = Create(content, now_ms, expires_at_ms, checksum, fingerprint, attributes)
         flat += stored_id, encode(stored_id, Record(create))
         built.append((document_id, create))
     return flat, built
-
-
-def _encode_new_attributes(new: NewDocument, content: bytes, random_part: bytes) -> bytes:
-    """Encode the attributes field of a version 2 record for a new document."""
-    nonce = random_part if new.fail_if_key_exists else b""
-    binary = not _is_utf8(content)
-    return encode_attributes(
-        StoredAttributes.from_client_attributes(
-            new.attributes, binary=binary, key=new.key, nonce=nonce
-        )
-    )
 
 
 def _is_utf8(content: bytes) -> bool:
@@ -166,7 +141,7 @@ def _is_utf8(content: bytes) -> bool:
         return False
 
 
-def _idempotency_fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
+def _fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
     """Return a hash of a document's checksum, TTL and attributes.
 
     If two creates have the same idempotency key, equal hashes mean that the second is a retry.
@@ -178,8 +153,5 @@ def _idempotency_fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> 
 
 
 def select_record_builder() -> Callable[..., NewIdsAndRecords]:
-    """Return the native implementation of ``new_documents`` if available, else the Python one.
-
-    The native implementation supports only record version 1.
-    """
+    """Return the native implementation of ``new_documents`` if available, else the Python one."""
     return new_documents if native.core is None else partial(native.core.new_documents, Create)

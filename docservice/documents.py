@@ -32,7 +32,7 @@ Rules for deletes and sessions
 Rules for logging and takes
 ---------------------------
 8. Every acknowledged create and delete is logged (``docservice.events``), except a replay.
-9. A take returns a document to at most one caller, and erases it. It ignores the request's
+9. A take returns a document to at most one caller, and erases it. It has no choice of
    consistency level: if several callers race, a majority of the replicas must agree on the winner.
 """
 
@@ -48,12 +48,9 @@ import msgspec
 from docservice.consistency import Quorums, consistency_to_quorums
 from docservice.creation import (
     NewDocument,
-    NewIdsAndRecords,
-    fits_v1_record_format,
-    new_documents,
+    PreparedDocument,
+    prepare_document,
     select_record_builder,
-    split_into_batches,
-    with_content_as_str_or_bytes,
 )
 from docservice.events import DocumentEventLogger, GetLogFields
 from docservice.session import (
@@ -69,7 +66,6 @@ from kvnode.errors import IdempotencyKeyDeleted, ReadTimeout, StoreError, Unavai
 from kvnode.ports import Clock, Entropy
 from kvnode.record import (
     CONTENT_BYTES_MAX,
-    V1_CONTENT_BYTES_MAX,
     Create,
     Record,
     Status,
@@ -77,6 +73,7 @@ from kvnode.record import (
     region_name_hash,
 )
 from kvnode.store import (
+    BATCH_BYTES_MAX,
     DocumentStore,
     EncodedRecords,
     LocalReplica,
@@ -90,7 +87,6 @@ from kvnode.store import (
     WriteResultOrError,
     deleted_or_expired_message,
     single_result_or_raise,
-    start_batch_write,
 )
 from kvnode.topology.ids import (
     DOCUMENT_ID_BYTES,
@@ -106,7 +102,7 @@ from kvnode.tracing import CURRENT_SPAN
 from kvnode.work import run_concurrently
 
 #: A document to create, with its request's session and log fields.
-_CreateBatchItem = tuple[NewDocument, Session, GetLogFields]
+_CreateBatchItem = tuple[PreparedDocument, Session, GetLogFields]
 _document_of_batch_item: Final = itemgetter(0)
 
 #: The tenant of clients without a token, and of documents that predate tenants.
@@ -310,26 +306,17 @@ class DocumentService:
         Args:
             session: The client's session, in which the new document is recorded.
         """
+        prepared = self._prepare_create(new, session)
+        if isinstance(prepared, StoreError):
+            done(prepared)
+            return
         stored_id = None
         if new.key is not None:
-            options, stored_id = (
-                _idempotent_write_options(options),
-                self._store.to_stored_document_id(self.id_of_key(new.key)),
-            )
-        if not fits_v1_record_format(new):
-            new = with_content_as_str_or_bytes(new)
-        creation = new, session, get_log_fields
-        if type(new.content) is str:
-            self._store.batch(self._create_batch, creation, stored_id, options, deadline_s, done)
-        elif len(new.content) <= V1_CONTENT_BYTES_MAX:
-            self._store.batch(
-                self._create_batch_of_v2_records, creation, stored_id, options, deadline_s, done
-            )
-        else:
-            # Batching saves little here, and the store limits batches only by their count.
-            start_batch_write(
-                self._create_batch_of_v2_records, [creation], options, deadline_s, [done]
-            )
+            options = _idempotent_write_options(options)
+            stored_id = self._store.to_stored_document_id(self.id_of_key(new.key))
+        creation = prepared, session, get_log_fields
+        size = len(prepared.content) + len(prepared.attributes)
+        self._store.batch(self._create_batch, creation, stored_id, size, options, deadline_s, done)
 
     async def create_all(
         self,
@@ -347,88 +334,53 @@ class DocumentService:
         """
         if wanted and wanted[0].key is not None:
             options = _idempotent_write_options(options)
-        wanted = [
-            new if fits_v1_record_format(new) else with_content_as_str_or_bytes(new)
-            for new in wanted
-        ]
-        batches = split_into_batches(wanted)
-        writes = (
-            self._create_batch(
-                [(wanted[index], session, get_log_fields) for index in batch], options, deadline_s
-            )
-            for batch in batches
-        )
-        if len(batches) == 1:
-            return await next(writes)
-        results = chain.from_iterable(await run_concurrently(writes))
-        by_index = dict(zip(chain.from_iterable(batches), results, strict=True))
-        return [by_index[index] for index in range(len(wanted))]
+        prepared = [self._prepare_create(new, session) for new in wanted]
+        batches: list[list[_CreateBatchItem]] = []
+        batch_bytes = 0
+        for document in prepared:
+            if not isinstance(document, StoreError):
+                size = len(document.content) + len(document.attributes)
+                if not batches or batch_bytes + size > BATCH_BYTES_MAX:
+                    batches.append([])
+                    batch_bytes = 0
+                batches[-1].append((document, session, get_log_fields))
+                batch_bytes += size
+        writes = (self._create_batch(batch, options, deadline_s) for batch in batches)
+        by_batch = [await next(writes)] if len(batches) == 1 else await run_concurrently(writes)
+        results = chain.from_iterable(by_batch)
+        return [item if isinstance(item, StoreError) else next(results) for item in prepared]
 
-    async def _create_batch_of_v2_records(
-        self, creations: list[_CreateBatchItem], options: WriteOptions, deadline_s: float
-    ) -> Sequence[CreateSuccess | StoreError]:
-        """Create a batch of documents that need version 2 of the record format.
+    def _prepare_create(self, new: NewDocument, session: Session) -> PreparedDocument | StoreError:
+        """Prepare a document for its batch, or reject it without contacting the store.
 
-        This method only calls ``_create_batch``. It exists because the store keeps a separate batch
-        for each write function, and version 1 and version 2 records must not share a batch.
+        A create is rejected if its content is too large, or if the client's session shows that the
+        document with its idempotency key was deleted.
         """
-        return await self._create_batch(creations, options, deadline_s)
-
-    async def _create_batch(
-        self, creations: list[_CreateBatchItem], options: WriteOptions, deadline_s: float
-    ) -> Sequence[CreateSuccess | StoreError]:
-        """Validate and store a batch of documents, and return a result or an error for each.
-
-        The documents must have passed through ``with_content_as_str_or_bytes``, and have the same
-        record version.
-        """
-        rejections = {}
-        # Short text without a key is never rejected early.
-        if options.has_idempotency_key or not isinstance(creations[0][0].content, str):
-            rejections = {
-                index: rejection
-                for index, (new, session, _) in enumerate(creations)
-                if (rejection := self._precheck_create(new, session)) is not None
-            }
-        if rejections:
-            creations = [item for index, item in enumerate(creations) if index not in rejections]
-        results: list[CreateSuccess | StoreError] = []
-        if creations:
-            flat, built = self._build_ids_and_records([*map(_document_of_batch_item, creations)])
-            stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
-            results = self._build_and_log_create_results(creations, built, stored)
-        for index, rejection in rejections.items():
-            results.insert(index, rejection)
-        return results
-
-    def _precheck_create(self, new: NewDocument, session: Session) -> StoreError | None:
-        """Return an error if a create can be rejected without contacting the store, or else None.
-
-        There are two such cases. The content is too large, or the client's session shows that the
-        document with this idempotency key was deleted.
-        """
-        if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
-            return ContentTooLarge(len(new.content), self.content_bytes_max)
+        prepared = prepare_document(new, self._entropy)
+        if len(prepared.content) > self.content_bytes_max:
+            return ContentTooLarge(len(prepared.content), self.content_bytes_max)
         if new.key is not None and session.encoded_entries:
             entry = session.get_document_entry(self.id_of_key(new.key))
             if entry is not None and entry.deleted and not self._may_have_been_purged(entry):
                 return IdempotencyKeyDeleted(
                     deleted_or_expired_message(entry.id_reuse_cutoff_ms, self._clock.wall_ms())
                 )
-        return None
+        return prepared
 
-    def _build_ids_and_records(self, wanted: list[NewDocument]) -> NewIdsAndRecords:
-        partition, random, is_text = 0, b"", isinstance(wanted[0].content, str)
-        if wanted[0].key is None or not is_text:
-            random = self._entropy.random_bytes(UUID7_RANDOM_BYTES * len(wanted))
-        if wanted[0].key is None:
-            owned = self._store.partition_for_new_id()
-            if owned is None:
-                owned = partition_of_id_tail(int.from_bytes(random[-2:], "big"), self.partitions)
-            partition = owned
-        build = self._build_records if is_text else new_documents
-        return build(
-            wanted,
+    async def _create_batch(
+        self, creations: list[_CreateBatchItem], options: WriteOptions, deadline_s: float
+    ) -> Sequence[CreateSuccess | StoreError]:
+        """Store a batch of documents, and return a result or an error for each."""
+        partition: int | None = 0
+        random = b""
+        if not options.has_idempotency_key:
+            random = self._entropy.random_bytes(UUID7_RANDOM_BYTES * len(creations))
+            partition = self._store.partition_for_new_id()
+            if partition is None:
+                tail = int.from_bytes(random[-2:], "big")
+                partition = partition_of_id_tail(tail, self.partitions)
+        flat, built = self._build_records(
+            [*map(_document_of_batch_item, creations)],
             self._wall_ms(),
             random,
             partition,
@@ -437,6 +389,8 @@ class DocumentService:
             self.tenant,
             self.id_mask,
         )
+        stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
+        return self._build_and_log_create_results(creations, built, stored)
 
     def _build_and_log_create_results(
         self,
@@ -492,9 +446,10 @@ class DocumentService:
     ) -> FoundDocument | None:
         """Try to read a document from this node's own database, using the native core.
 
-        This fast path works only if the document is live, the read quorum is 1, and this node is a
-        replica. Otherwise the method returns None without side effects, and the caller must call
-        ``read``. It also returns None for a traced request, because only ``read`` records spans.
+        This fast path works only if the document is small and live, the read quorum is 1, and this
+        node is a replica. Otherwise the method returns None without side effects, and the caller
+        must call ``read``. It also returns None for a traced request, because only ``read`` records
+        spans.
         """
         local_replica = self._local_replica
         if (

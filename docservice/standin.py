@@ -28,7 +28,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode, lifetime_of
 from kvnode.errors import StoreError
 from kvnode.log import Log
-from kvnode.record import CONTENT_BYTES_MAX, V1_CONTENT_BYTES_MAX, Record, Status, merge
+from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX, Record, Status, merge
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.store import (
@@ -101,12 +101,13 @@ class MemoryStore:
         write: BatchWriteFunction[T, R],
         item: T,
         document_id: bytes | None,
+        size_bytes: int,
         options: WriteOptions,
         deadline_s: float,
         done: ResultCallback[R],
     ) -> None:
         """Run one write request (``item``) immediately, since batching has no benefit in memory."""
-        del document_id
+        del document_id, size_bytes
         start_batch_write(write, [item], options, deadline_s, [done])
 
     async def create(
@@ -193,7 +194,9 @@ class _PurgingStore(MemoryStore):
 
 
 @contextmanager
-def server(*, secure: bool = False, content_bytes_max: int = V1_CONTENT_BYTES_MAX) -> Iterator[Url]:
+def server(
+    *, secure: bool = False, content_bytes_max: int = DEFAULT_CONTENT_BYTES_MAX
+) -> Iterator[Url]:
     """Run an in-memory server for the duration of a ``with`` block, and yield its URL.
 
     The server starts empty, and discards its documents on exit. It logs warnings and errors to the
@@ -203,10 +206,10 @@ def server(*, secure: bool = False, content_bytes_max: int = V1_CONTENT_BYTES_MA
         secure: Reject requests without a token. Use ``url.token``.
         content_bytes_max: The size limit of a document, as ``documents.content_bytes_max``.
     """
-    if not V1_CONTENT_BYTES_MAX <= content_bytes_max <= CONTENT_BYTES_MAX:
+    if not DEFAULT_CONTENT_BYTES_MAX <= content_bytes_max <= CONTENT_BYTES_MAX:
         raise ValueError(
-            f"'content_bytes_max' is {content_bytes_max}; it must be from {V1_CONTENT_BYTES_MAX} "
-            f"to {CONTENT_BYTES_MAX}"
+            f"'content_bytes_max' is {content_bytes_max}; it must be from "
+            f"{DEFAULT_CONTENT_BYTES_MAX} to {CONTENT_BYTES_MAX}"
         )
     documents = DocumentSettings(content_bytes_max=content_bytes_max)
     started: Future[tuple[Url, Callable[[], object]]] = Future()

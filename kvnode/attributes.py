@@ -44,8 +44,8 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
 
     #: Whether the content is not valid UTF-8.
     binary: bool = False
-    #: The document's idempotency key, which ``stele export`` outputs. The key is stored only if the
-    #: record needs format version 2 anyway, for example because it has a media type.
+    #: The document's idempotency key, which ``stele export`` outputs. It is not stored for a
+    #: plain document (``docservice.creation``).
     key: str | None = None
     #: Random bytes, set only by a create-only write. They make two such writes differ even if their
     #: content is equal, so that only one of them succeeds.
@@ -56,7 +56,8 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
         cls, given: Attributes, *, binary: bool, key: str | None, nonce: bytes
     ) -> "StoredAttributes":
         """Build the stored attributes from a client's attributes and the internal fields."""
-        return cls(**msgspec.structs.asdict(given), binary=binary, key=key, nonce=nonce)
+        # Positional arguments take half the time.
+        return cls(*msgspec.structs.astuple(given), binary, key, nonce)  # type: ignore[call-arg]
 
     @property
     def client_attributes(self) -> Attributes:
@@ -64,9 +65,15 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
         return Attributes(*msgspec.structs.astuple(self)[: len(Attributes.__struct_fields__)])
 
 
+class _ClientPart(Attributes, frozen=True, forbid_unknown_fields=False):
+    """Decodes stored attributes without their internal fields."""
+
+
 NO_ATTRIBUTES: Final = Attributes()
 _EMPTY_STORED_ATTRIBUTES: Final = StoredAttributes()
 _decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
+_decode_client_part: Final = msgspec.msgpack.Decoder(_ClientPart).decode
+_encode_json: Final = msgspec.json.Encoder().encode
 
 
 def encode_attributes(attributes: StoredAttributes) -> bytes:
@@ -81,5 +88,19 @@ def decode_attributes(encoded: bytes) -> StoredAttributes:
     try:
         return _decode_stored_attributes(encoded)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        msg = f"the record's attributes are invalid: {error}"
-        raise CorruptRecord(msg) from error
+        raise _corrupt_attributes_error(error) from error
+
+
+def client_attributes_json(encoded: bytes) -> bytes:
+    """Convert a record's attributes, which must not be empty, to the JSON that clients see.
+
+    The native core calls this function while it formats a document. Raises CorruptRecord.
+    """
+    try:
+        return _encode_json(_decode_client_part(encoded))
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise _corrupt_attributes_error(error) from error
+
+
+def _corrupt_attributes_error(cause: Exception) -> CorruptRecord:
+    return CorruptRecord(f"the record's attributes are invalid: {cause}")

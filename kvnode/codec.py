@@ -25,11 +25,13 @@ Rules for removing old records
 6. A DELETED bucket is obsolete only once the replicas have agreed to purge the partition's
    tombstones up to that bucket (``kvnode.replica.lifecycle``).
 
-Rule for format versions
-------------------------
+Rules for format versions
+-------------------------
 7. A record is encoded in version 1 unless it needs a feature of version 2: attributes, larger
    content or erasure. Every version starts with the CRC and the version number, so a record from a
    later release can be distinguished from a corrupt one.
+8. Only this module and its native counterpart know what each version can hold. Other code compares
+   ``required_format`` with the cluster's format. Backups store a version as an opaque number.
 """
 
 import struct
@@ -45,7 +47,6 @@ from kvnode.record import (
     CHECKSUM_BYTES,
     CONTENT_BYTES_MAX,
     FINGERPRINT_BYTES,
-    V1_CONTENT_BYTES_MAX,
     Create,
     Record,
     Tombstone,
@@ -53,6 +54,10 @@ from kvnode.record import (
 
 #: The newest record version that this release reads.
 NEWEST_RECORD_VERSION: Final = 2
+OLDEST_RECORD_VERSION: Final = 1
+#: By record version, the first cluster format that allows it (``kvnode.topology.formats``).
+_FIRST_FORMAT_BY_VERSION: Final = {1: 4, 2: 5}
+_V1_CONTENT_BYTES_MAX: Final = 2048
 _FLAG_CREATE: Final = 1
 _FLAG_TOMBSTONE: Final = 2
 _FLAG_ERASED: Final = 4
@@ -70,7 +75,8 @@ _FINGERPRINT_OFFSET: Final = _CRC_STRUCT.size + struct.calcsize(f">BBQQ{CHECKSUM
 #: In version 2, the length of the attributes follows the header.
 _ATTRIBUTES_LENGTH_STRUCT: Final = struct.Struct(">H")
 _ATTRIBUTES_OFFSET: Final = HEADER_BYTES + _ATTRIBUTES_LENGTH_STRUCT.size
-V1_RECORD_BYTES_MAX: Final = HEADER_BYTES + V1_CONTENT_BYTES_MAX
+#: The size of the largest record that every cluster format allows.
+PLAIN_RECORD_BYTES_MAX: Final = HEADER_BYTES + _V1_CONTENT_BYTES_MAX
 RECORD_BYTES_MAX: Final = _ATTRIBUTES_OFFSET + ATTRIBUTES_BYTES_MAX + CONTENT_BYTES_MAX
 #: The all-zero header fields that are encoded for a record that has no create.
 _ZEROED_CREATE_FIELDS: Final = Create(b"", 0, 0, bytes(CHECKSUM_BYTES))
@@ -87,13 +93,11 @@ def encode(document_id: bytes, record: Record) -> bytes:
     flags = (_FLAG_CREATE if record.create is not None else 0) | (
         _FLAG_TOMBSTONE if record.tombstone is not None else 0
     )
-    version, rest = 1, create.content
-    if create.attributes or tombstone.erased or len(rest) > V1_CONTENT_BYTES_MAX:
+    rest = create.content
+    version = required_version(len(rest), len(create.attributes), erased=tombstone.erased)
+    if version != 1:
         assert record.create is None or not tombstone.erased, "an erased record has no create"
-        version, rest = (
-            2,
-            _ATTRIBUTES_LENGTH_STRUCT.pack(len(create.attributes)) + create.attributes + rest,
-        )
+        rest = _ATTRIBUTES_LENGTH_STRUCT.pack(len(create.attributes)) + create.attributes + rest
         flags |= _FLAG_ERASED if tombstone.erased else 0
     body = (
         _HEADER_AFTER_CRC_STRUCT.pack(
@@ -130,10 +134,10 @@ def verify(document_id: bytes, encoded: bytes) -> None:
         raise CorruptRecord(msg)
     if version != 1:
         _verify_non_v1_record(version, flags, encoded)
-    elif not HEADER_BYTES <= size <= V1_RECORD_BYTES_MAX:
+    elif not HEADER_BYTES <= size <= PLAIN_RECORD_BYTES_MAX:
         msg = (
             f"the record has {size} bytes, but a version 1 record must have between "
-            f"{HEADER_BYTES} and {V1_RECORD_BYTES_MAX} bytes"
+            f"{HEADER_BYTES} and {PLAIN_RECORD_BYTES_MAX} bytes"
         )
         raise CorruptRecord(msg)
     elif not _FLAG_CREATE <= flags <= _FLAG_CREATE | _FLAG_TOMBSTONE:
@@ -158,9 +162,8 @@ def _verify_non_v1_record(version: int, flags: int, encoded: bytes) -> None:
     if flags & _FLAG_ERASED:
         valid = attributes == content == 0
     else:
-        fits_version_1 = attributes == 0 and content <= V1_CONTENT_BYTES_MAX
         in_limits = attributes <= ATTRIBUTES_BYTES_MAX and 0 <= content <= CONTENT_BYTES_MAX
-        valid = in_limits and not fits_version_1
+        valid = in_limits and version == required_version(content, attributes, erased=False)
     if not valid:
         msg = (
             f"the record's size ({size} bytes, including {attributes} bytes of attributes) is "
@@ -169,9 +172,21 @@ def _verify_non_v1_record(version: int, flags: int, encoded: bytes) -> None:
         raise CorruptRecord(msg)
 
 
-def version_of(encoded: bytes) -> int:
-    """Return the format version of an encoded record. The CRC must have been checked."""
-    return encoded[_CRC_STRUCT.size]
+def required_version(content_bytes: int, attributes_bytes: int, *, erased: bool) -> int:
+    """Return the version in which a record with these properties is encoded (rule 7)."""
+    return 2 if attributes_bytes or erased or content_bytes > _V1_CONTENT_BYTES_MAX else 1
+
+
+def required_format(encoded: bytes) -> int:
+    """Return the oldest cluster format that allows a record, which must have passed ``verify``."""
+    return _FIRST_FORMAT_BY_VERSION[encoded[_CRC_STRUCT.size]]
+
+
+def newest_version_in_format(cluster_format: int) -> int:
+    """Return the newest record version that a cluster format allows."""
+    return max(
+        version for version, first in _FIRST_FORMAT_BY_VERSION.items() if first <= cluster_format
+    )
 
 
 def is_erased(encoded: bytes) -> bool:

@@ -30,8 +30,8 @@ import msgspec
 
 #: The maximum value of the setting ``documents.content_bytes_max``.
 CONTENT_BYTES_MAX: Final = 1_000_000
-#: The content size limit of record version 1, which is also that setting's default.
-V1_CONTENT_BYTES_MAX: Final = 2048
+#: That setting's default and minimum.
+DEFAULT_CONTENT_BYTES_MAX: Final = 2048
 ATTRIBUTES_BYTES_MAX: Final = 4096
 CHECKSUM_BYTES: Final = 32
 FINGERPRINT_BYTES: Final = 16

@@ -26,9 +26,11 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _LATEST_UNIX_TIME_S: Final = 253_402_300_799
-#: The limit on records in one ``create`` call. This many documents of the default maximum size fit
-#: in one message to each other replica.
+#: The limit on records in one ``create`` call.
 BATCH_RECORDS_MAX: Final = 64
+#: The limit on the content and attributes in one ``create`` call, unless it has only one record.
+#: Such a batch fits in one message to each other replica.
+BATCH_BYTES_MAX: Final = 128 * 1024
 
 
 class ReadOptions(msgspec.Struct, frozen=True):
@@ -323,6 +325,7 @@ class DocumentStore(Protocol):
         write: BatchWriteFunction[T, R],
         item: T,
         document_id: bytes | None,
+        size_bytes: int,
         options: WriteOptions,
         deadline_s: float,
         done: ResultCallback[R],
@@ -335,6 +338,7 @@ class DocumentStore(Protocol):
             item: The request, in the form that ``write`` expects.
             document_id: The document's stored id, or None if it has not been generated yet. A batch
                 never contains the same id twice.
+            size_bytes: What the request adds to a batch, which is limited to BATCH_BYTES_MAX.
             done: Called with the request's result. It is a callback because a future for each
                 request would slow down every create.
         """

@@ -18,13 +18,14 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from docservice.creation import NewDocument
+from docservice.creation import PreparedDocument
 from docservice.http.headers import HEADER_NAMES
 from kvnode.codec import HEADER_BYTES
 from kvnode.record import Create
 from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import build_write_batch
 from kvnode.storage.keys import record_key
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import DocumentId
 from scripts.corebuild.build import MODULE, NATIVE
 from scripts.corebuild.commands import BuildError, run
@@ -53,7 +54,7 @@ def call_hot_functions() -> None:
         os.getppid()
         print(name)
 
-    wanted = [NewDocument("Some text. " * 93)]
+    wanted = [PreparedDocument(b"Some text. " * 93, b"", 0, None)]
     creates = [
         (Create, wanted, _NOW_MS, random.randbytes(10), 0, _PARTITIONS, mask, "", mask)
         for _ in range(1 + _CALLS)
@@ -68,11 +69,11 @@ def call_hot_functions() -> None:
     measure("parse a request's head", parser.parse, [(_HEAD, 0)] * len(creates))
     measure(
         "read a document and format the response",
-        core.ReadResponder(b"key", b"ab", 1, _PARTITIONS, *[""] * 6).respond,
+        core.ReadResponder(b"key", b"ab", 1, _PARTITIONS, None, *[""] * 6).respond,
         [(database, mask, _NOW_MS, document_id, None, b"") for document_id in records],
     )
     measure("build a new document's record", core.new_documents, creates)
-    terms = _PARTITIONS, lambda _: True, -1, core.IdFilter(0), False, None, 1, 0, int
+    terms = _PARTITIONS, lambda _: True, -1, core.IdFilter(0), False, None, 1, 0, int, NEWEST_FORMAT
     measure("merge the record", core.merge_plain, [([pair], *terms) for pair in records.items()])
     trees = array("Q", bytes(8 << 16)), array("Q", bytes(8 * _PARTITIONS))
     measure(

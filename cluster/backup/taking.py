@@ -52,9 +52,9 @@ from cluster.backup.storage import (
     Storage,
 )
 from cluster.backup.writing import LayerWriter, PartitionGroupBuffer, layers_to_merge, merge_layers
+from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
 from kvnode.views.backup import (
     MERKLE_TREES_PER_REQUEST_MAX,
-    V1_CONTENT_BYTES_MAX,
     BackupClusterInfo,
     merge_token_and_quota_entries,
 )
@@ -149,7 +149,9 @@ async def _read_all_partitions(
     total = nodes.cluster_info.partitions
     # Groups are spooled to disk, so they have fewer records where documents may be large.
     records = (
-        _RECORDS_PER_PARTITION_GROUP * V1_CONTENT_BYTES_MAX // nodes.cluster_info.content_bytes_max
+        _RECORDS_PER_PARTITION_GROUP
+        * DEFAULT_CONTENT_BYTES_MAX
+        // nodes.cluster_info.content_bytes_max
     )
     size = min(
         MERKLE_TREES_PER_REQUEST_MAX,

@@ -37,6 +37,7 @@ from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest
 from cluster.backup.reading import Backup, decode_backup_line
 from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, Storage
 from cluster.zstd import zstd
+from kvnode.services.backup.lines import required_record_version
 from kvnode.views.backup import MerkleTreeRange
 
 #: A part is closed once its compressed lines reach this size.
@@ -93,7 +94,7 @@ class PartitionGroupBuffer:
             self._superseded_line_counts[partition][line.id] += 1
         self._document_ids.add(line.id)
         self.record_count = len(self._document_ids)
-        self.newest_record_version = max(self.newest_record_version, line.required_record_version)
+        self.newest_record_version = max(self.newest_record_version, required_record_version(line))
         self.earliest_expiry_or_purge_ms = earliest_nonzero_time(
             self.earliest_expiry_or_purge_ms, line.purge_or_expire_at_ms
         )

@@ -31,7 +31,7 @@ from cluster.terminal import print_stderr
 from docservice.client.errors import InvalidHeader
 from docservice.client.wire import creating
 from kvnode.errors import ConfigError
-from kvnode.record import V1_CONTENT_BYTES_MAX
+from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
 
 _RANDOM_KEY_BYTES: Final = 16
 #: How much of the input is read to check whether it is blank.
@@ -57,7 +57,7 @@ def content_limit_bytes(var: ClusterDirectory) -> int:
     """
     from kvnode.views.backup import BackupClusterInfo  # noqa: PLC0415 (most puts do not get here)
 
-    limit = V1_CONTENT_BYTES_MAX
+    limit = DEFAULT_CONTENT_BYTES_MAX
     # A dry run needs no cluster, and other commands report the failure with their next request.
     with suppress(CommandError, ConfigError):
         settings = var.settings()

@@ -40,6 +40,7 @@ from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_ke
 from cluster.loading.files import InputFile
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.config.encodings import UnreadableFileError
+from kvnode.services.backup.lines import required_record_version
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import (
     RESTORE_TOKEN_QUOTA_ENTRIES_MAX,
@@ -139,7 +140,7 @@ def load_exported_documents_with_ids(
     """Validate and then load the output of ``stele export --with-ids``. Returns the exit code."""
     started_s = time.monotonic()
     try:
-        versions = Counter(line.required_record_version for line in read_exported_lines(sources))
+        versions = Counter(required_record_version(line) for line in read_exported_lines(sources))
     except UnreadableFileError as error:
         raise UsageError(f"{error}.") from error
     _check_record_version_supported(

@@ -42,7 +42,7 @@ from cluster.loading.fields import (
 )
 from docservice.client.arguments import KEY_LENGTH_MAX, is_key
 from kvnode.config.encodings import UnreadableFileError, detect_encoding
-from kvnode.record import CONTENT_BYTES_MAX, V1_CONTENT_BYTES_MAX
+from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX
 
 
 class InputFormat(StrEnum):
@@ -71,7 +71,7 @@ class InputOptions(msgspec.Struct, frozen=True):
     #: Whether equal documents without a key are each stored.
     keep_duplicates: bool = False
     #: The cluster's size limit for a document.
-    content_bytes_max: int = V1_CONTENT_BYTES_MAX
+    content_bytes_max: int = DEFAULT_CONTENT_BYTES_MAX
     #: The attributes for documents that are whole files.
     attributes: dict[str, Any] | None = None
     #: The fields that the user has chosen to drop.

@@ -43,7 +43,7 @@ from cluster.loading.files import InputFile, read_deduplicated_documents, short_
 from cluster.loading.formats import InputOptions
 from cluster.terminal import escape_control_characters
 from docservice.client import Options
-from kvnode.record import V1_CONTENT_BYTES_MAX
+from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
 
 #: The number of concurrent requests. More would only queue in the nodes.
 _CONCURRENT_REQUESTS: Final = 4
@@ -179,7 +179,7 @@ class Loader:
     #: How long a read is retried while a document is missing.
     retry_timeout_s: float
     #: The cluster's size limit for a document.
-    content_bytes_max: int = V1_CONTENT_BYTES_MAX
+    content_bytes_max: int = DEFAULT_CONTENT_BYTES_MAX
     created_count: int = 0
     already_stored_count: int = 0
     verified_count: int = 0

@@ -24,7 +24,7 @@ import json
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
@@ -36,8 +36,8 @@ from docservice.http import diagnostics
 from docservice.http.problems import Problem, quote_safely, rejection_with_advice
 from docservice.http.server.messages import RequestRefused
 from kvnode import native
-from kvnode.attributes import NO_ATTRIBUTES, Attributes, decode_attributes
-from kvnode.record import CONTENT_BYTES_MAX, NEVER_EXPIRES_MS, V1_CONTENT_BYTES_MAX, Create
+from kvnode.attributes import NO_ATTRIBUTES, Attributes, client_attributes_json
+from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX, NEVER_EXPIRES_MS, Create
 from kvnode.topology.ids import format_document_id
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ _ERROR_MESSAGE_CHARS_MAX: Final = 160
 _STRINGS_IN_OP_FIELD: Final = 2
 
 _CONTENT_SIZE_LIMIT_DESCRIPTION: Final = (
-    f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
+    f"{DEFAULT_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
 )
 _Content = Annotated[
     str,
@@ -239,16 +239,14 @@ encode_json: Final = msgspec.json.Encoder().encode
 
 def document_json(document_id: bytes, create: Create) -> bytes:
     """Encode a live document and its metadata as the JSON body of a response to a read."""
-    fields, stored = metadata_fields(document_id, create), decode_attributes(create.attributes)
-    if stored.binary:
-        fields |= {
-            "content": b2a_base64(create.content, newline=False).decode(),
-            "encoding": "base64",
-        }
-    else:
+    fields = metadata_fields(document_id, create)
+    try:
         fields["content"] = create.content.decode()
-    if create.attributes and (attributes := stored.client_attributes) != NO_ATTRIBUTES:
-        fields["attributes"] = attributes
+    except UnicodeDecodeError:
+        fields["content"] = b2a_base64(create.content, newline=False).decode()
+        fields["encoding"] = "base64"
+    if create.attributes and (attributes := client_attributes_json(create.attributes)) != b"{}":
+        fields["attributes"] = msgspec.Raw(attributes)
     return encode_json(Document(status="ACTIVE", **fields))
 
 
@@ -268,15 +266,11 @@ class JsonBodyEncoder:
     def __init__(self) -> None:
         core = native.core
         self.uses_native_core = core is not None
-        self._encode_text_document: _DocumentEncoder = core.document_json if core else document_json
+        self.encode_document: _DocumentEncoder = (
+            partial(core.document_json, client_attributes_json) if core else document_json
+        )
         self.encode_bulk_create_result: _DocumentEncoder = (
             core.create_result_json if core else create_result_json
-        )
-
-    def encode_document(self, document_id: bytes, create: Create) -> bytes:
-        """Encode a document as JSON. The native core is not used for a document with attributes."""
-        return (document_json if create.attributes else self._encode_text_document)(
-            document_id, create
         )
 
 
@@ -286,7 +280,7 @@ def create_request_bytes_max(content_bytes_max: int) -> int:
     The limit is large enough even if every byte of the content is written as a JSON escape.
     """
     return SMALL_CREATE_BODY_BYTES_MAX + _JSON_ESCAPE_SEQUENCE_BYTES * (
-        content_bytes_max - V1_CONTENT_BYTES_MAX
+        content_bytes_max - DEFAULT_CONTENT_BYTES_MAX
     )
 
 

@@ -9,8 +9,8 @@ Rules
 -----
 1. The client is already authenticated. The query and the headers are validated by the same
    functions as in ``DocumentApi``.
-2. If anything is invalid, or the document is not live in this node's database, the fast path has no
-   effect. The request continues in ``DocumentApi``, which reports any error.
+2. If anything is invalid, or the document is large or not live in this node's database, the fast
+   path has no effect. The request continues in ``DocumentApi``, which reports any error.
 3. With a read quorum of 2, the response is built first, but sent only after a peer confirms that it
    has the same record (``kvnode.coordinator.confirmation``). Without that confirmation, the request
    continues in ``DocumentApi`` with its original deadline.
@@ -43,6 +43,7 @@ from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
 from kvnode.admin.metrics.requests import HttpMetrics
+from kvnode.attributes import client_attributes_json
 from kvnode.errors import StoreError
 from kvnode.store import LocalReplica, ReadOptions
 from kvnode.work import start
@@ -79,6 +80,7 @@ class LocalReadFastPath:
             documents.region_tag,
             documents.purge_delay_min_ms,
             documents.partitions,
+            client_attributes_json,
             *api.replies.native_response_template(),
             replica_acks_header(1, 1, documents.copies),
             replica_acks_header(_QUORUM_OF_TWO, _QUORUM_OF_TWO, documents.copies),

@@ -30,6 +30,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.services.removal.receipts import EraseProgress
 from kvnode.store import WriteOptions
+from kvnode.topology.formats import ERASURE_FORMAT
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (
     ERASURE_RESULTS,
@@ -68,7 +69,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
     tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
     id_text, result = format_document_id(document_id), None
     try:
-        node.state.format.require_record_v2_allowed("erasure")
+        node.state.format.require(ERASURE_FORMAT, "erasure")
         if request.erased_at_ms is None:
             result = await _store_tombstone_if_needed(node, request, stored_id, tombstone)
             tenant_field = {"tenant": request.tenant} if request.tenant else {}

@@ -113,7 +113,7 @@ async def _fetch_deleted_content(
     if (
         recoverable_until_ms is not None
         and recoverable_until_ms <= now_ms
-        and node.state.format.allows_v2
+        and node.state.format.allows_erasure
     ):
         raise AdminRequestRefused(f"{id_text} cannot be recovered: its recovery window has passed")
     return record.create

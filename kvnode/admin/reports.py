@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 
 from kvnode.admin import health
 from kvnode.admin.traces import PEER_TIMEOUT_S
-from kvnode.codec import DELETED, EXPIRING, LifetimeFamily
+from kvnode.codec import DELETED, EXPIRING, LifetimeFamily, newest_version_in_format
 from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.conflicts import conflict_to_dict
@@ -228,7 +228,7 @@ def report_backup_info(node: Node) -> BackupClusterInfo:
         secret_id=node.cluster_secret_fingerprint,
         now_ms=node.clock.wall_ms(),
         token_and_quota_entries=node.access.token_and_quota_entries(),
-        record_version=2 if node.state.format.allows_v2 else 1,
+        record_version=newest_version_in_format(node.state.format.number),
         content_bytes_max=node.settings.documents.content_bytes_max,
     )
 

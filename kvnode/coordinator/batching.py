@@ -8,8 +8,8 @@ Rules
 -----
 1. Items share a batch if they have the same write function and options, and nearly the same
    timeout. The batch gets the earliest of their deadlines.
-2. A batch has at most BATCH_RECORDS_MAX items, all with different document ids. A repeated id
-   starts the next batch.
+2. A batch has at most BATCH_RECORDS_MAX items and BATCH_BYTES_MAX bytes, and its items have
+   different document ids. An item that does not fit starts the next batch, however large it is.
 3. A batch normally starts in the next iteration of the event loop. If a recent batch had several
    items, the next batch waits BATCH_DELAY_S for more. More items are likely to arrive, because
    clients that got their responses together tend to send their next requests together. The delay
@@ -25,6 +25,7 @@ from typing import Any, Final, TypeVar
 
 from kvnode.ports import Clock
 from kvnode.store import (
+    BATCH_BYTES_MAX,
     BATCH_RECORDS_MAX,
     BatchWriteFunction,
     ResultCallback,
@@ -58,6 +59,7 @@ class _BatchQueue:
         "group_by_document_id",
         "items",
         "options",
+        "size_bytes",
         "timer",
         "under_load_until_s",
         "write_function",
@@ -70,6 +72,7 @@ class _BatchQueue:
         #: The replica set of each item, by document id and in the items' order. Empty if the items
         #: have no ids.
         self.group_by_document_id: dict[bytes, Hashable] = {}
+        self.size_bytes = 0
         self.deadline_s = 0.0
         self.under_load_until_s = 0.0
         self.timer: asyncio.Handle | None = None
@@ -88,6 +91,7 @@ class WriteBatcher:
         write: BatchWriteFunction[T, R],
         item: T,
         document_id: bytes | None,
+        size_bytes: int,
         options: WriteOptions,
         deadline_s: float,
         done: ResultCallback[R],
@@ -110,6 +114,7 @@ class WriteBatcher:
             queue = self._queues[kind] = _BatchQueue(write, options)
         if (
             not 0 < len(queue.items) < BATCH_RECORDS_MAX
+            or queue.size_bytes + size_bytes > BATCH_BYTES_MAX
             or document_id in queue.group_by_document_id
         ):
             self._schedule_next_batch(queue, now_s, deadline_s)
@@ -117,6 +122,7 @@ class WriteBatcher:
             queue.deadline_s = deadline_s
         queue.items.append(item)
         queue.callbacks.append(done)
+        queue.size_bytes += size_bytes
         if document_id is not None:
             queue.group_by_document_id[document_id] = group
 
@@ -125,7 +131,7 @@ class WriteBatcher:
         # A callback that is called at once may add another item.
         while queue.items:
             self._flush(queue)
-        queue.deadline_s = deadline_s
+        queue.size_bytes, queue.deadline_s = 0, deadline_s
         if now_s < queue.under_load_until_s:
             queue.timer = self._loop.call_later(BATCH_DELAY_S, self._flush, queue)
         else:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Hashable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from kvnode.codec import verify, version_of
+from kvnode.codec import required_format, verify
 from kvnode.coordinator.batching import WriteBatcher
 from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
@@ -45,6 +45,7 @@ from kvnode.store import (
     single_result_or_raise,
     start_batch_write,
 )
+from kvnode.topology.formats import ERASURE_FORMAT, NEWEST_FORMAT
 from kvnode.topology.ids import PartitionId, partition_of
 from kvnode.tracing import CURRENT_SPAN
 from kvnode.work import await_callback_result
@@ -109,6 +110,7 @@ class Coordinator:
         write: BatchWriteFunction[T, R],
         item: T,
         document_id: bytes | None,
+        size_bytes: int,
         options: WriteOptions,
         deadline_s: float,
         done: ResultCallback[R],
@@ -126,7 +128,9 @@ class Coordinator:
             if options.has_idempotency_key and self._keyed_creates.needs_election(options):
                 can_share = can_share and allows_one_round_election(plan)
         if can_share:
-            self._batcher.add(write, item, document_id, options, deadline_s, done, group)
+            self._batcher.add(
+                write, item, document_id, size_bytes, options, deadline_s, done, group
+            )
         else:
             start_batch_write(write, [item], options, deadline_s, [done])
 
@@ -142,7 +146,8 @@ class Coordinator:
             return [wrong_clock_error(guard) if guard.is_wrong else self._disk_low_error()] * len(
                 records
             )
-        if not self._cluster_format.allows_v2 and max(map(version_of, records.flat[1::2])) > 1:
+        allowed = self._cluster_format.number
+        if allowed < NEWEST_FORMAT and max(map(required_format, records.flat[1::2])) > allowed:
             return await asyncio.gather(
                 *(self._create_if_format_supported(*pair, options, deadline_s) for pair in records)
             )
@@ -164,7 +169,7 @@ class Coordinator:
         """
         records = EncodedRecords.from_pairs([(document_id, record)])
         try:
-            self._cluster_format.require_record_version_allowed(records.flat[1])
+            self._cluster_format.require_record_allowed(records.flat[1])
         except UpgradeNotFinalized as error:
             return error
         return (await self.create(records, options, deadline_s))[0]
@@ -286,18 +291,17 @@ class Coordinator:
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> WriteResult:
         """Store a tombstone, as ``kvnode.store.DocumentStore`` describes."""
-        if not self._cluster_format.allows_v2 and record.tombstone and record.tombstone.erased:
-            self._cluster_format.require_record_v2_allowed("an erasing delete")
+        if record.tombstone and record.tombstone.erased:
+            self._cluster_format.require(ERASURE_FORMAT, "an erasing delete")
         if self.context.replica.disk_low and self.context.replica.out_of_space:
             raise self._disk_low_error()
         if options.quorum_in_each_region:
             return await self.writes.put(document_id, record, options, deadline_s)
         deletion = document_id, record
+        write = self._write_tombstone_batch
         # ``await_callback_result`` raises a result that is a StoreError.
         stored: WriteResult = await await_callback_result(
-            partial(
-                self.batch, self._write_tombstone_batch, deletion, document_id, options, deadline_s
-            )
+            partial(self.batch, write, deletion, document_id, 0, options, deadline_s)
         )
         return stored
 
@@ -311,7 +315,7 @@ class Coordinator:
     async def take(self, document_id: bytes, record: Record, deadline_s: float) -> TakeResult:
         """Read a document and erase it, so that at most one caller ever receives it."""
         context = self.context
-        self._cluster_format.require_record_v2_allowed("take")
+        self._cluster_format.require(ERASURE_FORMAT, "take")
         context.clock_guard.wall_ms()
         if context.clock_guard.is_wrong:
             raise wrong_clock_error(context.clock_guard)
@@ -347,7 +351,7 @@ class Coordinator:
         """
         try:
             verify(document_id, encoded)
-            self._cluster_format.require_record_version_allowed(encoded)
+            self._cluster_format.require_record_allowed(encoded)
         except (CorruptRecord, UnsupportedFormat, UpgradeNotFinalized) as error:
             return self.writes.future_with_failed_results(1, error)
         records = EncodedRecords([document_id, encoded])

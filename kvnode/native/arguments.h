@@ -16,7 +16,8 @@ struct Text {
   leveldb::Slice utf8;
 };
 
-// A kvnode.record.Create argument. The references keep the slices valid.
+// A kvnode.record.Create argument, without its fingerprint and attributes. The references keep the
+// slices valid.
 struct CreateArgument {
   Create create;
   Reference content, checksum;
@@ -97,15 +98,17 @@ bool UnpackTuple(PyObject* tuple, Values*... to) {
   return (Convert(PyTuple_GetItem(tuple, at++), to) && ...);
 }
 
-// Builds a kvnode.record.Create, whose class is `type`. Returns null after it has set an error.
-inline Reference NewCreate(PyObject* type, const Create& create) {
-  const Reference content(ToBytes(create.content)), checksum(ToBytes(create.checksum)),
-      fingerprint(ToBytes(create.fingerprint)),
+// Builds a kvnode.record.Create, whose class is `type`. The content and the attributes are passed
+// as objects, because a caller that has them saves a copy. Returns null after it has set an error.
+inline Reference NewCreate(PyObject* type, const Create& create, const Reference& content,
+                           const Reference& attributes) {
+  const Reference checksum(ToBytes(create.checksum)), fingerprint(ToBytes(create.fingerprint)),
       created(PyLong_FromUnsignedLongLong(create.created_at_ms)),
       expires(PyLong_FromUnsignedLongLong(create.expires_at_ms));
-  if (!content || !checksum || !fingerprint || !created || !expires) return nullptr;
+  if (!content || !attributes || !checksum || !fingerprint || !created || !expires) return nullptr;
   return Reference(PyObject_CallFunctionObjArgs(type, content.get(), created.get(), expires.get(),
-                                                checksum.get(), fingerprint.get(), nullptr));
+                                                checksum.get(), fingerprint.get(), attributes.get(),
+                                                nullptr));
 }
 
 // Builds a tuple of references. Returns null if any is null, because an error is set then.

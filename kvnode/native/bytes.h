@@ -1,4 +1,4 @@
-// Reads untrusted bytes with bounds checks, and writes big-endian numbers and hexadecimal digits.
+// Reads untrusted bytes with bounds checks, and writes big-endian numbers, hexadecimal and base64.
 
 #ifndef STELE_NATIVE_BYTES_H_
 #define STELE_NATIVE_BYTES_H_
@@ -83,6 +83,23 @@ inline void AppendHex(std::string* to, const leveldb::Slice& bytes) {
     const auto byte = static_cast<uint8_t>(bytes[at]);
     *digits++ = kDigits[byte >> 4];
     *digits++ = kDigits[byte & 15];
+  }
+}
+
+constexpr char kBase64Digits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+
+// Appends bytes in base64 with padding (RFC 4648).
+inline void AppendBase64(std::string* to, const leveldb::Slice& bytes) {
+  char* digits = Grow(to, (bytes.size() + 2) / 3 * 4);
+  const auto byte = [&](size_t at) -> unsigned {
+    return at < bytes.size() ? static_cast<uint8_t>(bytes.data()[at]) : 0;
+  };
+  for (size_t at = 0; at < bytes.size(); at += 3, digits += 4) {
+    const unsigned three = byte(at) << 16 | byte(at + 1) << 8 | byte(at + 2);
+    digits[0] = kBase64Digits[three >> 18];
+    digits[1] = kBase64Digits[three >> 12 & 63];
+    digits[2] = at + 1 < bytes.size() ? kBase64Digits[three >> 6 & 63] : '=';
+    digits[3] = at + 2 < bytes.size() ? kBase64Digits[three & 63] : '=';
   }
 }
 

@@ -1,4 +1,5 @@
-// Encodes and decodes version 1 records. kvnode/codec.py defines the format.
+// Encodes and decodes records. kvnode/codec.py defines the format. No other file of the core knows
+// the record versions.
 
 #ifndef STELE_NATIVE_CODEC_H_
 #define STELE_NATIVE_CODEC_H_
@@ -17,8 +18,12 @@ uint32_t Extend(uint32_t checksum, const char* data, size_t size);
 
 namespace stele {
 
-constexpr size_t kContentBytesMax = 2048, kChecksumBytes = 32, kFingerprintBytes = 16;
+constexpr size_t kContentBytesMax = 1'000'000, kAttributesBytesMax = 4096;
+constexpr size_t kChecksumBytes = 32, kFingerprintBytes = 16;
 constexpr uint64_t kNeverMs = 0;
+// The core decodes no larger record. Python reads and merges those, because it must count their
+// memory: see UNCOUNTED_RECORD_BYTES_MAX in kvnode/capacity/capacity.py.
+constexpr size_t kDecodedRecordBytesMax = 8 * 1024;
 
 // The fields of a record's create: kvnode.record.Create.
 struct Create {
@@ -26,15 +31,28 @@ struct Create {
   uint64_t expires_at_ms;
   leveldb::Slice checksum;
   leveldb::Slice fingerprint;
+  // Opaque to the core: see kvnode/attributes.py.
+  leveldb::Slice attributes;
   leveldb::Slice content;
 };
 
-constexpr char kVersion = 1, kHasCreate = 1, kHasTombstone = 2;
+constexpr char kHasCreate = 1, kHasTombstone = 2;
+constexpr size_t kV1ContentBytesMax = 2048;
 // Offsets in a record, which starts with a CRC of four bytes.
 constexpr size_t kVersionAt = 4, kFlagsAt = 5;
 constexpr size_t kTombstoneAt = 4 + 2 + 8 + 8 + 32 + 16, kHeaderBytes = kTombstoneAt + 8 + 8;
 
-// Returns whether these bytes have the form of a record that has a create, and no tombstone.
+// Returns the oldest record version that can hold a create. No other version is valid for it.
+inline char RequiredVersion(const Create& create) {
+  return create.attributes.empty() && create.content.size() <= kV1ContentBytesMax ? 1 : 2;
+}
+
+// Returns the oldest cluster format that allows a record, which must have been decoded.
+inline uint64_t RequiredFormat(const leveldb::Slice& encoded) {
+  return encoded[kVersionAt] == 1 ? 4 : 5;
+}
+
+// Returns whether these bytes have the form of a small record that has a create, and no tombstone.
 inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
   Fields fields(encoded);
   fields.Take(4);  // the CRC
@@ -44,9 +62,10 @@ inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
   create->checksum = fields.Take(kChecksumBytes);
   create->fingerprint = fields.Take(kFingerprintBytes);
   fields.Take(8 + 8);  // the times of a tombstone
+  create->attributes = fields.Take(version == 1 ? 0 : fields.TakeNumber<uint16_t>());
   create->content = fields.Rest();
-  return fields.IsComplete() && create->content.size() <= kContentBytesMax && version == kVersion &&
-         flags == kHasCreate;
+  return fields.IsComplete() && encoded.size() <= kDecodedRecordBytesMax && flags == kHasCreate &&
+         create->attributes.size() <= kAttributesBytesMax && version == RequiredVersion(*create);
 }
 
 // The fields of a record's tombstone: kvnode.record.Tombstone.
@@ -55,14 +74,15 @@ struct Tombstone {
   uint64_t purge_at_ms;
 };
 
-// Returns whether these bytes have the form of a record that has a tombstone, and no create.
+// Returns whether these bytes have the form of a record that has a tombstone, and no create. An
+// erasing tombstone is left to Python, which marks the dropped content for removal from the files.
 inline bool DecodeTombstone(const leveldb::Slice& encoded, Tombstone* tombstone) {
   Fields fields(encoded);
   fields.Take(kTombstoneAt);
   tombstone->deleted_at_ms = fields.TakeNumber<uint64_t>();
   tombstone->purge_at_ms = fields.TakeNumber<uint64_t>();
-  return fields.IsComplete() && fields.Rest().size() <= kContentBytesMax &&
-         encoded[kVersionAt] == kVersion && encoded[kFlagsAt] == kHasTombstone;
+  return fields.IsComplete() && fields.Rest().size() <= kV1ContentBytesMax &&
+         encoded[kVersionAt] == 1 && encoded[kFlagsAt] == kHasTombstone;
 }
 
 // Computes the CRC of a record, which covers the id and everything after the CRC field.
@@ -76,6 +96,26 @@ inline void Seal(const leveldb::Slice& document_id, std::string* encoded) {
   std::string checksum;
   AppendNumber(&checksum, ChecksumOf(document_id, *encoded));
   encoded->replace(0, checksum.size(), checksum);
+}
+
+// Encodes the record of a new document, whose content and attributes must be within their limits.
+inline std::string EncodeCreate(const leveldb::Slice& document_id, const Create& create) {
+  const char version = RequiredVersion(create);
+  std::string encoded;
+  encoded.reserve(kHeaderBytes + 2 + create.attributes.size() + create.content.size());
+  encoded.append(kVersionAt, '\0').append({version, kHasCreate});
+  AppendNumber(&encoded, create.created_at_ms);
+  AppendNumber(&encoded, create.expires_at_ms);
+  Append(&encoded, create.checksum);
+  Append(&encoded, create.fingerprint);
+  encoded.append(8 + 8, '\0');  // the times of a tombstone
+  if (version != 1) {
+    AppendNumber(&encoded, static_cast<uint16_t>(create.attributes.size()));
+    Append(&encoded, create.attributes);
+  }
+  Append(&encoded, create.content);
+  Seal(document_id, &encoded);
+  return encoded;
 }
 
 // Returns the merge of a live record with a record that has only a tombstone.
@@ -96,7 +136,7 @@ inline bool HasValidChecksum(const leveldb::Slice& document_id, const leveldb::S
 }
 
 // Returns whether these bytes are an intact record of a live document. Python handles all others:
-// corrupt, expired, deleted and version 2 records.
+// corrupt, expired, deleted and large records.
 inline bool DecodeLive(const leveldb::Slice& document_id, const leveldb::Slice& encoded,
                        uint64_t now_ms, Create* create) {
   return DecodeCreate(encoded, create) &&

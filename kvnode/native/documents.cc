@@ -50,50 +50,43 @@ DocumentId IdOfKey(const Slice& cluster_id, const Slice& tenant, const Slice& ke
   return id;
 }
 
-// Encodes the record of a new document, like `encode` in kvnode/codec.py.
-std::string Encoded(const DocumentId& id, const Slice& content, uint64_t now_ms, uint64_t ttl_s,
-                    bool is_keyed) {
-  const auto checksum = Sha256(content);
-  const Slice checksum_bytes(checksum.data(), checksum.size());
-  std::string encoded;
-  encoded.reserve(kHeaderBytes + content.size());
-  encoded.append(kVersionAt, '\0').append({kVersion, kHasCreate});
-  AppendNumber(&encoded, now_ms);
-  AppendNumber(&encoded, ttl_s == 0 ? kNeverMs : now_ms + 1000 * ttl_s);
-  Append(&encoded, checksum_bytes);
-  if (is_keyed) {
-    std::string hashed = checksum_bytes.ToString();
-    AppendNumber(&hashed, ttl_s);
-    encoded.append(Blake2b(hashed, kFingerprintBytes).data(), kFingerprintBytes);
-  } else {
-    encoded.append(kFingerprintBytes, '\0');
-  }
-  encoded.append(8 + 8, '\0');  // the times of a tombstone
-  Append(&encoded, content);
-  Seal(SliceOf(id), &encoded);
-  return encoded;
-}
-
-// A docservice.creation.NewDocument. The references keep the texts valid.
-struct NewDocument {
-  Text content, key;
-  uint64_t ttl_s = 0;
+// A docservice.creation.PreparedDocument. The references keep the slices valid.
+struct PreparedDocument {
+  Slice content, attributes;
+  Text key;
+  uint64_t ttl_s;
   bool is_keyed;
-  Reference held_content, held_key;
+  Reference held_content, held_attributes, held_key;
 };
 
 // Returns false after it has set an error.
-bool ToNewDocument(PyObject* object, NewDocument* to) {
-  static const Attribute kContent("content"), kTtl("ttl_s"), kKey("key");
+bool ToPreparedDocument(PyObject* object, PreparedDocument* to) {
+  static const Attribute kContent("content"), kAttributes("attributes"), kTtl("ttl_s"), kKey("key");
   // Reading an attribute can run Python code, which could remove the object from its list.
   const Reference held(Py_NewRef(object));
-  if (!kContent.Read(object, &to->held_content, &to->content)) return false;
-  const Reference ttl = kTtl.Of(object);
-  if (ttl == nullptr || (ttl.get() != Py_None && !Convert(ttl.get(), &to->ttl_s))) return false;
+  Reference ttl;
+  if (!kContent.Read(object, &to->held_content, &to->content) ||
+      !kAttributes.Read(object, &to->held_attributes, &to->attributes) ||
+      !kTtl.Read(object, &ttl, &to->ttl_s)) {
+    return false;
+  }
   to->held_key = kKey.Of(object);
   if (to->held_key == nullptr) return false;
   to->is_keyed = to->held_key.get() != Py_None;
   return !to->is_keyed || Convert(to->held_key.get(), &to->key);
+}
+
+// Hashes a document's checksum, TTL and attributes, like `_fingerprint` in docservice/creation.py.
+std::array<char, kFingerprintBytes> Fingerprint(const PreparedDocument& document,
+                                                const Slice& checksum) {
+  std::array<char, kFingerprintBytes> fingerprint{};
+  if (document.is_keyed || !document.attributes.empty()) {
+    std::string hashed = checksum.ToString();
+    AppendNumber(&hashed, document.ttl_s);
+    Append(&hashed, document.attributes);
+    std::copy_n(Blake2b(hashed, kFingerprintBytes).begin(), kFingerprintBytes, fingerprint.begin());
+  }
+  return fingerprint;
 }
 
 PyObject* Invalid(const char* problem) {
@@ -127,8 +120,12 @@ PyObject* NewDocuments(PyObject*, PyObject* const* arguments, Py_ssize_t count) 
   }
   const Reference flat(PyList_New(0)), made(PyList_New(0));
   for (Py_ssize_t at = 0; flat && made && at < PyList_Size(wanted); at++) {
-    NewDocument document;
-    if (!ToNewDocument(PyList_GetItem(wanted, at), &document)) return nullptr;
+    PreparedDocument document;
+    if (!ToPreparedDocument(PyList_GetItem(wanted, at), &document)) return nullptr;
+    if (document.content.size() > kContentBytesMax ||
+        document.attributes.size() > kAttributesBytesMax) {
+      return Invalid("the content or the attributes are too large for a record");
+    }
     DocumentId id;
     if (document.is_keyed) {
       id = IdOfKey(cluster_id, tenant.utf8, document.key.utf8);
@@ -139,13 +136,19 @@ PyObject* NewDocuments(PyObject*, PyObject* const* arguments, Py_ssize_t count) 
       random.remove_prefix(kRandomBytes);
     }
     const DocumentId stored_id = Masked(id, mask);
-    const std::string record =
-        Encoded(stored_id, document.content.utf8, now_ms, document.ttl_s, document.is_keyed);
-    Create create;
-    if (!DecodeCreate(record, &create)) return Invalid("the content is too large for a record");
-    const Reference created = NewCreate(create_type, create);
+    const auto digest = Sha256(document.content);
+    const Slice checksum(digest.data(), digest.size());
+    const auto fingerprint = Fingerprint(document, checksum);
+    const Create create{now_ms,
+                        document.ttl_s == 0 ? kNeverMs : now_ms + 1000 * document.ttl_s,
+                        checksum,
+                        Slice(fingerprint.data(), fingerprint.size()),
+                        document.attributes,
+                        document.content};
+    const Reference created =
+        NewCreate(create_type, create, document.held_content, document.held_attributes);
     if (created == nullptr || !AddTo(flat, ToBytes(SliceOf(stored_id))) ||
-        !AddTo(flat, ToBytes(record)) ||
+        !AddTo(flat, ToBytes(EncodeCreate(SliceOf(stored_id), create))) ||
         !AddTo(made, TupleOf(Reference(ToBytes(SliceOf(id))), created))) {
       return nullptr;
     }

@@ -22,7 +22,7 @@ struct Lookup {
   DocumentId stored_id;
   long partition;
 
-  // Returns false unless the record is intact, live and consistent with the session.
+  // Returns false unless the record is small, intact, live and consistent with the session.
   bool Run(Database* database, const Sighting& sighting, const DocumentId& mask,
            uint64_t partitions, const Session& session) {
     stored_id = Masked(sighting.id, mask);
@@ -76,11 +76,12 @@ struct Wanted {
 class ReadResponder {
  public:
   ReadResponder(HeadWriter writer, const Slice& region, uint64_t kept_ms, uint64_t partitions,
-                Parts parts)
+                Reference attributes_encoder, Parts parts)
       : writer_(std::move(writer)),
         region_(region.ToString()),
         kept_ms_(kept_ms),
         partitions_(partitions),
+        attributes_encoder_(std::move(attributes_encoder)),
         parts_(std::move(parts)) {}
 
   PyObject* Respond(const Wanted& wanted, const Slice& end) {
@@ -108,14 +109,16 @@ class ReadResponder {
     Sighting sighting{{}, region_, kept_ms_, now_ms};
     const bool by_key = PyBytes_Check(name);
     Slice text;
-    if (by_key && !ToId(name, &sighting.id)) return false;
+    AttributesJson attributes;
+    if (is_in_encoder_ || (by_key && !ToId(name, &sighting.id))) return false;
     received_.clear();
     body_.clear();
     if ((!by_key && !(ToClientText(name, &text) && ParsePath(text, &sighting.id))) ||
         (token != Py_None &&
          !(ToClientText(token, &text) && writer_.tokens().Read(text, &received_))) ||
         !lookup_.Run(database, sighting, mask, partitions_, {Slice(), received_}) ||
-        !AppendDocument(&body_, sighting.id, lookup_.create)) {
+        !EncodeAttributes(&attributes) ||
+        !AppendDocument(&body_, sighting.id, lookup_.create, attributes)) {
       return false;
     }
     response_.assign(parts_.start);
@@ -129,26 +132,42 @@ class ReadResponder {
     return true;
   }
 
+  // Returns false if the attributes are corrupt, which Python will report, or after it has set an
+  // error.
+  bool EncodeAttributes(AttributesJson* to) {
+    is_in_encoder_ = true;
+    const bool is_encoded = to->Encode(attributes_encoder_.get(), lookup_.create.attributes);
+    is_in_encoder_ = false;
+    if (!is_encoded && PyErr_ExceptionMatches(PyExc_Exception) != 0) PyErr_Clear();
+    return is_encoded;
+  }
+
   HeadWriter writer_;
   const std::string region_;
   const uint64_t kept_ms_, partitions_;
+  const Reference attributes_encoder_;
+  // Whether Python code is running in the middle of a read. Another read would overwrite the
+  // buffers, so it is declined.
+  bool is_in_encoder_ = false;
   const Parts parts_;
   Lookup lookup_;
   std::string received_, body_, response_;
 };
 
-// ReadResponder(key, region, kept_ms, partitions, id_prefix, start, by_id, by_key, acks,
-//               confirmed_acks)
+// ReadResponder(key, region, kept_ms, partitions, attributes_encoder, id_prefix, start, by_id,
+//               by_key, acks, confirmed_acks)
 PyObject* NewResponder(PyTypeObject* type, PyObject* positional, PyObject*) {
   Slice key, region;
   uint64_t kept_ms, partitions;
+  PyObject* encoder;
   Text id_prefix, start, by_id, by_key, acks, confirmed_acks;
-  if (!UnpackTuple(positional, &key, &region, &kept_ms, &partitions, &id_prefix, &start, &by_id,
-                   &by_key, &acks, &confirmed_acks)) {
+  if (!UnpackTuple(positional, &key, &region, &kept_ms, &partitions, &encoder, &id_prefix, &start,
+                   &by_id, &by_key, &acks, &confirmed_acks)) {
     return nullptr;
   }
   return Object<ReadResponder>::New(
       type, HeadWriter(key, id_prefix.utf8), region, kept_ms, partitions,
+      Reference(Py_NewRef(encoder)),
       Parts{start.utf8.ToString(), by_id.utf8.ToString(), by_key.utf8.ToString(),
             acks.utf8.ToString(), confirmed_acks.utf8.ToString()});
 }
@@ -202,7 +221,9 @@ PyObject* ReadLive(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
   if (database == nullptr) return nullptr;
   Lookup lookup;
   if (!lookup.Run(database, sighting, mask, partitions, session)) Py_RETURN_NONE;
-  const Reference create = NewCreate(create_type, lookup.create);
+  const Reference create =
+      NewCreate(create_type, lookup.create, Reference(ToBytes(lookup.create.content)),
+                Reference(ToBytes(lookup.create.attributes)));
   if (create == nullptr) return nullptr;
   return TupleOf(Reference(PyLong_FromLong(lookup.partition)), create,
                  Reference(ToBytes(lookup.noted)));

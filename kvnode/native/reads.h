@@ -12,8 +12,8 @@ namespace stele {
 // received))
 //     -> (partition, create, noted) | None
 //
-// The new `noted` is the session's state after the read. Returns None unless the record is intact,
-// neither deleted nor expired, and consistent with the session.
+// The new `noted` is the session's state after the read. Returns None unless the record is small
+// and intact, neither deleted nor expired, and consistent with the session.
 PyObject* ReadLive(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
 
 // Adds the class ReadResponder to a module: see docservice/http/localreads.py. Returns false after

@@ -8,7 +8,8 @@
 namespace stele {
 
 // merge_plain(pairs, partitions, is_open, created_after_ms, id_filter, is_sound, latest, bucket_ms,
-//             first_bucket, first_kept) -> (others, changes, rows, deleted, expiring)
+//             first_bucket, first_kept, cluster_format)
+//     -> (others, changes, rows, deleted, expiring)
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to
 // be stored, by its key. MerkleForest gets `rows` by add_or_remove_non_expiring_records, and each

@@ -130,32 +130,28 @@ bool AppendTimesAndChecksum(std::string* to, const Create& create) {
   return true;
 }
 
-// Which members an object has besides the id, the times and the checksum.
-struct Shape {
-  const char* opening;
-  bool has_content, has_status;
-};
-
-constexpr Shape kDocument{"{", true, true};
-
-bool AppendObject(std::string* to, const Shape& shape, const DocumentId& id, const Create& create) {
-  AppendId(&to->append(shape.opening).append("\"id\":\""), id);
-  to->push_back('"');
-  if (shape.has_content && !AppendString(&to->append(",\"content\":"), create.content))
-    return false;
-  if (shape.has_status) to->append(",\"status\":\"ACTIVE\"");
-  return AppendTimesAndChecksum(to, create);
+// Appends the member "content", in base64 unless it is UTF-8.
+void AppendContent(std::string* to, const leveldb::Slice& content) {
+  const size_t start = to->append(",\"content\":").size();
+  if (AppendString(to, content)) return;
+  to->resize(start);
+  AppendBase64(&to->append("\""), content);
+  to->append("\",\"encoding\":\"base64\"");
 }
 
-PyObject* Json(const Shape& shape, PyObject* const* arguments, Py_ssize_t count) {
-  DocumentId id;
-  CreateArgument given;
-  if (!Unpack(arguments, count, &id, &given)) return nullptr;
+void AppendIdMember(std::string* to, const DocumentId& id) {
+  AppendId(&to->append("\"id\":\""), id);
+  to->push_back('"');
+}
+
+// Returns the bytes that `append` writes to an empty buffer, or raises ValueError if it fails.
+template <typename Appender>
+PyObject* Json(Appender append) {
   // The buffer keeps its memory between calls. No Python code runs while it is in use.
   thread_local std::string buffer;
   buffer.clear();
-  if (AppendObject(&buffer, shape, id, given.create)) return ToBytes(buffer);
-  PyErr_SetString(PyExc_ValueError, "the content is not UTF-8, or a time is after the year 9999");
+  if (append(&buffer)) return ToBytes(buffer);
+  PyErr_SetString(PyExc_ValueError, "a time is after the year 9999");
   return nullptr;
 }
 
@@ -170,20 +166,50 @@ void AppendId(std::string* to, const DocumentId& id) {
   }
 }
 
-bool AppendDocument(std::string* to, const DocumentId& id, const Create& create) {
-  return AppendObject(to, kDocument, id, create);
+bool AttributesJson::Encode(PyObject* encoder, const leveldb::Slice& attributes) {
+  if (attributes.empty()) return true;
+  const Reference argument(ToBytes(attributes));
+  if (argument == nullptr) return false;
+  held_.reset(PyObject_CallFunctionObjArgs(encoder, argument.get(), nullptr));
+  return held_ != nullptr && ToSlice(held_.get(), &json_);
+}
+
+bool AppendDocument(std::string* to, const DocumentId& id, const Create& create,
+                    const AttributesJson& attributes) {
+  AppendIdMember(&to->append("{"), id);
+  AppendContent(to, create.content);
+  if (attributes.json() != "{}") Append(&to->append(",\"attributes\":"), attributes.json());
+  return AppendTimesAndChecksum(&to->append(",\"status\":\"ACTIVE\""), create);
 }
 
 bool AppendCreated(std::string* to, const DocumentId& id, const Create& create) {
-  return AppendObject(to, {"{", false, true}, id, create);
+  AppendIdMember(&to->append("{"), id);
+  return AppendTimesAndChecksum(&to->append(",\"status\":\"ACTIVE\""), create);
 }
 
 PyObject* DocumentJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
-  return Json(kDocument, arguments, count);
+  static const Attribute kAttributes("attributes");
+  PyObject* encoder;
+  DocumentId id;
+  CreateArgument given;
+  Reference held;
+  AttributesJson attributes;
+  if (!Unpack(arguments, count, &encoder, &id, &given) ||
+      !kAttributes.Read(arguments[2], &held, &given.create.attributes) ||
+      !attributes.Encode(encoder, given.create.attributes)) {
+    return nullptr;
+  }
+  return Json([&](std::string* to) { return AppendDocument(to, id, given.create, attributes); });
 }
 
 PyObject* CreateResultJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
-  return Json({"{\"status\":201,", false, false}, arguments, count);
+  DocumentId id;
+  CreateArgument given;
+  if (!Unpack(arguments, count, &id, &given)) return nullptr;
+  return Json([&](std::string* to) {
+    AppendIdMember(&to->append("{\"status\":201,"), id);
+    return AppendTimesAndChecksum(to, given.create);
+  });
 }
 
 PyObject* StringsIn(PyObject*, PyObject* bytes) {

@@ -14,17 +14,32 @@ namespace stele {
 // Appends an id in its canonical form.
 void AppendId(std::string* to, const DocumentId& id);
 
-// These append a document as JSON, with and without its content. They return false if the content
-// is not UTF-8, or a time is after the year 9999.
-bool AppendDocument(std::string* to, const DocumentId& id, const Create& create);
+// The JSON object of a document's attributes. Python builds it, so that a new attribute needs no
+// change to the core.
+class AttributesJson {
+ public:
+  // Calls `encoder`, which is kvnode.attributes.client_attributes_json, unless the document has no
+  // attributes. Returns false after it has set an error.
+  bool Encode(PyObject* encoder, const leveldb::Slice& attributes);
+
+  const leveldb::Slice& json() const { return json_; }
+
+ private:
+  Reference held_;
+  leveldb::Slice json_{"{}"};
+};
+
+// These append a document as JSON, with and without its content. They return false if a time is
+// after the year 9999.
+bool AppendDocument(std::string* to, const DocumentId& id, const Create& create,
+                    const AttributesJson& attributes);
 bool AppendCreated(std::string* to, const DocumentId& id, const Create& create);
 
-// Each of these takes (id, create) and returns bytes. It raises ValueError if the content is not
-// UTF-8 or a time is after the year 9999, as Python does.
+// These return bytes. They raise ValueError if a time is after the year 9999, as Python does.
 
-// A document with its content.
+// document_json(attributes_encoder, id, create): a document with its content.
 PyObject* DocumentJson(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
-// The result of a create in a bulk request.
+// create_result_json(id, create): the result of a create in a bulk request.
 PyObject* CreateResultJson(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
 
 // strings_in(json) -> int

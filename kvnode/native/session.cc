@@ -24,23 +24,8 @@ constexpr size_t kDeletedAt = 16, kRegionAt = 17, kSeenAt = 19, kUntilAt = 23, k
                  kChecksumAt = 39, kRegionBytes = kSeenAt - kRegionAt;
 // A longer text is not a single token.
 constexpr size_t kTextBytesMax = (kMagic.size() + kRowsBytesMax + kTagBytes) / 3 * 4;
-constexpr char kDigits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 string_view ViewOf(const Slice& bytes) { return {bytes.data(), bytes.size()}; }
-
-// The size of a token is a multiple of three, so base64 needs no padding.
-void AppendBase64(std::string* to, string_view bytes) {
-  char* digits = Grow(to, bytes.size() / 3 * 4);
-  for (size_t at = 0; at + 2 < bytes.size(); at += 3, digits += 4) {
-    const unsigned three = static_cast<uint8_t>(bytes[at]) << 16 |
-                           static_cast<uint8_t>(bytes[at + 1]) << 8 |
-                           static_cast<uint8_t>(bytes[at + 2]);
-    digits[0] = kDigits[three >> 18];
-    digits[1] = kDigits[three >> 12 & 63];
-    digits[2] = kDigits[three >> 6 & 63];
-    digits[3] = kDigits[three & 63];
-  }
-}
 
 // Returns false unless the text is base64 without padding.
 bool DecodeBase64(string_view text, std::string* bytes) {
@@ -48,7 +33,7 @@ bool DecodeBase64(string_view text, std::string* bytes) {
     std::array<uint8_t, 256> values{};
     for (uint8_t& value : values) value = 0xFF;
     for (uint8_t value = 0; value < 64; value++) {
-      values[static_cast<uint8_t>(kDigits[value])] = value;
+      values[static_cast<uint8_t>(kBase64Digits[value])] = value;
     }
     return values;
   }();
@@ -169,6 +154,7 @@ std::array<char, SHA256_DIGEST_LENGTH> Tokens::Tag(string_view body) const {
 
 void Tokens::Write(const Session& session, std::string* to) {
   AppendMerged(&token_.assign(kMagic), ViewOf(session.noted), ViewOf(session.received));
+  // The size of a token is a multiple of three, so it gets no padding.
   AppendBase64(to, token_.append(Tag(token_).data(), kTagBytes));
 }
 

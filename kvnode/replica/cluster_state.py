@@ -46,7 +46,7 @@ Rule for the data format
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvnode.codec import version_of
+from kvnode.codec import required_format
 from kvnode.errors import CorruptBlock, UpgradeNotFinalized
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import read_format_version, write_format_version
@@ -63,7 +63,7 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.notes import DiskFullNote
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.topology.formats import RECORD_V2_FORMAT
+from kvnode.topology.formats import ERASURE_FORMAT, NEWEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
@@ -340,33 +340,34 @@ class ClusterFormat:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.number = read_format_version(engine)
-        #: Whether records of version 2 may be written, and TAKE may be sent.
-        self.allows_v2 = self.number >= RECORD_V2_FORMAT
 
-    def require_record_v2_allowed(self, feature: str) -> None:
-        """Raise UpgradeNotFinalized unless the cluster's format allows version 2 records.
+    @property
+    def allows_erasure(self) -> bool:
+        return self.number >= ERASURE_FORMAT
 
-        ``feature`` names the feature that needs them, such as "erasure", for the error message.
+    def require(self, number: int, feature: str) -> None:
+        """Raise UpgradeNotFinalized unless the cluster has at least the format ``number``.
+
+        ``feature`` names what needs that format, such as "erasure", for the error message.
         """
-        if not self.allows_v2:
+        if self.number < number:
             raise UpgradeNotFinalized(
-                f"{feature} needs cluster format {RECORD_V2_FORMAT}, and this cluster has format "
+                f"{feature} needs cluster format {number}, and this cluster has format "
                 f"{self.number}: upgrade every node, then run `stele upgrade finalize`"
             )
 
-    def require_record_version_allowed(self, encoded: bytes) -> None:
-        """Raise UpgradeNotFinalized if an encoded record needs a newer cluster format."""
-        if not self.allows_v2 and version_of(encoded) > 1:
-            self.require_record_v2_allowed(
-                "an erased, binary or large document, or one with attributes,"
-            )
+    def require_record_allowed(self, encoded: bytes) -> None:
+        """Raise UpgradeNotFinalized if a verified record needs a newer cluster format."""
+        if self.number < NEWEST_FORMAT:
+            feature = "an erased, binary or large document, or one with attributes,"
+            self.require(required_format(encoded), feature)
 
     def upgrade_to(self, number: int) -> bool:
         """Increase the stored format to ``number``. Returns False if it is already that high."""
         if number <= self.number:
             return False
         write_format_version(self._engine, number)
-        self.number, self.allows_v2 = number, number >= RECORD_V2_FORMAT
+        self.number = number
         return True
 
 

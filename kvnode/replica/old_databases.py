@@ -182,7 +182,7 @@ async def merge_databases(
     regions = rings.other_regions(own.node_id)
     node_state = NodeState(new, clock, settings.lifecycle, region=own.region, regions=regions)
     replica = Replica(new, clock, settings, node_state, lambda _: True, regions=regions)
-    # Otherwise the old database's version 2 records would be rejected.
+    # Otherwise the old database's records that need its format would be rejected.
     node_state.format.upgrade_to(known.format_version)
     node_state.load_from_disk()
     if not replica.load_from_disk():

@@ -121,12 +121,13 @@ class RecordStore:
         first_bucket: int,
         first_retained_ttl_bucket: Callable[[], int],
         *,
+        cluster_format: int,
         is_verified: bool,
     ) -> Sequence[int]:
         """Merge the common kinds of writes in a batch of records, using the native core.
 
         This fast path handles a create whose id is known to be absent, and a delete of a stored
-        document without a TTL. That covers nearly all writes.
+        document without a TTL, unless the document is large. That covers nearly all writes.
 
         Args:
             is_open: Returns whether a partition accepts writes.
@@ -135,6 +136,7 @@ class RecordStore:
             first_bucket: Only tombstones in this time bucket or a later one are merged. Earlier
                 buckets may have been purged.
             first_retained_ttl_bucket: Returns the first time bucket in which TTL records are kept.
+            cluster_format: Only records that this format allows are merged.
             is_verified: Whether the records have already been verified.
 
         Returns:
@@ -153,6 +155,7 @@ class RecordStore:
             self.forest.bucket_ms,
             first_bucket,
             first_retained_ttl_bucket,
+            cluster_format,
         )
         if changes:
             self._changed_record_count += len(rows)

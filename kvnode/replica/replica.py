@@ -365,6 +365,7 @@ class Replica:
             self.lifecycle.maybe_purged_before_ms,
             first_bucket,
             self.lifecycle.first_retained_ttl_bucket,
+            cluster_format=self._node_state.format.number,
             is_verified=is_verified,
         )
 
@@ -396,7 +397,7 @@ class Replica:
             StaleCopy: The record was quarantined.
             UpgradeNotFinalized: The record needs a later format than this database has.
         """
-        self._node_state.format.require_record_version_allowed(encoded)
+        self._node_state.format.require_record_allowed(encoded)
         partition = partition_of(document_id, self._partitions)
         if not self._owns_partition(partition):
             raise NotPartitionOwner("this node is not a replica of the partition")

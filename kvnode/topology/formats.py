@@ -14,8 +14,10 @@ from typing import Final, Literal
 import msgspec
 
 OLDEST_FORMAT: Final = 4
-#: The first format that allows record version 2 and TAKE.
-RECORD_V2_FORMAT: Final = 5
+#: The first format that allows erasure, and therefore takes.
+ERASURE_FORMAT: Final = 5
+#: The first format that allows content beyond the default size limit.
+LARGE_CONTENT_FORMAT: Final = 5
 NEWEST_FORMAT: Final = 5
 
 #: Whether a process's release supports the newest format ("ready") or not ("outdated"). That is

@@ -61,7 +61,7 @@ class ReplicationSettings(_SettingsTable, frozen=True, kw_only=True):
 class DocumentSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[documents]``: the content size limit, and the default TTL of objects."""
 
-    #: The allowed range is from ``kvnode.record.V1_CONTENT_BYTES_MAX`` to
+    #: The allowed range is from ``kvnode.record.DEFAULT_CONTENT_BYTES_MAX`` to
     #: ``kvnode.record.CONTENT_BYTES_MAX``.
     content_bytes_max: Annotated[int, Meta(ge=2048, le=1_000_000)] = 2048
     #: The default TTL of a document that is stored with ``PUT /objects/KEY``; 0 means no expiry.

@@ -19,6 +19,8 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from kvnode.topology.settings import DocumentSettings
+
 #: The record families of ``kvnode.codec``: documents without a TTL, with a TTL, and tombstones.
 LASTING, EXPIRING, DELETED = range(3)
 #: The limit on partitions per request for Merkle trees.
@@ -32,8 +34,6 @@ RECORDS_PER_RESTORE_BATCH_MAX: Final = 256
 #: The size limit of a request body on the operations port. It fits a batch with one document of the
 #: largest size in Base64.
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
-#: A copy of ``kvnode.record.V1_CONTENT_BYTES_MAX``, which this layer cannot import.
-V1_CONTENT_BYTES_MAX: Final = 2048
 #: The key of the entry that records the time of the latest backup.
 LAST_BACKUP_TIME_KEY: Final = b"b"
 
@@ -77,15 +77,6 @@ class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
         return base64.b64decode(text, validate=True) if self.encoding else text.encode()
 
     @property
-    def required_record_version(self) -> int:
-        """The oldest record format version that can represent this record: 1 or 2.
-
-        Releases before 0.2.0 support only version 1.
-        """
-        is_large = len(self.content_bytes) > V1_CONTENT_BYTES_MAX
-        return 2 if self.attributes or self.erased or is_large else 1
-
-    @property
     def purge_or_expire_at_ms(self) -> int:
         """The Unix time from which this record may be removed.
 
@@ -127,7 +118,7 @@ class BackupClusterInfo(msgspec.Struct, frozen=True):
     #: The newest record version that the cluster may store.
     record_version: int = 1
     #: The setting ``documents.content_bytes_max``.
-    content_bytes_max: int = V1_CONTENT_BYTES_MAX
+    content_bytes_max: int = DocumentSettings().content_bytes_max
 
 
 def merge_token_and_quota_entries(

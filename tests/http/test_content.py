@@ -7,10 +7,9 @@ from random import Random
 
 import pytest
 
-from docservice.creation import BATCH_BYTES_MAX
 from docservice.http import bulk as bulks
-from kvnode.codec import encode, version_of
-from kvnode.errors import UpgradeNotFinalized
+from kvnode.codec import encode
+from kvnode.store import BATCH_BYTES_MAX
 from kvnode.topology.settings import DocumentSettings, HttpSettings
 from tests.support.capacity import use_up_memory
 from tests.support.http import request, serving
@@ -62,7 +61,7 @@ async def test_binary_content_round_trips_and_uses_the_oldest_record_format_that
         assert document["checksum"] == hashlib.sha256(content).hexdigest()
         assert ("encoding" not in document) == is_text
         assert document.get("attributes") == (PNG if attributes == PNG else None)
-        assert [version_of(encode(*held)) for held in served.store.records.items()] == [version]
+        assert [encode(*held)[4] for held in served.store.records.items()] == [version]
 
 
 async def test_maximum_size_text_fits_the_body_limit_even_if_every_character_is_escaped():
@@ -121,26 +120,22 @@ async def test_invalid_fields_are_rejected_in_single_and_bulk_creates(served, fi
         assert [result["status"] for result in results] == [201, 422, 201]
 
 
-async def test_bulk_create_is_split_into_store_batches_by_size_and_record_format():
+async def test_bulk_create_is_split_into_store_batches_by_size():
     random, batches = Random(2), []
     sizes = [random.choice([1, 2048, 2049, 65_536, 200_000]) for _ in range(30)]
     contents = [random.choice([b"x", b"\xff"]) * size for size in sizes]
     async with serving(documents=LARGE) as served:
         store = served.store.create
 
-        async def before_finalizing(records, options, deadline_s):
+        async def record_batch(records, options, deadline_s):
             batches.append(records.flat[1::2])
-            if any(version_of(encoded) > 1 for encoded in batches[-1]):
-                return [UpgradeNotFinalized("not yet")] * len(records)
             return await store(records, options, deadline_s)
 
-        served.store.create = before_finalizing
+        served.store.create = record_batch
         results = await bulk(served, [binary(content, op="create") for content in contents])
-    for content, result in zip(contents, results, strict=True):
-        if content in (b"x", b"x" * 2048):
-            assert result["checksum"] == hashlib.sha256(content).hexdigest()
-        else:
-            assert result["problem"]["code"] == "upgrade-not-finalized"
+    checksums = [hashlib.sha256(content).hexdigest() for content in contents]
+    assert [result["checksum"] for result in results] == checksums
+    assert 1 < len(batches) < len(contents)
     assert sum(map(len, batches)) == len(contents)
     for batch in batches:
         assert len(batch) == 1 or sum(map(len, batch)) <= BATCH_BYTES_MAX + 200 * len(batch)

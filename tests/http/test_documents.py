@@ -19,7 +19,7 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
-from kvnode.record import V1_CONTENT_BYTES_MAX
+from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import id_from_idempotency_key, parse_document_id
 from kvnode.topology.settings import HttpSettings, ReplicationSettings
@@ -31,7 +31,7 @@ ETAG = f'"{hashlib.sha256(b"hello").hexdigest()}"'
 #: Astral, combining, control, private and unassigned characters are all valid. Only surrogates are
 #: not.
 contents = st.text(st.characters(exclude_categories=["Cs"]), max_size=600).filter(
-    lambda text: len(text.encode()) <= V1_CONTENT_BYTES_MAX
+    lambda text: len(text.encode()) <= DEFAULT_CONTENT_BYTES_MAX
 )
 
 

@@ -14,7 +14,7 @@ from docservice.session import Session
 from kvnode.coordinator.batching import WriteBatcher
 from kvnode.record import Record, Tombstone
 from kvnode.replica.access import AccessRegistry
-from kvnode.topology.settings import HttpSettings, LogSettings, TraceSettings
+from kvnode.topology.settings import DocumentSettings, HttpSettings, LogSettings, TraceSettings
 from kvnode.views.nodes import Quota
 from kvnode.work import await_callback_result
 from tests.native.building import needs_core
@@ -71,6 +71,27 @@ async def test_native_core_serves_a_create_with_a_ttl_even_if_the_body_arrives_a
         await wire.drain()
         assert (await wire.ask(body)).status == 201
     assert served.metrics.native == [True]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"content": "a", "attributes": {"media_type": "text/html"}},
+        {"content": "/w==", "encoding": "base64"},
+        {"content": "/w==", "encoding": "base64", "attributes": {"media_type": "image/png"}},
+        {"content": "x" * 5000},
+    ],
+    ids=["media type", "binary", "both", "over 2 KB"],
+)
+async def test_native_core_serves_every_kind_of_small_document(fields):
+    async with serving(documents=DocumentSettings(content_bytes_max=5000)) as served:
+        body = json.dumps(fields).encode()
+        created = await served.call("POST", "/documents", body, Idempotency_Key="a")
+        assert served.metrics.native == [True]
+        path = created.headers["location"]
+        for target in (path, f"{path}?r=2", "/documents?key=a", "/objects/a"):
+            assert await is_read_natively(served, target)
+        assert json.loads((await served.call("GET", path)).body).items() >= fields.items()
 
 
 async def test_native_core_serves_a_304_for_a_matching_etag(served):
@@ -219,7 +240,7 @@ async def test_concurrent_creates_are_batched_only_within_one_tenant():
         )
         other = documents.for_tenant("other")
         other._store.batch = documents._store.batch
-        clients = [(documents, "a"), (other, "b"), (documents, "x" * 3000), (documents, "c")]
+        clients = [(documents, "a"), (other, "b"), (documents, "x" * 3000), (documents, b"\xff")]
         sessions, options = [Session() for _ in clients], documents.default_quorums.write
         deadline_s = 5.0
         results = await asyncio.gather(
@@ -233,7 +254,7 @@ async def test_concurrent_creates_are_batched_only_within_one_tenant():
         )
     assert sizes == [2, 1]
     assert (results.pop(2).code, sessions.pop(2).encoded_entries) == ("content-too-large", b"")
-    assert [created.stored_document.content for created in results] == [b"a", b"b", b"c"]
+    assert [created.stored_document.content for created in results] == [b"a", b"b", b"\xff"]
     for created, session in zip(results, sessions, strict=True):
         assert [other for other in results if session.get_document_entry(other.document_id)] == [
             created

@@ -17,7 +17,7 @@ NOT_BYTES = (None, 3, "text", bytearray(b"a"), [], b"a", b"")
 
 def called(random, call):
     """Call a function with invalid arguments. Any Python exception is acceptable."""
-    arguments = [random.choice(NOT_BYTES) for _ in range(random.randrange(11))]
+    arguments = [random.choice(NOT_BYTES) for _ in range(random.randrange(12))]
     with suppress(TypeError, ValueError, RuntimeError, core.Error, AttributeError):
         call(*arguments)
 
@@ -36,8 +36,8 @@ def sealed(document_id, body):
     return crc32c(body, crc32c(document_id)).to_bytes(4, "big") + body
 
 
-Create = namedtuple("Create", "content created_at_ms expires_at_ms checksum fingerprint")
-NewDocument = namedtuple("NewDocument", "content ttl_s key")
+Create = namedtuple("Create", "content created_at_ms expires_at_ms checksum fingerprint attributes")
+PreparedDocument = namedtuple("PreparedDocument", "content attributes ttl_s key")
 REQUEST = (
     b"POST /documents?key=a HTTP/1.1\r\nHost: a\r\nConnection: a, close\r\n"
     b"Accept: \xff 12345678\r\naccept:b\r\nContent-Length: 2\r\n\r\n{}"
@@ -68,22 +68,30 @@ def parse_anything(random):
     called(random, core.split_document_target)
 
 
+def live_body(random, content):
+    """Return a live record of either version, without its CRC."""
+    version, attributes = random.choice([(b"\1", b""), (b"\2", b"\0\2{}")])
+    return version + b"\1" + bytes(80) + attributes + content
+
+
 def read_anything(random, database):
     """Fuzz reads with untrusted tokens, sessions and records that pass the first checks."""
     tokens, document_id = core.Tokens(b"key"), bytes.fromhex("0123abcd") + bytes(12)
-    record = b"\1\1" + bytes(80) + random.randbytes(random.randrange(99))
-    responder = core.ReadResponder(b"key", b"ab", 1, 8, *[""] * 6)
+    content = random.randbytes(random.randrange(99))
+    responder = core.ReadResponder(b"key", b"ab", 1, 8, bytes, *[""] * 6)
     created = core.CreateResponder(b"key", "", "").respond
     path = b"/documents/0123abcd-0000-0000-0000-000000000000"
     rows = (document_id + bytes(26)) * random.choice([1, 2, 40])
     for _ in range(300):
         batch = database.write_batch()
-        found = sealed(document_id, changed(random, record))
+        found = sealed(document_id, changed(random, live_body(random, content)))
         batch.put(b"r" + document_id[14:] + document_id[:14], found)
         batch.write()
         session, region = (changed(random, rows), changed(random, rows)), changed(random, b"ab")
         core.read_live(Create, region, 1, 8, database, bytes(16), 5, (document_id, *session))
-        create = Create(changed(random, record), 0, random.getrandbits(49), bytes(32), b"")
+        create = Create(
+            changed(random, content), 0, random.getrandbits(49), bytes(32), b"", content
+        )
         created("", document_id, create, "", *session)
         core.note_shown(region, 1, document_id, create, *session, 5)
         tokens.read(changed(random, tokens.write(*session).encode()).decode("latin-1"))
@@ -93,7 +101,9 @@ def read_anything(random, database):
         wanted = database, bytes(16), 5, name, random.choice([None, tokens.write(*session)])
         assert (responder.respond(*wanted, b"") is None) == (responder.prepare(*wanted) is None)
         with suppress(ValueError):
-            core.document_json(document_id, create._replace(checksum=changed(random, bytes(32))))
+            core.document_json(
+                bytes, document_id, create._replace(checksum=changed(random, bytes(32)))
+            )
     for call in (responder.respond, responder.prepare, core.ReadResponder):
         called(random, call)
     for call in (core.id_of_key, core.CreateResponder, created):
@@ -119,18 +129,21 @@ def create_anything(random):
         sent = changed(random, body)
         assert core.strings_in(sent) <= sent.count(b'"')
         text = sent.decode("latin-1") * random.choice([1, 1, 100])
-        wanted = [NewDocument(text, random.choice([None, 2**63]), random.choice([None, text]))] * 2
-        with suppress(ValueError):  # the content is too long, or the random bytes are too few
+        attributes, ttl_s = sent * random.choice([0, 1, 200]), random.choice([0, 2**63])
+        wanted = [
+            PreparedDocument(text.encode(), attributes, ttl_s, random.choice([None, text]))
+        ] * 2
+        with suppress(ValueError):  # the attributes are too long, or the random bytes are too few
             core.new_documents(Create, wanted, 5, sent[:25], 1, 8, bytes(16), text, bytes(16))
-        record = changed(random, b"\0\0\0\0\1\1" + bytes(80) + sent)
+        record = changed(random, bytes(4) + live_body(random, sent))
         deletion = changed(random, b"\0\0\0\0\1\2" + bytes(76) + sent[:4])
         known_id = b"a" * 16
-        stored = {known_id: sealed(known_id, changed(random, b"\1\1" + bytes(80) + sent))}
+        stored = {known_id: sealed(known_id, changed(random, live_body(random, sent)))}
         others = (known_id, deletion), (bytes(16), b"")
         pairs = [(random.randbytes(16), changed(random, record)), *others]
         # Whatever is called may change the list.
         terms = 256, lambda partition, pairs=pairs: pairs.clear() or partition, -1, id_filter, True
-        merged = core.merge_plain(pairs, *terms, stored.get, 9, 0, int)
+        merged = core.merge_plain(pairs, *terms, stored.get, 9, 0, int, 5)
         deleted += len(merged[3])
         rows = [random.randbytes(random.randrange(16, 129)) for _ in range(3)]
         assert core.add_leaves(rows, leaves, array("Q", bytes(64)), {})

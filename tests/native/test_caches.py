@@ -20,10 +20,12 @@ from random import Random
 import pytest
 
 from docservice.http.bodies import document_json
+from kvnode.attributes import client_attributes_json
 from kvnode.codec import encode
 from kvnode.native import core
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.storage.keys import RECORD_PREFIX, record_key
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import id_from_idempotency_key, partition_of, uuid7
 from tests.native.building import needs_core
 from tests.support.peers import PATIENCE_S
@@ -48,7 +50,9 @@ class Model:
         self.cases = Counter()
         self.written = os.eventfd(0)
         self.writer = core.Writer(self.written)
-        self.responder = core.ReadResponder(b"key", REGION, KEPT_MS, PARTITIONS, *[""] * 6)
+        self.responder = core.ReadResponder(
+            b"key", REGION, KEPT_MS, PARTITIONS, client_attributes_json, *[""] * 6
+        )
         self.id_filter = core.IdFilter(0)
         self.open()
 
@@ -140,7 +144,7 @@ class Model:
         pairs = [(name, encode(name, record)) for name, record in creates.items()]
         closed = self.random.randrange(2 * PARTITIONS)
         admission = PARTITIONS, lambda partition: partition != closed, -1, self.id_filter, False
-        declined, rows, *_ = core.merge_plain(pairs, *admission, None, 1, 0, int)
+        declined, rows, *_ = core.merge_plain(pairs, *admission, None, 1, 0, int, NEWEST_FORMAT)
         for at, (document_id, record) in enumerate(creates.items()):
             if at in declined:
                 self.cases["declined a create"] += document_id in self.records

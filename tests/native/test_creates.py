@@ -2,13 +2,14 @@
 
 import json
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from docservice.creation import NewDocument, new_documents
+from docservice.creation import PreparedDocument, new_documents
 from docservice.http.bodies import count_json_strings
 from kvnode.native import core
-from kvnode.record import Create
+from kvnode.record import ATTRIBUTES_BYTES_MAX, CONTENT_BYTES_MAX, Create
 from kvnode.topology.ids import id_from_idempotency_key
 from tests.native.building import needs_core
 
@@ -42,7 +43,11 @@ def test_core_and_python_count_the_same_number_of_strings_in_a_json_body(value, 
 @given(
     wanted=st.lists(
         st.builds(
-            NewDocument, st.text(max_size=200), st.sampled_from([None, 1, 10**9]), st.none() | KEYS
+            PreparedDocument,
+            st.binary(max_size=200) | st.sampled_from([2048, 2049, 10_000]).map(bytes),
+            st.binary(max_size=3) | st.sampled_from([200, ATTRIBUTES_BYTES_MAX]).map(bytes),
+            st.sampled_from([0, 1, 10**9]),
+            st.none() | KEYS,
         ),
         max_size=4,
     ),
@@ -62,3 +67,10 @@ def test_core_and_python_build_identical_documents(
         )
     arguments = wanted, now_ms, random, *place, cluster_id, tenant, mask
     assert core.new_documents(Create, *arguments) == new_documents(*arguments)
+
+
+@pytest.mark.parametrize("sizes", [(CONTENT_BYTES_MAX + 1, 0), (0, ATTRIBUTES_BYTES_MAX + 1)])
+def test_core_builds_no_record_that_replicas_would_reject(sizes):
+    wanted = [PreparedDocument(*map(bytes, sizes), 0, "key")]
+    with pytest.raises(ValueError, match="too large"):
+        core.new_documents(Create, wanted, 5, b"", 0, 1, bytes(16), "", bytes(16))

@@ -4,10 +4,12 @@ from hashlib import sha256
 
 import pytest
 
-from kvnode.codec import HEADER_BYTES, encode
+from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
+from kvnode.codec import HEADER_BYTES, encode, required_format
 from kvnode.native import core
 from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
 
@@ -17,8 +19,9 @@ CREATED_MS = 1000
 ID = uuid7(CREATED_MS, bytes(range(10)))
 
 
-def created(content=b"text", expires_at_ms=NEVER_EXPIRES_MS):
-    return encode(ID, Record(Create(content, CREATED_MS, expires_at_ms, sha256(content).digest())))
+def created(content=b"text", expires_at_ms=NEVER_EXPIRES_MS, attributes=b""):
+    checksum = sha256(content).digest()
+    return encode(ID, Record(Create(content, CREATED_MS, expires_at_ms, checksum, b"", attributes)))
 
 
 def deleted(delete_at_ms=5000):
@@ -37,6 +40,7 @@ def is_merged(
     is_sound=False,
     first_bucket=0,
     first_retained_ttl_bucket=0,
+    cluster_format=NEWEST_FORMAT,
 ):
     """Whether the core merges one record. If it does not, it must change nothing."""
     admission = 8, lambda _: True, created_after_ms, core.IdFilter(0), is_sound
@@ -47,6 +51,7 @@ def is_merged(
         1,
         first_bucket,
         lambda: first_retained_ttl_bucket,
+        cluster_format,
     )
     assert bool(left) != bool(changes)
     return not left
@@ -60,6 +65,25 @@ def test_core_does_not_merge_a_delete_into_a_corrupt_record():
 def test_delete_of_an_absent_deleted_or_expiring_document_falls_back_to_python():
     for stored in (None, deleted(), created(expires_at_ms=9000)):
         assert not is_merged(deleted(), stored)
+
+
+@pytest.mark.parametrize("cluster_format", range(OLDEST_FORMAT, NEWEST_FORMAT + 1))
+def test_core_stores_only_records_that_the_cluster_format_allows(cluster_format):
+    for record in (created(), created(bytes(2048)), created(bytes(2049)), created(attributes=b"a")):
+        is_allowed = required_format(record) <= cluster_format
+        assert is_merged(record, cluster_format=cluster_format) == is_allowed
+
+
+def test_core_leaves_large_records_to_python_which_limits_the_size_of_a_commit():
+    size = UNCOUNTED_RECORD_BYTES_MAX - len(created(b"", attributes=b"a"))
+    largest, too_large = (created(bytes(size + more), attributes=b"a") for more in (0, 1))
+    assert [is_merged(largest), is_merged(deleted(), largest)] == [True, True]
+    assert [is_merged(too_large), is_merged(deleted(), too_large)] == [False, False]
+
+
+def test_core_leaves_an_erasing_delete_to_python_which_marks_the_dropped_content():
+    erasure = encode(ID, Record(tombstone=Tombstone(2000, 5000, erased=True)))
+    assert not is_merged(erasure, created())
 
 
 def test_core_does_not_merge_an_incoming_corrupt_record():

@@ -1,11 +1,13 @@
 """The core reads, records and encodes a document exactly as Python does."""
 
 import tempfile
+from contextlib import suppress
 from hashlib import sha256
 from threading import Thread
 
 import pytest
-from hypothesis import given
+from crc32c import crc32c
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from docservice.http import bodies
@@ -16,9 +18,12 @@ from docservice.session import (
     entry_for_deleted_document,
     entry_for_live_document,
 )
-from kvnode.codec import encode
+from kvnode.attributes import StoredAttributes, client_attributes_json, encode_attributes
+from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
+from kvnode.codec import HEADER_BYTES, decode, encode
+from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.native import core
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
+from kvnode.record import ATTRIBUTES_BYTES_MAX, NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import partition_of, xor_id_with_tenant_mask
 from tests.native.building import needs_core
@@ -36,6 +41,8 @@ with without_core():
 LAST_MS = 253_402_300_799_999
 TIMES = st.integers(0, 3) | st.integers(0, LAST_MS)
 IDS = st.binary(min_size=16, max_size=16)
+MEDIA_TYPES = st.sampled_from([None, "a/b", 'a/b; c="\\"'])
+document_json = bodies.JsonBodyEncoder().encode_document
 
 
 @pytest.fixture(scope="module")
@@ -146,41 +153,84 @@ def test_core_and_python_accept_the_same_session_tokens(ids, random):
         assert native.read(text) == expected
 
 
-@given(content=st.text(max_size=500), created_ms=TIMES, expires_ms=TIMES, document_id=IDS)
-def test_core_and_python_encode_identical_json(content, created_ms, expires_ms, document_id):
-    text = content.encode("utf-8", "replace")
-    create = Create(text, created_ms, expires_ms, sha256(text).digest())
-    for name in ("document_json", "create_result_json"):
-        assert getattr(core, name)(document_id, create) == getattr(bodies, name)(
-            document_id, create
-        )
-
-
-@pytest.mark.parametrize(
-    ("content", "created_ms"),
-    [
-        *((text, 1) for text in (b"\xc3", b"\xed\xa0\x80", b"\xf4\x90\x80\x80", b"\xc0\x80")),
-        (b"", LAST_MS + 1),
-    ],
+@given(
+    content=st.text(max_size=500).map(str.encode) | st.binary(max_size=50),
+    attributes=st.builds(StoredAttributes, MEDIA_TYPES, st.booleans(), st.none() | st.text()),
+    created_ms=TIMES,
+    expires_ms=TIMES,
+    document_id=IDS,
 )
-def test_core_and_python_reject_the_same_unencodable_documents(content, created_ms):
-    for encoder in (core.document_json, bodies.document_json):
-        with pytest.raises(ValueError, match=r"(?i)utf-8|year"):
-            encoder(bytes(16), Create(content, created_ms, NEVER_EXPIRES_MS, bytes(32)))
+def test_core_and_python_encode_identical_json(
+    content, attributes, created_ms, expires_ms, document_id
+):
+    checksum, stored = sha256(content).digest(), encode_attributes(attributes)
+    create = Create(content, created_ms, expires_ms, checksum, attributes=stored)
+    assert document_json(document_id, create) == bodies.document_json(document_id, create)
+    result = core.create_result_json(document_id, create)
+    assert result == bodies.create_result_json(document_id, create)
+
+
+@pytest.mark.parametrize("encoder", [document_json, bodies.document_json])
+def test_core_and_python_reject_the_same_unencodable_documents(encoder):
+    with pytest.raises(ValueError, match="year"):
+        encoder(bytes(16), Create(b"", LAST_MS + 1, NEVER_EXPIRES_MS, bytes(32)))
+    with pytest.raises(CorruptRecord):
+        encoder(bytes(16), Create(b"", 1, NEVER_EXPIRES_MS, bytes(32), attributes=b"\xc1"))
 
 
 def test_core_and_python_agree_on_utf8_validity_for_boundary_byte_values():
-    def json_of(encoder, content):
-        try:
-            return encoder(bytes(16), Create(content, 1, NEVER_EXPIRES_MS, bytes(32)))
-        except ValueError:
-            return None
-
     for first in range(0x7F, 0x100):
         for second in (0x7F, 0x80, 0x8F, 0x90, 0x9F, 0xA0, 0xBF, 0xC0):
             for size in range(1, 5):
-                text = bytes([first, second, 0x80, 0xBF])[:size]
-                assert json_of(core.document_json, text) == json_of(bodies.document_json, text)
+                content = bytes([first, second, 0x80, 0xBF])[:size]
+                create = Create(content, 1, NEVER_EXPIRES_MS, bytes(32))
+                assert document_json(bytes(16), create) == bodies.document_json(bytes(16), create)
+
+
+@given(
+    version=st.integers(0, 3),
+    flags=st.sampled_from([1, 1, 1, 0, 2, 3, 5, 6]),
+    attributes=st.sampled_from([0, 1, ATTRIBUTES_BYTES_MAX, ATTRIBUTES_BYTES_MAX + 1]),
+    size=st.sampled_from(
+        [0, 2048, ATTRIBUTES_BYTES_MAX, UNCOUNTED_RECORD_BYTES_MAX - HEADER_BYTES]
+    ),
+    extra=st.integers(0, 3),
+)
+@settings(max_examples=500)
+def test_core_reads_exactly_the_valid_live_records_that_are_too_small_to_be_counted(
+    database, version, flags, attributes, size, extra
+):
+    document_id = b"v" * 16
+    rest = (attributes.to_bytes(2, "big") + bytes(size + extra))[: size + extra]
+    body = bytes([version, flags]) + bytes(80) + rest
+    record = crc32c(body, crc32c(document_id)).to_bytes(4, "big") + body
+    write(database, {record_key(document_id): record})
+    expected = None
+    with suppress(CorruptRecord, UnsupportedFormat):
+        decoded = decode(document_id, record)
+        if decoded.tombstone is None and len(record) <= UNCOUNTED_RECORD_BYTES_MAX:
+            expected = decoded.create
+    found = read_live(database, document_id)
+    assert (found and found[1]) == expected
+
+
+def test_read_is_declined_if_its_attributes_are_corrupt_or_it_starts_inside_another(database):
+    document_id, inner = b"a" * 16, []
+
+    def respond():
+        return responder.respond(database, bytes(16), 5, document_id, None, b"")
+
+    def encode_and_read_again(attributes):
+        inner.append(respond())
+        return client_attributes_json(attributes)
+
+    terms = b"key", REGION, KEPT_MS, PARTITIONS, encode_and_read_again
+    responder = core.ReadResponder(*terms, *[""] * 6)
+    for attributes, is_served in (b"\xc1", False), (b"\x80", True):
+        create = Create(b"", 1, NEVER_EXPIRES_MS, bytes(32), attributes=attributes)
+        write(database, {record_key(document_id): encode(document_id, Record(create))})
+        assert (respond() is not None) == is_served
+    assert inner == [None, None]
 
 
 @given(record=st.binary(max_size=200), at=st.integers(0, 5000))

@@ -13,6 +13,7 @@ from cluster.backup.restoring import batch_by_replicas, documents_then_tombstone
 from kvnode.errors import AdminRequestRefused
 from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import record_key
+from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.views.backup import BackupLine, RestoreBatch
 from tests.simulation.run import simulated
@@ -44,7 +45,7 @@ async def test_restoring_v2_records_is_rejected_until_the_upgrade_is_finalized(
     cluster, monkeypatch
 ):
     node = cluster.nodes["a1"].serving
-    monkeypatch.setattr(node.state.format, "allows_v2", False)
+    monkeypatch.setattr(node.state.format, "number", OLDEST_FORMAT)
     batch = RestoreBatch([BackupLine(format_document_id(bytes(16)), "x" * 2049, 1)])
     with pytest.raises(AdminRequestRefused, match="stele upgrade finalize"):
         await node.background.restorer.restore_batch(batch)

@@ -1,12 +1,16 @@
 """Before an upgrade is finalized, every call that needs record version 2 is rejected."""
 
 import asyncio
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
 
+from docservice.creation import NewDocument
+from docservice.documents import CreateSuccess
+from docservice.session import Session
 from kvnode.errors import UpgradeNotFinalized
-from kvnode.record import V1_CONTENT_BYTES_MAX
+from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
 from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.formats import OLDEST_FORMAT
@@ -15,7 +19,7 @@ from tests.simulation.clients import CLUSTER_ID
 from tests.simulation.cluster import DOCS, SimCluster, settings_of
 from tests.simulation.run import simulated
 
-LARGE = "x" * (V1_CONTENT_BYTES_MAX + 1)
+LARGE = "x" * (DEFAULT_CONTENT_BYTES_MAX + 1)
 SETTINGS = replace(settings_of(), documents=DocumentSettings(content_bytes_max=len(LARGE)))
 
 
@@ -61,6 +65,14 @@ async def test_requests_that_need_the_new_format_are_rejected_until_the_upgrade_
     )
     assert isinstance(large, UpgradeNotFinalized)
     assert small.stored_document.content == b"small", "it shares a batch with a rejected create"
+    contents = ["first", LARGE, b"\xff", b"x" * DEFAULT_CONTENT_BYTES_MAX]
+    for via, key in product(("a1", DOCS), (False, True)):
+        wanted = [NewDocument(text, key=f"{via} {text[:9]}" if key else None) for text in contents]
+        documents = cluster.machines[via].documents
+        options, deadline_s = documents.default_quorums.write, cluster.loop.time() + 5
+        results = await documents.create_all(wanted, options, deadline_s, Session())
+        kinds = [CreateSuccess, UpgradeNotFinalized, UpgradeNotFinalized, CreateSuccess]
+        assert list(map(type, results)) == kinds
 
 
 @simulated(SETTINGS)

@@ -14,6 +14,7 @@ from cluster.backup.manifest import (
 )
 from cluster.backup.storage import DirectoryStorage
 from cluster.zstd import zstd
+from kvnode.services.backup.lines import required_record_version
 from kvnode.topology.ids import parse_document_id, partition_of
 
 _PARTITIONS = 16
@@ -28,7 +29,7 @@ def write_backup(directory, *layers, cluster_id="5e" * 16, secret_id="", complet
         text = b"".join(msgspec.json.encode(line) + b"\n" for line in ordered)
         data = _write(directory, f"{number}.jsonl.zst", zstd.compress(text))
         index = _write(directory, f"{number}.index", b"")
-        version = max((line.required_record_version for line in lines), default=1)
+        version = max((required_record_version(line) for line in lines), default=1)
         part = LayerPart(0, _PARTITIONS - 1, len(lines), data, index, version)
         written.append(BackupLayer(complete_to_ms=complete_to_ms, finished_ms=2_000, parts=[part]))
     newest = {line.id: line for lines in layers for line in lines if not line.purged}

@@ -5,6 +5,7 @@ import enum
 import graphlib
 import importlib
 import pkgutil
+import re
 import sys
 import typing
 from functools import cache
@@ -221,6 +222,26 @@ def test_adapters_for_keys_reach_documents_only_through_the_key_service(modules,
         and (node.attr == "document_service" or ast.unparse(node).endswith("service.documents"))
     ]
     assert bypasses == []
+
+
+def test_only_the_codec_knows_record_versions(modules):
+    """A new version then changes the codec, and no request path."""
+    version = re.compile(r"(?i)(?:^|_)v\d+(?:_|$)|^k?V\d|kVersionAt")
+    code = {
+        module: [
+            getattr(node, field, "") for node in ast.walk(tree) for field in ("id", "attr", "name")
+        ]
+        for module, tree in modules.items()
+    }
+    native = Path(kvnode.__file__).with_name("native")
+    for path in (*native.glob("*.cc"), *native.glob("*.h")):
+        code[path.name] = re.findall(r"\w+", path.read_text())
+    knowing = {
+        module
+        for module, names in code.items()
+        if any(version.search(name or "") and "CGROUP" not in name for name in names)
+    }
+    assert knowing == {"kvnode.codec", "codec.h"}
 
 
 def test_no_module_has_global_state_or_iterates_over_a_set(modules):

@@ -17,14 +17,16 @@ from kvnode.rpc.operations import FetchResult
 from kvnode.storage.keys import (
     EXPIRY_INDEX_PREFIX,
     MERKLE_LEAF_CHANGES_PREFIX,
+    PENDING_ERASURE_PREFIX,
     document_id_of,
     record_key,
 )
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.records import records
+from tests.support.records import records_of_both_versions as records
 from tests.support.replicas import memory_engine, new_replica
 
 PARTITIONS = 2
@@ -41,6 +43,7 @@ WITH_TTL = [
     (document_id, Record(Create(b"x", 10**12, ends_ms, bytes(32))), None)
     for document_id, ends_ms in zip(MINTED, (10**13, 10**13, 10**14, 1), strict=True)
 ]
+WITH_ATTRIBUTES = MINTED[0], Record(Create(b"x", 10**12, 0, bytes(32), attributes=b"a")), None
 DELETION = MINTED[0], Record(tombstone=Tombstone(2, 3)), None
 
 batches = st.lists(
@@ -72,13 +75,10 @@ class Merged:
         self.loop.run_all()
         self.answers = []
 
-    def rows(self):
+    def rows(self, *ignored_prefixes):
         """Return all rows except the leaf change log, which also lists reverted changes."""
-        rows = {
-            key: one
-            for key, one in self.disk.values.items()
-            if key[:1] != MERKLE_LEAF_CHANGES_PREFIX
-        }
+        ignored = MERKLE_LEAF_CHANGES_PREFIX, *ignored_prefixes
+        rows = {key: one for key, one in self.disk.values.items() if not key.startswith(ignored)}
         return rows, self.replica.records.forest.total_digest
 
     def merge_all(self, pairs, sender_purged):
@@ -112,12 +112,13 @@ class Merged:
 @pytest.mark.parametrize("condition", CONDITIONS, ids=["healthy", "disk low", "fenced", "purged"])
 @example(told=[[(FOREIGN, LASTING, None)]], sender_purged=None)
 @example(told=[[NEW], [DELETION, DELETION]], sender_purged=None)
+@example(told=[[WITH_ATTRIBUTES], [DELETION]], sender_purged=None)
 @example(told=[[NEW], [DELETION]], sender_purged=0)
 @example(told=[WITH_TTL, WITH_TTL, [DELETION]], sender_purged=None)
 @given(told=st.lists(batches | damaged, max_size=3), sender_purged=st.none() | st.integers(0, 1))
 @settings(max_examples=30, deadline=None)
 def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_purged):
-    whole, single = Merged(condition), Merged(condition)
+    whole, single, ignored = Merged(condition), Merged(condition), []
     for batch in told:
         pairs = []
         for document_id, record, damaged_at in batch:
@@ -132,10 +133,13 @@ def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_p
         whole.loop.run_all()
         single.loop.run_all()
         assert len(whole.answers) == 1
-        # A batch merges new records first, so results may differ if an id is repeated.
+        # A batch merges new records first. If an id is repeated, results may therefore differ, and
+        # only one order may drop content.
         if len(dict(pairs)) == len(pairs):
             assert whole.answers == single.answers
-        assert whole.rows() == single.rows()
+        else:
+            ignored = [PENDING_ERASURE_PREFIX]
+        assert whole.rows(*ignored) == single.rows(*ignored)
 
 
 #: Used when the native core is not built.
@@ -162,17 +166,18 @@ def test_native_fast_path_merges_only_new_documents_in_owned_partitions_that_hav
     ]
     pairs[-1] = damaged, pairs[-1][1][:-1] + b"?"
     terms = PARTITIONS, (0).__eq__, 1, id_filter.IdFilter(0), is_sound, None, 1, 0, lambda: 10
-    others, changes, *_ = core.merge_plain(pairs, *terms)
+    others, changes, *_ = core.merge_plain(pairs, *terms, NEWEST_FORMAT)
     assert [*others] == [1, 2, 3, 4] + [5] * (not is_sound)
     assert [*changes] == [record_key(new)] + [record_key(damaged)] * is_sound
 
 
 @needs_core
-def test_batch_merge_uses_the_fast_path_for_simple_deletes_and_for_documents_with_a_ttl():
+@pytest.mark.parametrize("new", [NEW, WITH_ATTRIBUTES])
+def test_batch_merge_uses_the_fast_path_for_simple_deletes_and_for_documents_with_a_ttl(new):
     """The fast path takes a third of the time."""
     merged = Merged(CONDITIONS[0])
     with patch.object(merged.replica, "merge_verified", None):
-        for document_id, record, _ in (NEW, DELETION, *WITH_TTL[1:3]):
+        for document_id, record, _ in (new, DELETION, *WITH_TTL[1:3]):
             merged.merge_all([(document_id, encode(document_id, record))], None)
             merged.loop.run_all()
             assert merged.answers.pop() == {}

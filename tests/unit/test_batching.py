@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from kvnode.coordinator.batching import BATCH_DELAY_S, WriteBatcher
-from kvnode.store import BATCH_RECORDS_MAX, WriteOptions
+from kvnode.store import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, WriteOptions
 from tests.support.owners import virtually
 
 ONE, TWO = WriteOptions(1, sloppy=True), WriteOptions(2, sloppy=True)
@@ -31,7 +31,9 @@ class Writes:
     def add(self, item, options=ONE, timeout_s=5.0, write=None, named=False):
         name, deadline_s = item if named else None, self.loop.time() + timeout_s
         result = self.loop.create_future()
-        self._batcher.add(write or self.write, item, name, options, deadline_s, result.set_result)
+        self._batcher.add(
+            write or self.write, item, name, len(item), options, deadline_s, result.set_result
+        )
         return result
 
     async def write(self, items, options, deadline_s):
@@ -47,6 +49,14 @@ async def test_full_batch_is_written_at_once_and_the_remainder_later():
     results = await asyncio.gather(*futures)
     assert writes.sizes == [BATCH_RECORDS_MAX, 6]
     assert results == [f"A{number}" for number in range(BATCH_RECORDS_MAX + 6)]
+
+
+@virtually
+async def test_batch_is_limited_in_bytes_and_a_larger_item_is_written_alone():
+    writes, half = Writes(), BATCH_BYTES_MAX // 2
+    sizes = [half, half, 1, BATCH_BYTES_MAX + 1, 1, 1]
+    await asyncio.gather(*[writes.add("a" * size) for size in sizes])
+    assert writes.sizes == [2, 1, 1, 2]
 
 
 @virtually

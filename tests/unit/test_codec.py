@@ -25,8 +25,8 @@ from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.record import (
     ATTRIBUTES_BYTES_MAX,
     CONTENT_BYTES_MAX,
+    DEFAULT_CONTENT_BYTES_MAX,
     NEVER_EXPIRES_MS,
-    V1_CONTENT_BYTES_MAX,
     Create,
     Record,
     Status,
@@ -224,12 +224,19 @@ def test_arbitrary_bytes_are_rejected_without_crashing(stored):
 
 @pytest.mark.parametrize(
     ("size", "attributes", "version"),
-    [(0, b"", 1), (V1_CONTENT_BYTES_MAX, b"", 1), (V1_CONTENT_BYTES_MAX + 1, b"", 2), (0, b"a", 2)],
+    [
+        (0, b"", 1),
+        (DEFAULT_CONTENT_BYTES_MAX, b"", 1),
+        (DEFAULT_CONTENT_BYTES_MAX + 1, b"", 2),
+        (0, b"a", 2),
+    ],
 )
 def test_record_uses_format_version_1_when_possible(size, attributes, version):
     create = msgspec.structs.replace(CREATE, content=bytes(size), attributes=attributes)
     for tombstone in (None, TOMBSTONE):
-        assert codec.version_of(encode(ID, Record(create, tombstone))) == version
+        assert encode(ID, Record(create, tombstone))[4] == version
+        required = codec.required_format(encode(ID, Record(create, tombstone)))
+        assert codec.newest_version_in_format(required) == version
 
 
 def test_rejects_records_that_are_too_long_or_not_canonical():
@@ -239,7 +246,7 @@ def test_rejects_records_that_are_too_long_or_not_canonical():
     assert len(full) == RECORD_BYTES_MAX
     bodies = [
         full[4:] + b"x",
-        small[4:] + bytes(V1_CONTENT_BYTES_MAX),
+        small[4:] + bytes(DEFAULT_CONTENT_BYTES_MAX),
         erased[4:] + b"x",
         erased[4:-2],
         b"\0" + small[5:],

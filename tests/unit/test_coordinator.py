@@ -1140,7 +1140,7 @@ async def test_writes_share_a_batch_only_if_their_replicas_and_options_allow_it(
 
     batch, until_s = region.coordinator.batch, region._deadline_s
     begins = [
-        partial(batch, write, *item, options, until_s) for item in zip("ab", ids, strict=True)
+        partial(batch, write, *item, 1, options, until_s) for item in zip("ab", ids, strict=True)
     ]
     assert await run_concurrently(map(await_callback_result, begins)) == ["a", "b"]
     assert written == sizes

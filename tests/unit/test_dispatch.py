@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvnode.codec import encode
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavailable
-from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, Tombstone, VersionSeenByClient
+from kvnode.record import DEFAULT_CONTENT_BYTES_MAX, Create, Record, Tombstone, VersionSeenByClient
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
 from kvnode.replica.handlers import DocumentInspection, ReplicaHandlers, decode_inspect_response
@@ -467,7 +467,7 @@ def test_batch_with_a_malformed_field_stores_nothing():
 
 def test_response_to_the_largest_merge_fits_in_a_frame():
     """Regression: the response to a thousand deletes in one tick held a thousand full documents."""
-    whole = Record(Create(bytes(V1_CONTENT_BYTES_MAX), 1, 0, b"c" * 32))
+    whole = Record(Create(bytes(DEFAULT_CONTENT_BYTES_MAX), 1, 0, b"c" * 32))
     ids = [number.to_bytes(16, "big") for number in range(MERGE_RECORDS_MAX + 1)]
     creates = [merge(1, None, one, encode(one, whole)) for one in ids]
     deletes = [field for one in ids for field in (one, encode(one, DELETED))]

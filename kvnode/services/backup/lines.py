@@ -2,7 +2,7 @@
 
 import hashlib
 
-from kvnode.codec import decode, encode
+from kvnode.codec import decode, encode, required_version
 from kvnode.record import (
     ATTRIBUTES_BYTES_MAX,
     CHECKSUM_BYTES,
@@ -17,6 +17,11 @@ from kvnode.topology.ids import DocumentId, format_document_id, parse_document_i
 from kvnode.views.backup import BackupLine
 
 _ALL_ZERO_FINGERPRINT = bytes(FINGERPRINT_BYTES)
+
+
+def required_record_version(line: BackupLine) -> int:
+    """Return the oldest record version that can hold a line. Raises ValueError for bad Base64."""
+    return required_version(len(line.content_bytes), len(line.attributes), erased=line.erased)
 
 
 def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:

@@ -19,13 +19,20 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.codec import NEWEST_RECORD_VERSION, LifetimeFamily, decode, encode, lifetime_of
+from kvnode.codec import (
+    NEWEST_RECORD_VERSION,
+    OLDEST_RECORD_VERSION,
+    LifetimeFamily,
+    decode,
+    encode,
+    lifetime_of,
+)
 from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest
 from kvnode.record import merge
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
 from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import ResponseOrFailure
-from kvnode.services.backup.lines import record_to_line
+from kvnode.services.backup.lines import record_to_line, required_record_version
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
 from kvnode.services.repair.tree_reader import MerkleTreeReader
@@ -101,7 +108,9 @@ class BackupReader(ServiceBase):
                 return await self._read_throttled(lambda: self._read_hints_page(request))
             case RecordsByIdRequest(raw_ids, existed_at_ms, record_version):
                 ids = [DocumentId(check_raw_document_id(raw)) for raw in raw_ids]
-                count = self._count_ids_that_fit_in_page(ids) if record_version > 1 else len(ids)
+                # The oldest clients expect a row for every id.
+                is_paged = record_version > OLDEST_RECORD_VERSION
+                count = self._count_ids_that_fit_in_page(ids) if is_paged else len(ids)
                 rows = await self._fetch_merged_records(ids[:count], existed_at_ms)
                 return replace(rows, skipped_id_count=len(ids) - count)
 
@@ -364,7 +373,7 @@ def _reject_outdated_backup_client(response: BackupPage, record_version: int) ->
         for row in response.rows
         if row.json_line
     )
-    if any(line.required_record_version > record_version for line in lines):
+    if any(required_record_version(line) > record_version for line in lines):
         raise AdminRequestRefused(
             "this cluster has erased, binary or large documents, which this release of `stele "
             "backup` can't store; upgrade the `stele` command"

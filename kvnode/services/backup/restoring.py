@@ -124,7 +124,7 @@ class Restorer(ServiceBase):
         try:
             records = [line_to_record(line) for line in batch.lines]
             for _, encoded in records:
-                self._node_state.format.require_record_version_allowed(encoded)
+                self._node_state.format.require_record_allowed(encoded)
         except UpgradeNotFinalized as error:
             raise AdminRequestRefused(str(error)) from error
         except ValueError as error:

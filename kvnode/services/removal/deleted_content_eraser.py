@@ -10,8 +10,7 @@ Rules
    The current setting is used, so lowering the window also applies to earlier deletes.
 2. Each replica sets the erased flag on its own copy, and leaves the tombstone's timestamps
    unchanged. So all replicas arrive at the same record without exchanging messages.
-3. Erased records use record version 2, so nothing is erased until the cluster's data format allows
-   that version.
+3. Nothing is erased until the cluster's format allows erasure.
 4. Tombstones are grouped into time buckets. A scan skips a bucket if it is unchanged since the last
    scan and none of its content is due for erasure. Scanning takes at most 5 % of the time, unless
    more is needed to meet the erasure deadline.
@@ -64,7 +63,7 @@ class DeletedContentEraser(ServiceBase):
         self.erased_count = 0
 
     async def run_once(self) -> RunOutcome:
-        if not self._node_state.format.allows_v2:
+        if not self._node_state.format.allows_erasure:
             self.processed_until_ms = self._clock.wall_ms()
             return RunOutcome.IDLE
         if self._current_scan is None:

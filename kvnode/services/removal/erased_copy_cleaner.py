@@ -140,7 +140,7 @@ class ErasedCopyCleaner(ServiceBase):
             and ends_ms // lifecycle.bucket_ms < lifecycle.first_retained_ttl_bucket()
         ):
             self._drop_copy_content(copy, None, ends_ms)
-        elif tombstone is not None and self._node_state.format.allows_v2:
+        elif tombstone is not None and self._node_state.format.allows_erasure:
             erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)
             self._drop_copy_content(copy, erased, ends_ms)
         else:

@@ -31,6 +31,7 @@ from kvnode.services.integrity import is_record_valid
 from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.service import RunOutcome, wake
 from kvnode.storage.commit import DiskErasureFailed
+from kvnode.topology.formats import ERASURE_FORMAT
 
 #: How many requests are retained, finished or not.
 RETAINED_REQUESTS_MAX: Final = 256
@@ -93,7 +94,7 @@ class EraseRequestQueue(ServiceBase):
         Raises StoreError if too many erasures are in progress, or if the cluster's data format does
         not support erasure yet.
         """
-        self._node_state.format.require_record_v2_allowed("erasure")
+        self._node_state.format.require(ERASURE_FORMAT, "erasure")
         request = document_id, tombstone
         if request not in self._requests:
             if len(self._requests) >= RETAINED_REQUESTS_MAX:

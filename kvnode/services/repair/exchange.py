@@ -55,6 +55,7 @@ from kvnode.services.repair.tree_reader import (
     encode_tree_segment,
 )
 from kvnode.storage.keys import TimeBucket, record_key
+from kvnode.topology.formats import LARGE_CONTENT_FORMAT
 from kvnode.topology.ids import DocumentId, NodeId
 
 #: The most records in flight to or from the peer.
@@ -161,7 +162,9 @@ class RepairSession(ServiceBase):
         self.unfinished_partitions: list[int] = []
         #: The number of records in the next batch of fetches.
         self._fetch_batch_size = (
-            _FIRST_FETCH_RECORDS if self._node_state.format.allows_v2 else _RECORDS_PER_BATCH
+            _FIRST_FETCH_RECORDS
+            if self._node_state.format.number >= LARGE_CONTENT_FORMAT
+            else _RECORDS_PER_BATCH
         )
 
     async def run(self, partitions: Sequence[int], first_unexpired_bucket: int) -> None:

@@ -14,8 +14,8 @@ Rules
 3. Listings omit corrupt records, so their segment differs until they have been replaced. They also
    omit records from a newer release, which stay on disk.
 4. Pages are also limited in bytes. The response has a flag if the page was truncated at that limit.
-   Earlier releases don't know the flag, but never receive it: only version 2 records can make a
-   page that large, and those are written only after all nodes have been upgraded.
+   Earlier releases don't know the flag, but never receive it: only records that they cannot
+   read make a page that large, and those are written only after all nodes have been upgraded.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -28,7 +28,7 @@ from kvnode.codec import (
     DELETED,
     EXPIRING,
     LASTING,
-    V1_RECORD_BYTES_MAX,
+    PLAIN_RECORD_BYTES_MAX,
     LifetimeFamily,
     lifetime_of,
 )
@@ -48,7 +48,7 @@ LeafRangeOrBucket = LeafRange | TimeBucket
 #: The most entries in one page. Such a response is below a tenth of the frame size limit.
 PAGE_ENTRIES: Final = 2000
 #: The most record bytes read for one page (rule 4).
-RECORD_BYTES_READ_PER_PAGE_MAX: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
+RECORD_BYTES_READ_PER_PAGE_MAX: Final = (PAGE_ENTRIES + 1) * PLAIN_RECORD_BYTES_MAX
 #: The most Merkle tree nodes that a peer may request at once.
 TREE_NODES_PER_REQUEST_MAX: Final = 4096
 

@@ -13,7 +13,7 @@ import sys
 import time
 import urllib.request
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -88,9 +88,16 @@ class Stele(LocalCluster):
             return Servers(pids, _SHIPPING_PAUSE_S), endpoints
         return Servers(pids), endpoints
 
-    async def load(self, nodes: Sequence[Endpoint], texts: Sequence[str]) -> Material:
+    async def load(
+        self,
+        nodes: Sequence[Endpoint],
+        texts: Sequence[str],
+        attributes: Mapping[str, str] | None = None,
+    ) -> Material:
         """Store one document for each text, and return the ids and tokens for building requests."""
-        ids = await fill(nodes, texts, token=self.token, key_prefix=KEY_PREFIX)
+        ids = await fill(
+            nodes, texts, token=self.token, key_prefix=KEY_PREFIX, attributes=attributes
+        )
         return Material(ids, texts, self.token, self.tokens)
 
     @contextmanager

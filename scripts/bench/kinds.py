@@ -18,6 +18,7 @@ from scripts.stage.balancers import ENVOY, HAPROXY
 KEY_PREFIX: Final = "document-"
 TOKENS: Final = 2_000
 ORIGIN: Final = "https://app.example.com"
+ATTRIBUTES: Final = {"media_type": "text/markdown"}
 
 #: The headers that Node.js 20 adds to ``fetch(url)``.
 _FETCH: Final = (
@@ -53,6 +54,8 @@ class Setup(Enum):
     """A configuration of the cluster. All have three nodes per region."""
 
     ONE_REGION = auto()
+    #: Every loaded document has ATTRIBUTES.
+    MEDIA_TYPE = auto()
     CORS = auto()
     SECURE = auto()
     #: Two regions behind Envoy, as ``make up`` starts them.
@@ -107,7 +110,7 @@ def _reads_by_key(material: Material, random: Random) -> Iterator[Request]:
 
 
 def _creates(
-    material: Material, random: Random, headers: _Headers = _no_headers, **fields: int | None
+    material: Material, random: Random, headers: _Headers = _no_headers, **fields: object
 ) -> Iterator[Request]:
     while True:
         body = {"content": random.choice(material.contents), **fields}
@@ -162,6 +165,7 @@ KINDS: Final = (
     _paced_read("read-paced-envoy", "read through Envoy, 2,000/s", balancer=ENVOY),
     _paced_read("read-paced-haproxy", "read through HAProxy, 2,000/s", balancer=HAPROXY),
     _read("read-key", "read by key", _reads_by_key),
+    _read("read-media-type", "read, media type", _reads, setup=Setup.MEDIA_TYPE),
     _read("read-trace", "read, new traceparent", partial(_reads, headers=_unsampled_trace)),
     _read("read-cors", "read, CORS", _reads_with(f"Origin: {ORIGIN}"), setup=Setup.CORS),
     Kind("read-token", "read, TLS, one token", _reads, setup=Setup.SECURE),
@@ -175,6 +179,7 @@ KINDS: Final = (
     Kind("create", "plain create", _creates),
     _create("create-ttl", "create, ttl_seconds", partial(_creates, ttl_seconds=86_400)),
     _create("create-null-ttl", "create, ttl_seconds null", partial(_creates, ttl_seconds=None)),
+    _create("create-media-type", "create, media type", partial(_creates, attributes=ATTRIBUTES)),
     _create(
         "create-request-id", "create, new X-Request-Id", partial(_creates, headers=_request_id)
     ),

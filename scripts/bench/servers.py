@@ -12,7 +12,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count, islice
 from secrets import token_hex
@@ -154,6 +154,7 @@ async def fill(
     keyed: bool = True,
     token: str = "",
     key_prefix: str = "",
+    attributes: Mapping[str, str] | None = None,
 ) -> list[str]:
     """Create documents, as the Python client does, and return their ids in any order.
 
@@ -163,6 +164,9 @@ async def fill(
     """
     ids: list[str] = []
     remaining = iter(contents)
+    fields: dict[str, object] = {"op": "create"}
+    if attributes:
+        fields["attributes"] = attributes
     keys = map(f"{key_prefix or token_hex(12)}{{}}".format, count())
 
     def collect_ids(received: bytes) -> bool | None:
@@ -173,7 +177,7 @@ async def fill(
 
     def requests() -> Iterator[Request]:
         while batch := list(islice(remaining, BULK_OPERATIONS_MAX)):
-            creates = [{"op": "create", "content": text} for text in batch]
+            creates = [fields | {"content": text} for text in batch]
             if keyed:
                 creates = [create | {"idempotency_key": next(keys)} for create in creates]
             yield bulk(creates, query, token)._replace(judge=collect_ids)

@@ -19,7 +19,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from scripts.bench.clusters import SecureStele, Stele
-from scripts.bench.kinds import KINDS, ORIGIN, Kind, Setup
+from scripts.bench.kinds import ATTRIBUTES, KINDS, ORIGIN, Kind, Setup
 from scripts.bench.load import Endpoint, connected
 from scripts.bench.requests import Material, contents
 from scripts.bench.rounds import CONNECTIONS, Lane, interleave, measure_idle
@@ -98,7 +98,7 @@ async def measure_kinds(
                 say(f"{version}: loading {len(texts):,} documents into the {name} cluster ...")
                 cluster = _new_cluster(setup, directory / f"{name}-{number}", source, balancers)
                 running.callback(cluster.close)
-                target = await _start(cluster, texts, balancers, running)
+                target = await _start(cluster, setup, texts, balancers, running)
                 targets.setdefault(setup, {})[version] = target
         await _measure_idle(targets)
         gc.freeze()
@@ -121,11 +121,12 @@ def _new_cluster(setup: Setup, directory: Path, source: Path, balancers: set[str
 
 
 async def _start(
-    cluster: Stele, texts: Sequence[str], balancers: set[str], running: ExitStack
+    cluster: Stele, setup: Setup, texts: Sequence[str], balancers: set[str], running: ExitStack
 ) -> _Target:
     cluster.up()
     nodes, endpoints = cluster.serving()
-    material = await cluster.load(endpoints, texts)
+    attributes = ATTRIBUTES if setup is Setup.MEDIA_TYPE else None
+    material = await cluster.load(endpoints, texts, attributes)
     if len(cluster.regions) > 1:
         cluster.wait_replicated(_REPLICATED_WITHIN_S)
     reads = KINDS[0].requests(material, Random(0))

@@ -12,7 +12,7 @@ from typing import Final
 
 from docservice.http.api import AuthenticationResult, DocumentApi
 from docservice.http.credentials import TrustedProxies, bearer_token
-from docservice.http.headers import HEADER_NAMES, HOST, TRACEPARENT
+from docservice.http.headers import HEADER_NAMES, TRACEPARENT
 from docservice.http.localreads import LocalReadFastPath
 from docservice.http.problems import quote_safely
 from docservice.http.replies import (
@@ -86,7 +86,6 @@ class DocumentApplication:
         self._is_host_allowed: Callable[[str], bool] | None = None
         if service.anonymous_caller is not None and (hosts := document_api_hosts(service.settings)):
             self._is_host_allowed = lru_cache(_HOST_CACHE_SIZE)(hosts.allows)
-            self.used_header_names = (*HEADER_NAMES, HOST)
         self._replies = replies
         self._proxies = TrustedProxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
@@ -115,9 +114,8 @@ class DocumentApplication:
         )
         method, caller = request.method, self._anonymous_caller
         is_host_allowed = self._is_host_allowed
-        # The header is removed, because the fast path skips work for a request without headers.
-        if is_host_allowed and not is_host_allowed(host := request.headers.pop(HOST, "")):
-            caller = _host_not_allowed(host)
+        if is_host_allowed is not None and not is_host_allowed(request.host):
+            caller = _host_not_allowed(request.host)
         elif route not in _DOCUMENT_ROUTES or (method == "OPTIONS" and self._is_preflight(request)):
             caller = None
         elif caller is None:

@@ -41,7 +41,6 @@ CONTENT_MD5: Final = "content-md5"
 CONTENT_RANGE: Final = "content-range"
 CONTENT_TYPE: Final = "content-type"
 FORWARDED_FOR: Final = "x-forwarded-for"
-HOST: Final = "host"
 IDEMPOTENCY_KEY: Final = "idempotency-key"
 IF_MATCH: Final = "if-match"
 IF_MODIFIED_SINCE: Final = "if-modified-since"
@@ -59,7 +58,7 @@ TIMEOUT_HEADER: Final = "stele-timeout-ms"
 TRACEPARENT: Final = "traceparent"
 TTL_HEADER: Final = "stele-ttl"
 #: All request headers that the API reads. The parser drops all others, so a new header must be
-#: added here. ``DocumentApplication`` adds Host if it checks that header.
+#: added here.
 HEADER_NAMES: Final = (
     *(ACCEPT, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, FORWARDED_FOR, IDEMPOTENCY_KEY),
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),

@@ -110,7 +110,7 @@ struct Field {
 
 struct Head {
   size_t method = 0, version = 0;
-  string_view target;
+  string_view target, host = "";
   std::vector<std::pair<const Field*, string_view>> values;
   uint64_t length = 0;
   bool has_host = false, has_close = false, has_keep_alive = false;
@@ -262,7 +262,10 @@ bool HeadParser::ParseFields(Scanner* input, Head* head) const {
     if (field->is_singleton && (seen & bit) != 0) return false;
     seen |= bit;
     if (field->key != nullptr) head->values.emplace_back(field, Trimmed(value));
-    head->has_host |= field->role == Role::kHost;
+    if (field->role == Role::kHost) {
+      head->has_host = true;
+      head->host = Trimmed(value);
+    }
     if (field->role == Role::kDeclined ||
         (field->role == Role::kConnection && !ParseConnection(value, head)) ||
         (field->role == Role::kLength &&
@@ -294,12 +297,12 @@ PyObject* HeadParser::Parse(string_view data, size_t start) {
   Head head;
   if (!ParseRequestLine(&input, &head) || !ParseFields(&input, &head)) Py_RETURN_NONE;
   const string_view body = input.left().substr(0, head.length);
-  const Reference target = ToString(head.target), headers = HeadersOf(head),
-                  content(ToBytes({body.data(), body.size()}));
-  if (!target || !headers || !content) return nullptr;
+  const Reference target = ToString(head.target), host = ToString(head.host),
+                  headers = HeadersOf(head), content(ToBytes({body.data(), body.size()}));
+  if (!target || !host || !headers || !content) return nullptr;
   const Reference request(PyObject_CallFunctionObjArgs(
       request_type_.get(), methods_[head.method].get(), target.get(), versions_[head.version].get(),
-      headers.get(), head.ShouldClose() ? Py_True : Py_False, content.get(), nullptr));
+      headers.get(), head.ShouldClose() ? Py_True : Py_False, content.get(), host.get(), nullptr));
   if (request == nullptr) return nullptr;
   return TupleOf(request, Reference(PyLong_FromSize_t(input.left().size() - body.size())),
                  Reference(PyLong_FromUnsignedLongLong(head.length - body.size())));

@@ -68,7 +68,7 @@ def parsed(grammar, chunks):
             body = body, len(body), True
         else:
             body = bytes(body._buffer), body.length, body.is_complete
-        head = request.method, request.target, request.version, request.headers
+        head = request.method, request.target, request.version, request.headers, request.host
         found.append((*head, request.should_close, body))
         if request.should_close and body[2]:
             # The connection ignores whatever follows.

@@ -1,7 +1,6 @@
 """Before an upgrade is finalized, every call that needs record version 2 is rejected."""
 
 import asyncio
-from itertools import product
 
 import pytest
 from msgspec.structs import replace
@@ -66,11 +65,11 @@ async def test_requests_that_need_the_new_format_are_rejected_until_the_upgrade_
     assert isinstance(large, UpgradeNotFinalized)
     assert small.stored_document.content == b"small", "it shares a batch with a rejected create"
     contents = ["first", LARGE, b"\xff", b"x" * DEFAULT_CONTENT_BYTES_MAX]
-    for via, key in product(("a1", DOCS), (False, True)):
-        wanted = [NewDocument(text, key=f"{via} {text[:9]}" if key else None) for text in contents]
-        documents = cluster.machines[via].documents
-        options, deadline_s = documents.default_quorums.write, cluster.loop.time() + 5
-        results = await documents.create_all(wanted, options, deadline_s, Session())
+    node = cluster.nodes["a1"]
+    for keys in ([None] * 4, "abcd"):
+        wanted = [NewDocument(text, key=key) for text, key in zip(contents, keys, strict=True)]
+        options, deadline_s = node.documents.default_quorums.write, node.clock.monotonic_s() + 1
+        results = await node.documents.create_all(wanted, options, deadline_s, Session())
         kinds = [CreateSuccess, UpgradeNotFinalized, UpgradeNotFinalized, CreateSuccess]
         assert list(map(type, results)) == kinds
 

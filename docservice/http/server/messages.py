@@ -69,6 +69,8 @@ class Request(msgspec.Struct):
     #: The body as bytes if it arrived together with the headers, or else an
     #: ``StreamingRequestBody``. ``HttpExchange.read_body`` handles both cases.
     body: bytes | StreamingRequestBody
+    #: The Host header, or "" if an HTTP/1.0 request has none.
+    host: str
 
 
 class Response(msgspec.Struct, gc=False):

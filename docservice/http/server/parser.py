@@ -350,8 +350,10 @@ class Parser:
             None if chunked else int(length or 0),
             expects_100_continue="expect" in fields and version != "1.0",
         )
-        should_close = not parser.should_keep_alive()
-        self._requests.append(Request(method, target, version, headers, should_close, self.body))
+        should_close, host = not parser.should_keep_alive(), fields.get("host", "")
+        self._requests.append(
+            Request(method, target, version, headers, should_close, self.body, host)
+        )
 
     def on_body(self, part: bytes) -> None:
         assert self.body is not None

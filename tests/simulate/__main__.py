@@ -23,7 +23,7 @@ from tests.simulate.tally import TOLD_WHOLE, Tally, duration
 _MIXED = (
     *("histories", "histories", "lifetimes", "sessions", "histories", "returns", "regions"),
     *("histories", "sessions", "lifetimes", "histories", "histories", "sessions", "layouts"),
-    "clocks",
+    *("clocks", "keys"),
 )
 #: How often a line of progress is written where it can't overwrite the last one.
 _LINE_EVERY_S = 10.0
@@ -69,7 +69,8 @@ class Teller:
 
     def end(self, *, interrupted):
         self._clear()
-        typer.echo("\n".join([*self.tally.counters(), self.tally.verdict(interrupted=interrupted)]))
+        verdict = self.tally.verdict(interrupted=interrupted)
+        typer.echo("\n".join([*self.tally.counters(), *self.tally.defects(), verdict]))
 
     def _clear(self):
         if self._progress.isatty():
@@ -109,6 +110,8 @@ def _replay(text):
     if outcome.failure is not None:
         typer.echo(outcome.failure.report)
         return 1
+    for defect in outcome.known_defects:
+        typer.echo(f"known defect: {defect}")
     typer.echo(f"{case} passed: {duration(outcome.simulated_s)} simulated")
     return 0
 

@@ -22,6 +22,7 @@ from tests.simulation.cluster import SimCluster
 from tests.simulation.histories import (
     random_clocks,
     random_history,
+    random_keys,
     random_layouts,
     random_lifetimes,
     random_many,
@@ -32,6 +33,7 @@ from tests.simulation.histories import (
 from tests.simulation.plan import Plan
 from tests.simulation.run import digest
 from tests.simulation.sometimes import (
+    met_by_key,
     met_in_history,
     met_in_layouts,
     met_in_lifetimes,
@@ -55,6 +57,7 @@ class Kind(NamedTuple):
 KINDS = {
     "clocks": Kind(random_clocks, met_in_history),
     "histories": Kind(random_history, met_in_history),
+    "keys": Kind(random_keys, met_by_key),
     "layouts": Kind(random_layouts, met_in_layouts),
     "lifetimes": Kind(random_lifetimes, met_in_lifetimes),
     "many": Kind(random_many, lambda _: Counter()),
@@ -97,6 +100,8 @@ class Outcome(msgspec.Struct, frozen=True):
     #: A digest of all that happened (``tests.simulation.run.digest``); empty if the case failed.
     digest: str = ""
     failure: Failure | None = None
+    #: The known defects that the history has shown (``tests.simulation.known_defects``).
+    known_defects: tuple[str, ...] = ()
 
 
 def parse(text):
@@ -118,8 +123,9 @@ def play(case):
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001
         failure = _failure(case, plan, error)
         return Outcome(case, took_s=time.monotonic() - began_s, failure=failure)
-    met = dict(kind.met(cluster))
-    return Outcome(case, cluster.loop.time(), time.monotonic() - began_s, met, digest(cluster))
+    met, known = dict(kind.met(cluster)), tuple(cluster.known_defects)
+    took_s = time.monotonic() - began_s
+    return Outcome(case, cluster.loop.time(), took_s, met, digest(cluster), known_defects=known)
 
 
 def play_apart(cases, at_once=1):

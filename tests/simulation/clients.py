@@ -1,15 +1,17 @@
 """Sends requests to the machines of a cluster, and records each in the history.
 
-A request runs as the production use case (``DocumentService``) in the process that gets it. Its
-client waits in the test's own process, so the result is known even if the machine dies.
+A request runs as the production use case (``DocumentService`` or ``KeyService``) in the process
+that gets it. Its client waits in the test's own process, so the result is known even if the machine
+dies.
 """
 
 import asyncio
 from functools import partial
 
 from docservice.consistency import Quorums
-from docservice.creation import NewDocument
+from docservice.creation import NewDocument, content_as_bytes
 from docservice.documents import DEFAULT_TENANT, CreateSuccess
+from docservice.keys import KeyService
 from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions
@@ -98,6 +100,36 @@ class Clients:
         how |= {"sloppy": False, "each_region": True, "erases": True}
         return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)
 
+    async def put(self, via, key, content, quorums, *, ttl_s=None, create_only=False, **how):
+        """Set a key, as ``PUT /objects/KEY`` and ``SET`` do, with that protocol's ``quorums``."""
+        new = NewDocument(content.encode(), ttl_s, key, fail_if_key_exists=create_only)
+
+        def call(keys, *how):
+            return keys.put(new, quorums, *how)
+
+        options = quorums.create_only if create_only else quorums.write
+        return await self._request_by_key(call, Kind.CREATE, via, key, options, new=new, **how)
+
+    async def get(self, via, key, quorums, **how):
+        def call(keys, *how):
+            return keys.get(key, quorums, *how)
+
+        return await self._request_by_key(call, Kind.READ, via, key, quorums.read, **how)
+
+    async def delete_key(self, via, key, quorums, *, condition=None, erase=False, **how):
+        def call(keys, *how):
+            return keys.delete(key, quorums, *how, condition, erase=erase)
+
+        how |= {"erases": erase}
+        return await self._request_by_key(call, Kind.DELETE, via, key, quorums.write, **how)
+
+    async def take_key(self, via, key, **how):
+        def call(keys, *how):
+            return keys.take(key, *how)
+
+        options = WriteOptions(MAJORITY, sloppy=False, quorum_in_each_region=True)
+        return await self._request_by_key(call, Kind.TAKE, via, key, options, erases=True, **how)
+
     def disturb(self, name):
         """Mark all requests in flight at a machine as disturbed by a fault."""
         for operation in self.history:
@@ -109,6 +141,13 @@ class Clients:
         operation = Operation(len(self.history) + 1, kind, via, options, now_s, now_s + timeout_s)
         self.history.append(operation)
         return operation
+
+    async def _request_by_key(self, call, kind, via, key, options, **how):
+        def with_keys(documents, _, *rest):
+            return call(KeyService(documents, self.machines[via].clock), *rest)
+
+        how |= {"key": key, "sloppy": options.sloppy, "each_region": options.quorum_in_each_region}
+        return await self._request(with_keys, kind, via, id_of_key(key), options.quorum, **how)
 
     async def _request(
         self,
@@ -124,14 +163,17 @@ class Clients:
         timeout_s=TIMEOUT_S,
         session=None,
         erases=False,
+        key=None,
     ):
         """Send a request, and record it with its answer. Raises StoreError or NoAnswer."""
         options_of = ReadOptions if kind is Kind.READ else WriteOptions
         options = options_of(level, sloppy, each_region)
         operation = self._invoke(kind, via, options, timeout_s)
         operation.document_id, operation.erases = document_id, erases
+        operation.key, operation.by_key = key, key is not None
         if new is not None:
-            operation.content, operation.key, operation.ttl_s = new.content, new.key, new.ttl_s
+            operation.content, operation.key = content_as_bytes(new.content).decode(), new.key
+            operation.ttl_s, operation.create_only = new.ttl_s, new.fail_if_key_exists
         seen = session.begin(operation) if session is not None else Session()
         try:
             answer = await self._ask(operation, call, seen)

@@ -114,6 +114,8 @@ class SimCluster(Clients):
         #: The newest layouts that any node knows.
         self.rings = first.copy()
         self.faults = []
+        #: The violations of the finished run that show a known defect, by defect.
+        self.known_defects = {}
         #: Machines that must stay down until they are repaired.
         self.in_repair = {}
         self.nodes = {}

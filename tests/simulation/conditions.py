@@ -16,6 +16,8 @@ from tests.simulation.sizes import Sizes
 
 _TICKS_MS = (1, 20, 100)
 _COARSE = 0.5
+_ERASING = 0.5
+_ERASURE_DEADLINE_S = 4.0
 #: The share of histories that have each of the other conditions.
 _SHARE = 0.3
 
@@ -27,6 +29,10 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     #: The tick of all wall clocks, which then agree until one of them is moved, so that writes on
     #: several nodes have the same time. With None each clock has an error of its own.
     tick_ms: int | None = None
+    #: Whether there are also clients that reuse keys, as those of ``/objects`` and Redis do.
+    key_clients: bool = False
+    #: A deadline so short that erasure passes run, and clear the erasure marks.
+    erasure_deadline_s: float | None = None
     #: Whether programs use the Python client (``programs``). Then all nodes serve HTTP.
     programs: bool = False
     #: Whether only hints make replicas converge: no process dies, and reads repair only what their
@@ -62,6 +68,8 @@ def conditions_of(seed, plan, *, lossless=False):
         programs=drawn("programs", share) is not None,
         hints_alone=drawn("hints alone", share) is not None,
         rounds=2 if drawn("twice", share) else 1,
+        key_clients=drawn("key clients") is not None,
+        erasure_deadline_s=_ERASURE_DEADLINE_S if drawn("early erasure", _ERASING) else None,
     )
 
 

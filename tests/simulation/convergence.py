@@ -8,6 +8,7 @@ from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.admin.reports import report_status
 from kvnode.codec import lifetime_of
 from kvnode.errors import Unavailable
+from kvnode.record import Status
 from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key
@@ -124,7 +125,8 @@ async def ended(cluster):
         return waiting + vetoes if waiting else []
 
     await cluster.until_none(left, within_s, _LOOK_S)
-    for document_id in list(cluster.watch.purged)[:_READ_AGAIN]:
+    reused = {op.document_id for op in cluster.history if op.by_key}
+    for document_id in [each for each in cluster.watch.purged if each not in reused][:_READ_AGAIN]:
         for via in cluster.machines:
             with contextlib.suppress(DocumentNotFound):
                 await cluster.read(via, document_id, read=2)
@@ -242,16 +244,13 @@ def not_gone(cluster):
     lifecycle = cluster.settings.lifecycle
     late_s = 2 * lifecycle.clock_skew_max_s + lifecycle.purge_bucket_s
     expired_ms = START_MS + int((cluster.loop.time() - late_s) * 1000)
-    expires_ms = cluster.watch.expires_ms
     for machine in cluster.nodes.values():
         for key, encoded in machine.disk.values.items():
             if not key.startswith(RECORD_PREFIX):
                 continue
             document_id = document_id_of(key)
             record = readable(document_id, encoded)
-            if record is not None and (
-                record.tombstone is not None or expires_ms.get(document_id, expired_ms) < expired_ms
-            ):
+            if record is not None and record.status(expired_ms) is Status.DELETED:
                 yield f"{machine.name} still has {document_id.hex()}: {describe(record)}"
 
 

@@ -1,7 +1,8 @@
 """Random histories: a random cluster, random requests and random faults, all from one seed.
 
 There are three phases. Faults strike while clients work; then every fault is undone; then the
-cluster has to converge, and the whole history is judged. Some histories go through them twice.
+cluster has to converge. Some histories go through them twice. In the end every key and document
+must be usable, and the whole history is judged.
 """
 
 import asyncio
@@ -20,7 +21,14 @@ from kvnode.topology.settings import (
     RegionSettings,
 )
 from tests.simulation.changes import Changes, strays
-from tests.simulation.checker.workload import MIX, SHORT_LIVES, EachRegion, Sessions, Workload
+from tests.simulation.checker.workload import (
+    MIX,
+    SHORT_LIVES,
+    EachRegion,
+    KeyClients,
+    Sessions,
+    Workload,
+)
 from tests.simulation.clocks import NOTICED_S, RETENTION_S, ClockFaults
 from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.conditions import conditions_of
@@ -30,6 +38,7 @@ from tests.simulation.loop import TEST, Order
 from tests.simulation.nemesis import GentleNemesis, Nemesis, PhaseNemesis, RegionNemesis
 from tests.simulation.plan import Plan
 from tests.simulation.programs import Programs
+from tests.simulation.progress import probe
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.strikes import OldDisks, Strikes, Words
@@ -43,6 +52,8 @@ REGIONS_S = 25.0
 LAYOUTS_S = 50.0
 RETURNS_S = 40.0
 CLOCKS_S = 45.0
+KEYS_S = 25.0
+_KEY_CLIENTS = 6
 #: The number of clients without a token, next to those with one.
 _BESIDE_SESSIONS = 2
 _SLOW_LINK_S = (0.001, 0.08)
@@ -67,7 +78,7 @@ def random_history(seed, plan=None):
         loop = cluster.loop
         loop.network.window_bytes = window_bytes
         kind = GentleNemesis if conditions.hints_alone else Nemesis
-        troubles = [Workload(cluster), *_nemeses(cluster, plan, nemeses, kind)]
+        troubles = [*_clients(cluster, conditions), *_nemeses(cluster, plan, nemeses, kind)]
         if conditions.programs:
             troubles.append(Programs(cluster))
         for _ in range(conditions.rounds):
@@ -75,6 +86,7 @@ def random_history(seed, plan=None):
             await cluster.calm()
             await (delivered if conditions.hints_alone else converge)(cluster)
             await works(cluster)
+        await probe(cluster)
 
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
@@ -95,7 +107,7 @@ def random_lifetimes(seed, plan=None):
         loop = cluster.loop
         loop.network.window_bytes = window_bytes
         troubles = [
-            Workload(cluster, SHORT_LIVES),
+            *_clients(cluster, conditions, SHORT_LIVES),
             *_nemeses(cluster, plan, nemeses),
             Strikes(cluster, plan),
         ]
@@ -104,8 +116,35 @@ def random_lifetimes(seed, plan=None):
         await level(cluster)
         await ended(cluster)
         await works(cluster)
+        await probe(cluster)
 
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
+
+
+def random_keys(seed, plan=None):
+    """Run and check a seed's history in which many clients reuse a few keys, and do nothing else.
+
+    Other histories have such clients too. This one is small, and its requests often meet an expiry
+    or a purge. One of four histories has several regions.
+    """
+    plan = plan or Plan()
+    chance = Random(f"{seed}/keys")
+    several = chance.random() < 0.25
+    settings, order = (far_apart if several else short_lived)(chance), random_order(chance)
+    few = msgspec.structs.replace(settings.replication, partitions=4)
+    settings, nemeses = msgspec.structs.replace(settings, replication=few), chance.randint(0, 1)
+
+    async def scenario(cluster):
+        troubles = [KeyClients(cluster, _KEY_CLIENTS), *_nemeses(cluster, plan, nemeses)]
+        if several:
+            troubles.append(RegionNemesis(cluster, plan))
+        await _live(cluster, troubles, KEYS_S)
+        await cluster.calm()
+        await level(cluster)
+        await works(cluster)
+        await probe(cluster)
+
+    return simulate(scenario, seed, settings, order=order)
 
 
 def random_regions(seed, plan=None):
@@ -125,7 +164,7 @@ def random_regions(seed, plan=None):
 
     async def scenario(cluster):
         troubles = [
-            Workload(cluster, SHORT_LIVES),
+            *_clients(cluster, conditions, SHORT_LIVES),
             *_nemeses(cluster, plan, nemeses),
             RegionNemesis(cluster, plan),
             striking(cluster, plan),
@@ -137,6 +176,7 @@ def random_regions(seed, plan=None):
         await level(cluster)
         await ended(cluster)
         await works(cluster)
+        await probe(cluster)
 
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
@@ -157,12 +197,13 @@ def random_returns(seed, plan=None):
 
     async def scenario(cluster):
         returns = Returns(cluster, plan)
-        troubles = [Workload(cluster), *_nemeses(cluster, plan, nemeses), returns]
+        troubles = [*_clients(cluster, conditions), *_nemeses(cluster, plan, nemeses), returns]
         await _live(cluster, troubles, RETURNS_S)
         await cluster.calm()
         await returns.over()
         await converge(cluster)
         await works(cluster)
+        await probe(cluster)
 
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
@@ -210,7 +251,11 @@ def random_sessions(seed, plan=None):
     async def scenario(cluster):
         sessions = Sessions(cluster)
         mix = SHORT_LIVES if ending else MIX
-        troubles = [sessions, Workload(cluster, mix), *_nemeses(cluster, plan, nemeses)]
+        troubles = [
+            sessions,
+            *_clients(cluster, conditions, mix),
+            *_nemeses(cluster, plan, nemeses),
+        ]
         if ending:
             troubles.append(Strikes(cluster, plan))
         if roaming:
@@ -222,6 +267,7 @@ def random_sessions(seed, plan=None):
             await recovered(cluster)
             await sessions.reads_all()
         await works(cluster)
+        await probe(cluster)
 
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
@@ -241,7 +287,7 @@ def random_layouts(seed, plan=None):
 
     async def scenario(cluster):
         loop = cluster.loop
-        workload = Workload(cluster, SHORT_LIVES)
+        workload, *others = _clients(cluster, conditions, SHORT_LIVES)
         workload.clients = _BESIDE_SESSIONS
         sessions = Sessions(cluster)
         changes = Changes(cluster)
@@ -251,7 +297,7 @@ def random_layouts(seed, plan=None):
             troubles.append(kind(cluster, plan))
         if several:
             troubles.append(RegionNemesis(cluster, plan))
-        clients = [workload, sessions]
+        clients = [workload, *others, sessions]
         at_work = [loop.create_task(one.run()) for one in clients]
         await _live(cluster, troubles, LAYOUTS_S)
         await cluster.calm()
@@ -263,6 +309,7 @@ def random_layouts(seed, plan=None):
         await ended(cluster)
         assert strays(cluster) == []
         await works(cluster)
+        await probe(cluster)
         await works_without_one(cluster)
 
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
@@ -293,6 +340,7 @@ def random_clocks(seed, plan=None):
         await changes.end()
         await level(cluster)
         await works(cluster)
+        await probe(cluster)
 
     return simulate(scenario, seed, settings, order=order)
 
@@ -322,6 +370,11 @@ def _with_spares(settings, chance):
         http=HttpSettings(request_timeout_ms=2000),
         replication=msgspec.structs.replace(settings.replication, partitions=16),
     )
+
+
+def _clients(cluster, conditions, mix=MIX):
+    workload = Workload(cluster, mix)
+    return [workload, KeyClients(cluster)] if conditions.key_clients else [workload]
 
 
 def _nemeses(cluster, plan, count, kind=Nemesis):

@@ -12,7 +12,8 @@ Rules
    remembers an incarnation that the target does not know, and so the target rebuilds its copy when
    they meet (``kvnode.services.membership.lease_manager``).
 3. A vote does not change before its document has ended, or two bodies could both be elected (I9).
-4. A record is stored only by owners of its partition (I19).
+   A former owner may drop its vote.
+4. A record is stored only by owners of its partition (I19). A former owner may still erase one.
 5. A disk that was wiped or put back to an old copy is fenced once its node has found its peers
    (I22).
 6. When a client learns that a write succeeded, at least as many distinct nodes as the answer says
@@ -26,6 +27,7 @@ Rules
    gone (I22).
 9. A power cut costs no node its database, whatever was being written (I1). Peers could fill a new
    one without anybody noticing, but they may have lost power too.
+10. A commit that drops content leaves the content's key range marked for erasure (I39).
 
 Violations are recorded, not raised: an exception would only disturb the process that commits.
 """
@@ -56,6 +58,7 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.layout import decode_layout
 from tests.simulation.atlas import Atlas, Spoken, covers, readable
 from tests.simulation.checker.checks import Bounds, Violation
+from tests.simulation.erasure_marks import unmarked_drops
 from tests.simulation.machine import WALL_AHEAD_S
 from tests.simulation.ports import START_MS
 
@@ -95,6 +98,8 @@ class DiskWatch:
         #: Contents that were ever durable anywhere, and documents that had a tombstone.
         self.contents = {}
         self.deleted = {}
+        #: When each tombstone was first durable, by document and by its time of deletion.
+        self.tombstones_s = {}
         #: All documents that ever had a content.
         self.ids_of = {}
         #: Deleted documents that have left disks, with those disks; and when the first of them did.
@@ -109,6 +114,10 @@ class DiskWatch:
         self.level_s = inf
         #: When documents with a time to live expire.
         self.expires_ms = {}
+        #: The same for the first document under each id, because a key may be reused.
+        self._first_expires_ms = {}
+        #: The creation time of the newest document that a disk has stored, by id and disk.
+        self._created_ms = {}
         self.atlas = Atlas(disks, true_s)
         #: Machines whose disk was replaced and that are not fenced yet, with the time of
         #: replacement.
@@ -148,6 +157,9 @@ class DiskWatch:
         self._latest_ms = latest_ms
 
     def committed(self, disk, changes):
+        for key in unmarked_drops(disk, changes, self._rings.partitions):
+            what = f"{disk.name} drops content without an erasure mark, in the row {key!r}"
+            self._violated("I39", what, None)
         for key, value in changes.items():
             before = disk.values.get(key)
             match key[:1]:
@@ -186,10 +198,13 @@ class DiskWatch:
                 case b"v" if before not in (None, value) and key == idempotency_vote_key(
                     document_id_of(key)
                 ):
-                    self._vote_changed(disk, document_id_of(key))
+                    self._vote_changed(disk, document_id_of(key), value)
 
-    def _vote_changed(self, disk, document_id):
-        expires_ms = self.expires_ms.get(document_id, inf)
+    def _vote_changed(self, disk, document_id, after):
+        owners = {*self._owners(document_id)} & {*self._owners_by(disk, document_id)}
+        if after is None and disk.name not in owners:
+            return
+        expires_ms = self._first_expires_ms.get(document_id, inf)
         if document_id not in self.deleted and expires_ms > self._wall_ms[disk.name]():
             self._violated("I9", f"a vote changed on {disk.name}", document_id)
 
@@ -209,11 +224,15 @@ class DiskWatch:
             elif not self._expired(disk, old):
                 self._violated("I5", f"{disk.name} lost its record {describe(old)}", document_id)
             return
-        if disk.name not in (*self._owners(document_id), *self._owners_by(disk, document_id)):
+        owners = (*self._owners(document_id), *self._owners_by(disk, document_id))
+        is_erasure = before is not None and new.create is None and new.tombstone.erased
+        if disk.name not in owners and not is_erasure:
             self._violated("I19", f"{disk.name} stores what it does not own", document_id)
         if disk.name in self.purged.get(document_id, ()):
             # It was deleted once more.
             self.purged[document_id].remove(disk.name)
+        if new.create is not None:
+            self._created_ms[document_id, disk.name] = new.create.created_at_ms
         old = readable(document_id, before)
         if old is None or merge(new, old) is new:
             return
@@ -326,7 +345,9 @@ class DiskWatch:
         for owner in self._owners(document_id):
             if owner in self.purged[document_id] or self._excused(owner, document_id):
                 continue
-            if self._came_later(owner, document_id, purged):
+            if self._came_later(owner, document_id, purged) or self._has_reused(
+                owner, document_id, purged
+            ):
                 continue
             encoded = self._disks[owner].values.get(record_key(document_id))
             held = readable(document_id, encoded)
@@ -336,6 +357,15 @@ class DiskWatch:
             if held is None or held.tombstone is None:
                 what = f"{disk.name} purges what is deleted, but {owner} has {describe(held)}"
                 self._violated("I6", what, document_id)
+
+    def _has_reused(self, owner, document_id, record):
+        """Whether an owner has purged a tombstone, and has then stored the key's next document."""
+        return (
+            record is not None
+            and record.tombstone is not None
+            and owner in self._ever_purged.get(document_id, ())
+            and self._created_ms.get((document_id, owner), 0) >= record.tombstone.purge_at_ms
+        )
 
     def _came_later(self, owner, document_id, held):
         """Whether a new owner is still being filled, or was filled without the purged record.
@@ -468,8 +498,17 @@ class DiskWatch:
             self.ids_of.setdefault(record.create.content, {})[document_id] = None
             if record.create.expires_at_ms != NEVER_EXPIRES_MS:
                 self.expires_ms[document_id] = record.create.expires_at_ms
+                self._first_expires_ms.setdefault(document_id, record.create.expires_at_ms)
         if record is not None and record.tombstone is not None:
             self.deleted[document_id] = None
+            stored_s = self.tombstones_s.setdefault(document_id, {})
+            stored_s.setdefault(record.tombstone.deleted_at_ms, self._true_s())
+
+    def first_ended_s(self, document_id):
+        """Return when the first document with this id was deleted, or expired on some clock."""
+        expires_s = (self._first_expires_ms.get(document_id, inf) - START_MS) / 1000
+        deleted_s = self.tombstones_s.get(document_id, {}).values()
+        return min([expires_s - BOUNDS.clock_error_s, *deleted_s])
 
     def forget(self, machine, values):
         """Record that a machine's disk is about to be wiped or replaced.

@@ -164,7 +164,7 @@ class Programs(Trouble):
         return NewDocument(f"{_ONCE} {self._contents}")
 
     def _known(self, count):
-        recent = self._cluster.history[-_KNOWN_MAX:]
+        recent = [op for op in self._cluster.history[-_KNOWN_MAX:] if not op.by_key]
         known = list(dict.fromkeys(op.document_id for op in recent if op.document_id is not None))
         known = known or [id_of_key("never used")]
         return self._chance.sample(known, min(count, len(known)))

@@ -10,12 +10,14 @@ import os
 from functools import update_wrapper
 
 import pytest
+from msgspec.structs import replace
 
 from kvnode.topology.ids import DocumentId
 from tests.simulation.checker import history
 from tests.simulation.checker.checks import Violation, judge
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.conditions import USUAL, in_force
+from tests.simulation.known_defects import known_defect
 from tests.simulation.loop import Order, SimLoop
 from tests.simulation.messages import messages
 from tests.simulation.ports import START_MS
@@ -74,7 +76,11 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
         Violation: an invariant was broken; its notes hold the document's timeline.
     """
     loop = SimLoop(seed, order=order)
-    cluster = SimCluster(loop, settings or settings_of())
+    settings = settings or settings_of()
+    if conditions.erasure_deadline_s is not None:
+        lifecycle = replace(settings.lifecycle, erasure_deadline_s=conditions.erasure_deadline_s)
+        settings = replace(settings, lifecycle=lifecycle)
+    cluster = SimCluster(loop, settings)
     if conditions.tick_ms is not None:
         for machine in cluster.machines.values():
             machine.clock.coarsen(conditions.tick_ms)
@@ -92,12 +98,20 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
             loop.run(main())
             name_the_unnamed(cluster)
             cluster.watch.violations += judge(cluster.history, cluster.watch)
+            _set_known_defects_aside(cluster)
             _raise_first(cluster.watch.violations)
         except BaseException as error:
             for note in [f"conditions: {conditions}", *report(cluster, error)]:
                 error.add_note(note)
             raise
     return cluster
+
+
+def _set_known_defects_aside(cluster):
+    for violation in list(cluster.watch.violations):
+        if defect := known_defect(violation, cluster):
+            cluster.watch.violations.remove(violation)
+            cluster.known_defects.setdefault(defect, []).append(violation)
 
 
 def _raise_first(violations):

@@ -5,7 +5,14 @@ If a count is zero over many seeds, the checks of that path no longer check anyt
 
 from collections import Counter
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
+from docservice.documents import (
+    ConditionFailed,
+    CreateSuccess,
+    DocumentDeleted,
+    DocumentNotFound,
+    FoundDocument,
+)
+from docservice.keys import UnchangedPutResult
 from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
@@ -84,6 +91,18 @@ def met_in_history(cluster):
         met["read hedged"] += coordinator.counts.hedged_reads
         met["key replayed"] += coordinator.counts.idempotency_key_replays
         met["bodies in conflict"] += replica.conflicts.detected_count
+    return met
+
+
+def met_by_key(cluster):
+    """Count the rare paths that need requests by key."""
+    by_key = [op for op in cluster.history if op.by_key]
+    created = [op for op in by_key if isinstance(op.answer, CreateSuccess)]
+    met = Counter({"key reused": len(created) - len({op.key for op in created})})
+    met["put unchanged"] = sum(isinstance(op.answer, UnchangedPutResult) for op in by_key)
+    met["create-only put lost"] = sum(op.create_only and op.lost_its_key for op in by_key)
+    met["condition failed"] = sum(isinstance(op.answer, ConditionFailed) for op in by_key)
+    met["key taken"] = sum(op.won for op in by_key)
     return met
 
 

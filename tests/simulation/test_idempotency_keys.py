@@ -5,11 +5,13 @@ guarantees only that all replicas converge on the same body.
 """
 
 import asyncio
+from contextlib import suppress
 from itertools import product
 
 import pytest
 
 from docservice.documents import CreateSuccess
+from docservice.keys import KeyClaimed, redis_quorums
 from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
@@ -19,6 +21,7 @@ from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge
+from tests.simulation.known_defects import BLOCKED_KEY
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import ending, purged
 from tests.simulation.test_takes import intercept
@@ -80,6 +83,25 @@ async def test_create_that_failed_without_a_majority_does_not_block_its_key(clus
     assert await attempt(cluster, first, BODIES[0]) == "unknown"
     await cluster.restart(*others)
     assert await attempt(cluster, first, BODIES[1]) == "created"
+
+
+@pytest.mark.xfail(strict=True, raises=KeyClaimed, reason=BLOCKED_KEY)
+@simulated(settings_of(5))
+async def test_key_is_usable_after_a_set_nx_that_never_finishes(cluster):
+    """Its coordinator dies after the vote, and nobody can repeat a body that has a nonce."""
+    key, quorums = cluster.key_of(*NODES), redis_quorums(cluster.settings)
+    vote = idempotency_vote_key(id_of_key(key))
+    intercept(cluster, "a4", Op.MERGE, lambda *_: None)
+    first = asyncio.ensure_future(cluster.put("a4", key, BODIES[0], quorums, create_only=True))
+    await cluster.until_none(
+        lambda: [name for name in NODES if vote not in cluster.nodes[name].disk.values], 1.0
+    )
+    cluster.kill("a4")
+    with pytest.raises(NoAnswer):
+        await first
+    with suppress(IdempotencyKeyReused):
+        await cluster.put("a1", key, BODIES[1], quorums, create_only=True)
+    await cluster.get("a1", key, quorums)
 
 
 @simulated(settings_of(5), seeds=4, conditions=Conditions(tick_ms=100))

@@ -172,7 +172,7 @@ def test_detects_a_rejected_write_that_took_effect(told):
     """A client that is told "nothing was written" retries, and would create a duplicate."""
     create = told.of("of two")[CREATE]
     create.answer = Unavailable("too few")
-    assert told.broken() == {"I12"}
+    assert told.broken() == {"I12", "I37"}
     create.answer = WriteTimeout("who knows")
     assert told.broken() == set()
 

@@ -21,6 +21,7 @@ I12  A create that was refused leaves no content on any disk, a refused delete n
 I34  At most one take returns a document. A take that won counts as a delete at a quorum in each
      region, and every take as a read there.
 I13, I14  What sessions promise: ``sessions``.
+I37, I38  Rejections are true: ``outcomes``.
 I27  A machine that runs undisturbed answers by the deadline, whatever happens to the others.
 
 And once every fault is over and all replicas were repaired:
@@ -29,6 +30,9 @@ I1   What was acknowledged or read, and never deleted, is on every owner's disk.
 I4   What was acknowledged or read as deleted is deleted there, or purged.
 I35  What was taken, or erased by an acknowledged delete, has no content in any owner's record.
 I22  A disk that was wiped, or put back to an old copy, has been fenced (``invariants``).
+
+Requests by key (``Operation.by_key``) reuse keys, so one id has a series of documents. From the
+first such request on, only I11, I12, I27, I34, I37 and I38 are checked for the id.
 
 A replica whose copy was destroyed by a fault (``atlas``) no longer counts. Of a document whose last
 copy was destroyed, only I4 is promised.
@@ -55,7 +59,8 @@ from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFoun
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import Record, VersionSeenByClient
 from kvnode.store import WriteResult
-from tests.simulation.checker.history import Kind, NoAnswer, Refused
+from tests.simulation.checker.history import Kind, NoAnswer, Refused, Violation
+from tests.simulation.checker.outcomes import judge_outcomes
 
 
 def judge(history, evidence):
@@ -68,8 +73,12 @@ def judge(history, evidence):
     origins = _origins(history)
     yield from _refusals_without_effect(origins, history, evidence)
     yield from judge_sessions(history, evidence)
-    for document_id, operations in documents.items():
-        for what in _document(operations, origins, evidence):
+    for document_id, every in documents.items():
+        yield from judge_outcomes(every, evidence)
+        for what in _contents(every, origins, evidence):
+            yield Violation(*what, document_id)
+        operations = _before_reuse(every)
+        for what in _document(operations, evidence):
             yield Violation(*what, document_id)
         for what in _expiry(operations, evidence):
             yield Violation(*what, document_id)
@@ -88,7 +97,7 @@ def judge_converged(history, stored, evidence, now_s):
         now_s: Virtual time.
     """
     deleted = {op.document_id for op in history if op.may_delete}
-    for op in history:
+    for op in _before_reuse(history):
         if op.document_id is None or op.document_id in evidence.atlas.lost:
             continue
         held = stored(op.document_id)
@@ -116,17 +125,32 @@ def judge_converged(history, stored, evidence, now_s):
             yield Violation("I35", f"not erased everywhere: {op}", op.document_id)
 
 
-def _document(operations, origins, evidence):
+def _before_reuse(history):
+    """Return the operations that came before the first request by key for their document."""
+    reused, operations = set(), []
+    for op in history:
+        if op.by_key:
+            reused.add(op.document_id)
+        elif op.document_id not in reused:
+            operations.append(op)
+    return operations
+
+
+def _document(operations, evidence):
     creates = [op for op in operations if op.kind is Kind.CREATE]
     deletes = [op for op in operations if op.may_delete]
     found = [op for op in operations if isinstance(op.answer, FoundDocument)]
-    yield from _takes([op for op in operations if op.won], evidence)
     yield from _absences(creates, deletes, operations, evidence)
     yield from _deletes(deletes, creates, found, evidence)
     yield from _reported_deletions(operations, found, evidence)
     yield from _bodies(creates, found, evidence)
-    for op in found:
-        assert isinstance(op.answer, FoundDocument)
+
+
+def _contents(operations, origins, evidence):
+    yield from _takes([op for op in operations if op.won], evidence)
+    for op in operations:
+        if not isinstance(op.answer, FoundDocument):
+            continue
         content = op.answer.stored_document.content.decode()
         tried = [
             origin
@@ -143,7 +167,8 @@ def _takes(winners, evidence):
         purged_s = evidence.purged_s.get(document_id, inf)
         # After a purge, the key may have a new document.
         lives = {created_after(op.answer.stored_document, purged_s, bounds) for op in (one, other)}
-        is_reused = True in lives and one.answer.stored_document != other.answer.stored_document
+        may_be_reused = True in lives or one.by_key or other.by_key
+        is_reused = may_be_reused and one.answer.stored_document != other.answer.stored_document
         destroyed = evidence.atlas.destroyed_since(document_id, one.invoked_s)
         is_lost = document_id in evidence.atlas.lost or destroyed > bounds.copies // 2
         if not (is_reused or is_lost):
@@ -316,7 +341,8 @@ def _may_store(create, evidence):
 
     A create that a delete overtakes is stored, perhaps read, and then answered with
     IdempotencyKeyDeleted. In the weak mode, and in another region, a body is stored before the node
-    knows of another one.
+    knows of another one. A put may be stored beside the key's previous document. I37 checks that
+    nobody reads such content.
     """
     bounds = evidence.bounds
     weak = create.options.quorum <= bounds.copies // 2 or not bounds.together(*bounds.region_of)
@@ -324,6 +350,7 @@ def _may_store(create, evidence):
         not create.refused
         or isinstance(create.answer, IdempotencyKeyDeleted)
         or (isinstance(create.answer, IdempotencyKeyReused) and weak)
+        or (create.by_key and create.lost_its_key)
     )
 
 
@@ -353,21 +380,6 @@ def _origins(history):
 def _after(later, earlier):
     """Whether ``later`` began after ``earlier`` had ended."""
     return earlier.answered_s is not None and later.invoked_s >= earlier.answered_s
-
-
-class Violation(AssertionError):
-    """An invariant that does not hold.
-
-    Args:
-        document_id: The document for which it does not hold.
-        at_s: When that was seen, if it was seen during the run.
-    """
-
-    def __init__(self, invariant, what, document_id=None, at_s=None):
-        super().__init__(f"{invariant}: {what}")
-        self.invariant = invariant
-        self.document_id = document_id
-        self.at_s = at_s
 
 
 class Bounds(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,7 +13,8 @@ from enum import Enum
 import msgspec
 
 from docservice.documents import CreateSuccess, FoundDocument
-from kvnode.errors import StoreError
+from docservice.keys import UnchangedPutResult
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import Record
 from kvnode.store import ReadOptions, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId
@@ -34,8 +35,9 @@ class Kind(Enum):
     TAKE = "take"
 
 
+Success = CreateSuccess | UnchangedPutResult | FoundDocument | WriteResult
 #: What the client was told; None: nothing, or nothing yet.
-Answer = CreateSuccess | FoundDocument | WriteResult | StoreError | NoAnswer | None
+Answer = Success | StoreError | NoAnswer | None
 
 
 class Operation(msgspec.Struct, eq=False):
@@ -53,6 +55,9 @@ class Operation(msgspec.Struct, eq=False):
     content: str | None = None
     key: str | None = None
     ttl_s: int | None = None
+    #: Whether it went through ``KeyService``, like requests to ``/objects`` and the Redis port.
+    by_key: bool = False
+    create_only: bool = False
     #: Whether it drops the content: a take, or an erasing delete.
     erases: bool = False
     answered_s: float | None = None
@@ -66,7 +71,7 @@ class Operation(msgspec.Struct, eq=False):
     @property
     def acknowledged(self):
         """Whether it succeeded, and the client knows."""
-        return isinstance(self.answer, CreateSuccess | FoundDocument | WriteResult)
+        return isinstance(self.answer, Success)
 
     @property
     def refused(self):
@@ -75,6 +80,17 @@ class Operation(msgspec.Struct, eq=False):
         if isinstance(answer, StoreError):
             return answer.outcome == "not_applied"
         return isinstance(answer, Refused)
+
+    @property
+    def lost_its_key(self):
+        """Whether it is a create that the store rejected because its key was used.
+
+        A put then reads the key's winner, and may fail with an error of that read.
+        """
+        if self.kind is not Kind.CREATE or not self.refused:
+            return False
+        errors = self.answer, self.answer.__context__
+        return any(isinstance(one, IdempotencyKeyReused | IdempotencyKeyDeleted) for one in errors)
 
     @property
     def may_delete(self):
@@ -142,6 +158,8 @@ class Operation(msgspec.Struct, eq=False):
             asked += " strict"
         if self.erases and self.kind is Kind.DELETE:
             asked += " erasing"
+        if self.by_key:
+            asked += " create-only" if self.create_only else " by key"
         if self.session is not None:
             asked += f" in session {self.session}"
         if self.key is not None:
@@ -157,7 +175,9 @@ class Operation(msgspec.Struct, eq=False):
             case CreateSuccess(acks=stored, replayed=replayed):
                 again = "again, " if replayed else ""
                 return f"created, {again}{stored.acked} acked, {stored.hints} of them hints"
-            case FoundDocument(create=create, read_result=fetched):
+            case UnchangedPutResult():
+                return "unchanged"
+            case FoundDocument(stored_document=create, read_result=fetched):
                 return f"found {create.content!r}, {fetched.response_count} answered"
             case WriteResult(acked=acked, hints=hints):
                 return f"deleted, {acked} acked, {hints} of them hints"
@@ -165,6 +185,30 @@ class Operation(msgspec.Struct, eq=False):
                 return "?"
             case error:
                 return f"{type(error).__name__}: {error}"
+
+
+class Violation(AssertionError):
+    """An invariant that does not hold.
+
+    Args:
+        document_id: The document for which it does not hold.
+        at_s: When that was seen, if it was seen during the run.
+    """
+
+    def __init__(self, invariant, what, document_id=None, at_s=None):
+        super().__init__(f"{invariant}: {what}")
+        self.invariant = invariant
+        self.document_id = document_id
+        self.at_s = at_s
+        #: The operation that broke the invariant, if the check names one.
+        self.operation = None
+
+    @classmethod
+    def of(cls, invariant, what, operation):
+        """Return a violation by one operation."""
+        violation = cls(invariant, f"{what}: {operation}", operation.document_id)
+        violation.operation = operation
+        return violation
 
 
 def timeline(head, document_id, history, events):

@@ -6,12 +6,14 @@ Rules
    same and with other bodies, and read and delete ids whose create was never answered.
 2. A key is used either in the strong mode or in the weak mode, because their guarantees differ.
 3. Every content belongs to one create without a key, or to one body of one key.
+4. Only ``KeyClients`` reuse keys. Fewer checks apply to such keys, so other clients avoid them.
 """
 
 import asyncio
 import contextlib
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.keys import object_quorums, redis_quorums
 from kvnode.errors import StoreError
 from kvnode.topology.ids import DocumentId
 from tests.simulation.checker.history import NoAnswer
@@ -117,7 +119,7 @@ class Workload(Trouble):
 
     def _known(self, among=_KNOWN_MAX):
         """An id that a client has learned from one of its recent requests."""
-        ids = [op.document_id for op in self._cluster.history[-among:]]
+        ids = [op.document_id for op in self._cluster.history[-among:] if not op.by_key]
         known = [document_id for document_id in ids if document_id is not None]
         return self._chance.choice(known or [id_of_key("never used")])
 
@@ -210,5 +212,78 @@ class Sessions(Trouble):
                 await cluster.read(via, document_id, timeout_s=timeout_s, session=session)
 
     def _heard_of(self, operations):
-        known = [op.document_id for op in operations if op.document_id is not None]
+        known = [op.document_id for op in operations if op.document_id and not op.by_key]
         return self._chance.choice(known or [id_of_key("never used")])
+
+
+#: Keys that are in use at the same time, and how often a new key replaces the oldest. A key is in
+#: use for long enough to expire, be purged and be set again.
+_KEYS_IN_USE = 6
+_NEW_KEY_S = 6.0
+_BY_KEY = {"put": 6, "create only": 6, "get": 2, "delete": 0.5, "delete if": 0.5, "take": 1}
+_KEY_TTLS_S = (1, 1, 2, 2, 4, None)
+#: How often a client sends a put that keeps failing.
+_PUT_ATTEMPTS = 2
+
+
+class KeyClients(Trouble):
+    """Clients of ``/objects`` and of the Redis port, which keep reusing a few keys.
+
+    Each put has its own content. A client whose put fails reads the key, and may repeat the put.
+    """
+
+    stream = "key clients"
+
+    def __init__(self, cluster, clients=2):
+        super().__init__(cluster)
+        self._clients = clients
+        self._protocols = [object_quorums(cluster.settings), redis_quorums(cluster.settings)]
+        self._contents = 0
+
+    async def run(self):
+        self._stopped = False
+        await asyncio.gather(*(self._client() for _ in range(self._clients)))
+
+    async def _client(self):
+        while not self._stopped:
+            await _succeeds(self._call())
+            await asyncio.sleep(self._chance.uniform(*_PAUSE_S))
+
+    async def _call(self):
+        cluster, chance = self._cluster, self._chance
+        (kind,) = chance.choices(list(_BY_KEY), list(_BY_KEY.values()))
+        key = f"reused {int(cluster.now_s() / _NEW_KEY_S) + chance.randrange(_KEYS_IN_USE)}"
+        via, quorums = chance.choice(list(cluster.machines)), chance.choice(self._protocols)
+        how = {"timeout_s": chance.choice(_TIMEOUTS_S)}
+        match kind:
+            case "put" | "create only":
+                await self._put(via, key, quorums, create_only=kind == "create only", **how)
+            case "get":
+                await cluster.get(via, key, quorums, **how)
+            case "delete":
+                await cluster.delete_key(via, key, quorums, erase=chance.random() < 0.5, **how)
+            case "delete if":
+                holds = chance.random() < 0.5
+                await cluster.delete_key(via, key, quorums, condition=lambda _: holds, **how)
+            case "take":
+                await cluster.take_key(via, key, **how)
+
+    async def _put(self, via, key, quorums, *, create_only, **how):
+        cluster, chance = self._cluster, self._chance
+        self._contents += 1
+        content = f"{key}, value {self._contents}"
+        options = {"ttl_s": chance.choice(_KEY_TTLS_S), "create_only": create_only, **how}
+        for _ in range(chance.randint(1, _PUT_ATTEMPTS)):
+            if await _succeeds(cluster.put(via, key, content, quorums, **options)):
+                return
+            await _succeeds(cluster.get(via, key, quorums, **how))
+            via = chance.choice(list(cluster.machines))
+
+
+async def _succeeds(request):
+    """Send a request, and return whether it succeeded. The history records a failure."""
+    try:
+        await request
+    except (StoreError, NoAnswer):
+        return False
+    return True

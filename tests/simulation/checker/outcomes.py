@@ -1,0 +1,65 @@
+"""Checks that rejections are true. These checks also hold for keys that are reused.
+
+Rules
+-----
+I37  A create that was rejected as "not applied" is never read, unless another request sent the same
+     content. The exception is a create that loses its key in the weak mode, or in an election of
+     only one of several regions: its body is stored before the rival is known.
+I38  Nobody loses to their own request. A create is rejected for its key only if another request has
+     used the key, and a rejected delete or take has stored no tombstone.
+"""
+
+from docservice.documents import FoundDocument
+from tests.simulation.checker.history import Kind, Violation
+
+
+def judge_outcomes(operations, evidence):
+    """Return the untrue rejections among all operations on one document."""
+    creates = [op for op in operations if op.kind is Kind.CREATE]
+    yield from _rejected_creates(creates, operations, evidence.bounds)
+    for op in creates:
+        if op.lost_its_key and not any(_may_have_used_key(other, op) for other in operations):
+            yield Violation.of("I38", "nobody else had used the key", op)
+    deletes = [op for op in operations if op.kind in (Kind.DELETE, Kind.TAKE)]
+    for op in deletes:
+        if op.refused and _has_own_tombstone(op, deletes, evidence.tombstones_s):
+            yield Violation.of("I38", "rejected, but the tombstone is its own", op)
+
+
+def _rejected_creates(creates, operations, bounds):
+    first_reads = {}
+    for op in operations:
+        if isinstance(op.answer, FoundDocument):
+            first_reads.setdefault(op.answer.stored_document.content.decode(), op)
+    for content, read in first_reads.items():
+        sent = [op for op in creates if op.content == content and op.invoked_s <= read.answered_s]
+        if sent and all(op.refused and not _may_lose_late(op, bounds) for op in sent):
+            # Of several attempts, one that lost its key is the most likely to have been stored.
+            rejected = max(sent, key=lambda op: op.lost_its_key)
+            yield Violation.of("I37", f"{read}, although it was rejected", rejected)
+
+
+def _may_lose_late(create, bounds):
+    """Whether a create may learn of the key's winner only after its own body is readable."""
+    options = create.options
+    is_regional = not options.quorum_in_each_region and not bounds.together(*bounds.region_of)
+    return create.lost_its_key and (is_regional or options.quorum <= bounds.copies // 2)
+
+
+def _may_have_used_key(other, create):
+    """Whether another request may have left a vote, a document or a tombstone for a create."""
+    is_other_write = other is not create and other.kind is not Kind.READ
+    return is_other_write and other.invoked_s <= create.answered_s
+
+
+def _has_own_tombstone(rejected, deletes, tombstones_s):
+    """Whether a tombstone appeared during a request, and the other requests can't explain it."""
+    # A test may have cleared the history of the key's previous document.
+    since_s, every_s = deletes[0].invoked_s, tombstones_s.get(rejected.document_id, {}).values()
+    stored_s = [at_s for at_s in every_s if at_s >= since_s]
+    return any(
+        sum(earlier_s <= at_s for earlier_s in stored_s)
+        > sum(op.invoked_s <= at_s and not op.refused for op in deletes)
+        for at_s in stored_s
+        if rejected.invoked_s <= at_s <= rejected.answered_s
+    )

@@ -1,0 +1,105 @@
+"""Checks that no key and no document stays unusable after the faults have ended.
+
+Rules
+-----
+I36  Every key that a client has used can be read or set, unless its document was deleted or has
+     expired, and still waits for its purge. Every live document can be taken.
+
+The probes are ordinary requests, so the history records them and the other checks apply to them.
+They set free keys and take all documents, so they come last.
+"""
+
+import asyncio
+from contextlib import suppress
+from itertools import cycle
+
+from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.keys import redis_quorums
+from kvnode.errors import IdempotencyKeyDeleted, StoreError
+from kvnode.record import Status
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
+from kvnode.storage.keys import record_key
+from tests.simulation.atlas import readable
+from tests.simulation.checker.history import Kind, NoAnswer, Violation
+from tests.simulation.cluster import DOCS
+from tests.simulation.invariants import BOUNDS
+from tests.simulation.ports import START_MS
+
+#: Rebuilt replicas may vote again by then.
+_PROBATION_S = 60.0
+#: How long a failing probe is repeated. An interrupted take has lost its reservations by then.
+_RETRIED_S = TAKE_TIMEOUT_MAX_S + 1.0
+_PAUSE_S = 1.0
+
+
+async def probe(cluster):
+    """Use every key and take every live document, and record a violation for each that fails."""
+    await cluster.until_none(lambda: _on_probation(cluster), _PROBATION_S)
+    vias, quorums = cycle([*cluster.rings.nodes, DOCS]), redis_quorums(cluster.settings)
+
+    async def use(key):
+        via = next(vias)
+        read = await _attempt(cluster, cluster.get(via, key, quorums))
+        if read.acknowledged:
+            return read
+        return await _attempt(cluster, cluster.put(via, key, f"{key}, in the end", quorums))
+
+    async def take(document_id):
+        return await _attempt(cluster, cluster.take(next(vias), document_id))
+
+    keys = dict.fromkeys(op.key for op in cluster.history if op.key is not None)
+    await asyncio.gather(*(_insist(cluster, use, key) for key in keys))
+    live = [each for each in cluster.watch.commits if Status.ACTIVE in _statuses(cluster, each)]
+    await asyncio.gather(*(_insist(cluster, take, document_id) for document_id in live))
+
+
+def is_stuck(operation, statuses):
+    """Whether a probe failed without a valid reason.
+
+    Args:
+        statuses: The status of each record that the document's owners have.
+    """
+    if operation.acknowledged:
+        return False
+    has_ended = Status.DELETED in statuses
+    if operation.kind is Kind.CREATE:
+        return not (has_ended and isinstance(operation.answer, IdempotencyKeyDeleted))
+    is_gone = isinstance(operation.answer, DocumentDeleted | DocumentNotFound)
+    return not (is_gone and (has_ended or not statuses))
+
+
+async def _insist(cluster, attempt, subject):
+    give_up_s = cluster.now_s() + _RETRIED_S
+    while True:
+        operation = await attempt(subject)
+        if not is_stuck(operation, _statuses(cluster, operation.document_id)):
+            return
+        if operation.invoked_s >= give_up_s:
+            what = f"still fails after {_RETRIED_S:g} s without a fault"
+            cluster.watch.violations.append(Violation.of("I36", what, operation))
+            return
+        await asyncio.sleep(_PAUSE_S)
+
+
+async def _attempt(cluster, request):
+    """Send a request, and return its operation, which the history gets before the first wait."""
+    number = len(cluster.history)
+    with suppress(StoreError, NoAnswer):
+        await request
+    return cluster.history[number]
+
+
+def _statuses(cluster, document_id):
+    """Return the status of each owner's record, by the fastest clock."""
+    now_ms = START_MS + 1000 * (cluster.now_s() + BOUNDS.clock_error_s)
+    disks = [cluster.nodes[owner].disk for owner in cluster.owners(document_id)]
+    records = [readable(document_id, disk.values.get(record_key(document_id))) for disk in disks]
+    return [record.status(now_ms) for record in records if record is not None]
+
+
+def _on_probation(cluster):
+    return [
+        f"{machine.name} is on probation"
+        for machine in cluster.alive()
+        if machine.serving.replica.probation.started_at_s
+    ]

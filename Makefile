@@ -167,11 +167,11 @@ programs: $(INSTALLED_DEV) ## Test SnapPass, ccache, Turborepo and Redis clients
 
 .PHONY: upgrade-check
 upgrade-check: $(INSTALLED_DEV) ## Test an upgrade from the last release, and a rollback
-	@$(BIN)/python -m scripts.hosts.upgrade
+	@$(BIN)/python -m scripts.upgrade
 
 .PHONY: large-check
 large-check: $(INSTALLED_DEV) ## Test repair, replication and backup of 1 MB documents
-	@$(BIN)/python -m scripts.hosts.large
+	@$(BIN)/python -m scripts.large
 
 .PHONY: memory
 memory: $(INSTALLED_DEV) ## Overload nodes under a memory limit (needs root): make memory SECURE=1 REGIONS=2 ONLY=Redis
@@ -185,7 +185,7 @@ hosts: $(INSTALLED_DEV) ## Test deployment, failures and upgrades (needs root)
 .PHONY: kubernetes
 kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG: make kubernetes IMAGE=stele:2 NAME=regions PREVIOUS=stele:1 LATER=stele:3 S3=s3://bucket VALUES=file.yaml ADDRESS=10.0.0.1
 	@$(BIN)/python -m scripts.kubernetes $(NAME) $(if $(IMAGE),--image "$(IMAGE)") $(if $(LATER),--later "$(LATER)") \
-	  $(if $(PREVIOUS),--previous "$(PREVIOUS)") $(if $(S3),--s3 "$(S3)") \
+	  $(if $(PREVIOUS),--previous "$(PREVIOUS)") $(if $(PREVIOUS_COMMIT),--previous-commit "$(PREVIOUS_COMMIT)") $(if $(S3),--s3 "$(S3)") \
 	  $(if $(VALUES),--values "$(VALUES)") $(if $(ADDRESS),--address "$(ADDRESS)")
 
 ##@ Benchmarks and documentation

@@ -1,6 +1,6 @@
 """Deploys a secure cluster on test hosts, injects faults under load, and verifies the results.
 
-Exit codes: 0 if no retryable request failed and every acknowledged write is intact; 1 otherwise; 2
+Exit codes: 0 if no retryable request failed and the checker found no violation; 1 otherwise; 2
 if this machine cannot create network namespaces. In every case, all started processes are stopped.
 """
 
@@ -20,15 +20,27 @@ from pathlib import Path
 from typing import Final
 
 from scripts.hosts.network import Network, NetworkError, network
-from scripts.hosts.releases import Release, install
 from scripts.stage.cluster import ClusterError, wait_until
-from scripts.stage.play import LOAD_COMMAND, Load, LoadMonitor, print_raw, running_load
+from scripts.stage.final import Files
+from scripts.stage.load import Launcher, Load, running_load
+from scripts.stage.play import LoadMonitor, print_raw
+from scripts.stage.releases import LAST_RELEASE, Environment, install_release, install_tree
+from scripts.stage.workload.target import Target
 
 _OPERATOR: Final = "office"
 _INITIAL_NODES: Final = {"a1": "10.0.0.1", "a2": "10.0.0.2", "a3": "10.0.0.3"}
 _COMMAND_TIMEOUT_S: Final = 120.0
 _CUT_S: Final = 6.0
 _DOWN_S: Final = 3.0
+_ERASURE_DEADLINE_S: Final = 5
+_CONFIG: Final = f"""
+[redis]
+enabled = true
+[lifecycle]
+erasure_deadline_s = {_ERASURE_DEADLINE_S}
+"""
+#: The options of each application's token. Without a tenant, a token uses the default tenant.
+_TOKEN_OPTIONS: Final = {"blog": "", "shop": " --tenant shop"}
 
 
 class Hosts:
@@ -36,9 +48,10 @@ class Hosts:
 
     Args:
         directory: The parent of each host's working directory.
+        release: The build with which commands and nodes start from now on.
     """
 
-    def __init__(self, net: Network, directory: Path, release: Release) -> None:
+    def __init__(self, net: Network, directory: Path, release: Environment) -> None:
         self._net = net
         self._directory = directory
         self.release = release
@@ -74,7 +87,7 @@ class Hosts:
         with subprocess.Popen(
             self._net.on(_OPERATOR, shlex.split(line)),
             cwd=self._directory / _OPERATOR,
-            env=self.release.environment,
+            env=self.release,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -112,7 +125,7 @@ class Hosts:
             self._running[host] = subprocess.Popen(
                 self._net.on(host, command),
                 cwd=host_directory,
-                env=self.release.environment,
+                env=self.release,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -141,7 +154,7 @@ class Hosts:
         result = subprocess.run(
             self._net.on(_OPERATOR, ["stele", "--cluster", "prod", "status", "-o", "json"]),
             cwd=self._directory / _OPERATOR,
-            env=self.release.environment,
+            env=self.release,
             capture_output=True,
             timeout=_COMMAND_TIMEOUT_S,
             check=False,
@@ -150,30 +163,41 @@ class Hosts:
             return [(node["id"], node["state"]) for node in json.loads(result.stdout)["nodes"]]
         return []
 
+    def data_directories(self) -> list[Path]:
+        return [self._directory / host / "data" for host in self._running]
+
     @contextmanager
     def clients(self, addresses: Sequence[str]) -> Iterator[Load]:
-        """Run a load generator on the operator's host."""
-        token = self.run_as_operator(
-            "stele --cluster prod token new shop --allow create,read,delete"
-        )
+        """Run the workload on the operator's host."""
         operator_directory = self._directory / _OPERATOR
-        (operator_directory / "shop.token").write_text(token)
-        urls = [f"https://{address}:8000" for address in addresses]
-        command = [*LOAD_COMMAND, *urls, "--token", "shop.token", "--ca", "prod/ca.crt"]
-        with running_load(
-            self._net.on(_OPERATOR, command), operator_directory, self.release.environment
-        ) as load:
+        tokens = {name: f"{name}.token" for name in _TOKEN_OPTIONS}
+        for name, options in _TOKEN_OPTIONS.items():
+            token = self.run_as_operator(
+                f"stele --cluster prod token new {name} --allow create,read,delete{options}"
+            )
+            (operator_directory / tokens[name]).write_text(token)
+        target = Target(
+            http={"a": [f"https://{address}:8000" for address in addresses]},
+            redis={"a": [f"{address}:11000" for address in addresses]},
+            ca="prod/ca.crt",
+            tokens=tokens,
+            release=LAST_RELEASE.version,
+        )
+        launcher = Launcher(self._net.on(_OPERATOR, []), cwd=operator_directory, env=self.release)
+        with running_load(target, launcher) as load:
             yield load
 
 
 def _run_under_load(net: Network, directory: Path) -> bool:
     """Deploy a cluster, inject faults and upgrade it. Returns True if no client saw an error."""
-    released, upgraded = install(directory / "releases")
+    released = install_release(LAST_RELEASE, directory / "releases")
+    upgraded = install_tree(directory / "releases")
     with closing(Hosts(net, directory, released)) as hosts:
         for host, address in _INITIAL_NODES.items():
             hosts.add(host, address)
         nodes = " ".join(f"--node {host}={address}" for host, address in _INITIAL_NODES.items())
-        hosts.run_as_operator(f"stele cluster new prod {nodes}")
+        (directory / _OPERATOR / "settings.toml").write_text(_CONFIG)
+        hosts.run_as_operator(f"stele cluster new prod --config settings.toml {nodes}")
         for host in _INITIAL_NODES:
             hosts.deploy(host)
         hosts.wait_until_ready()
@@ -182,10 +206,13 @@ def _run_under_load(net: Network, directory: Path) -> bool:
             for name, action in _steps(hosts, net, upgraded):
                 monitor.run_step(name, action)
             hosts.run_as_operator("stele --cluster prod status")
-            return monitor.end() and not monitor.failures
+            files = Files(hosts.data_directories, _ERASURE_DEADLINE_S)
+            return monitor.end(files=files) and not monitor.failures
 
 
-def _steps(hosts: Hosts, net: Network, upgraded: Release) -> list[tuple[str, Callable[[], None]]]:
+def _steps(
+    hosts: Hosts, net: Network, upgraded: Environment
+) -> list[tuple[str, Callable[[], None]]]:
     """Return the name and the action of each step, in order."""
 
     def kill() -> None:

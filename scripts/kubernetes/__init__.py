@@ -1,8 +1,7 @@
 """Tests the Helm chart on a real Kubernetes cluster, under client load: ``make kubernetes``.
 
     release.py     a release in a namespace, installed by Helm or by `kubectl apply`
-    clients.py     the client load, which runs in a pod or on this machine
-    ledger.py      writes documents in one cluster and verifies them in another
+    clients.py     starts the workload in a pod or on this machine
     lifecycle.py   scenarios for a single release
     recovery.py    scenarios with two releases: a restore drill, and regions
 

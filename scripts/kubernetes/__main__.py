@@ -1,7 +1,7 @@
 """Runs the scenarios, and reports what the clients saw.
 
-Exit codes: 0 if no request failed after the client's retries and every document matches its ledger;
-1 otherwise; 2 if Kubernetes is unreachable or a named scenario lacks an option.
+Exit codes: 0 if no retryable request failed and the checker found no violation; 1 otherwise; 2 if
+Kubernetes is unreachable or a named scenario lacks an option.
 """
 
 import subprocess
@@ -17,6 +17,7 @@ from scripts.kubernetes import lifecycle, recovery
 from scripts.kubernetes.release import Setup
 from scripts.stage.cluster import ClusterError
 from scripts.stage.play import say
+from scripts.stage.releases import LAST_RELEASE, RELEASES
 
 #: Each scenario, and the option without which it cannot run.
 _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
@@ -52,7 +53,9 @@ def main(
     image: Annotated[str, typer.Option(help="Image to test, as Kubernetes pulls it.")] = "stele",
     later: Annotated[str, typer.Option(help="Second image for the rolling update.")] = "",
     previous: Annotated[str, typer.Option(help="The previous release's image.")] = "",
-    previous_commit: Annotated[str, typer.Option(help="The previous chart's commit.")] = "8609ff15",
+    previous_commit: Annotated[
+        str, typer.Option(help=f"The previous release's commit: {', '.join(RELEASES)}.")
+    ] = LAST_RELEASE.commit,
     address: Annotated[
         str, typer.Option(help="The address of a Kubernetes machine, for node ports.")
     ] = "127.0.0.1",
@@ -67,12 +70,14 @@ def main(
     """Test the chart on the Kubernetes cluster of KUBECONFIG."""
     if unknown := [name for name in names or () if name not in _SCENARIOS]:
         raise typer.BadParameter(f"there is no scenario {unknown[0]}; see --help.")
+    if previous_commit not in RELEASES:
+        raise typer.BadParameter(f"there is no release {previous_commit}; see --help.")
     try:
         subprocess.run(["kubectl", "get", "--raw=/readyz"], check=True, capture_output=True)
     except (OSError, subprocess.SubprocessError) as error:
         typer.echo(f"kubernetes: cannot reach the cluster of KUBECONFIG: {error}", err=True)
         raise typer.Exit(2) from error
-    setup = Setup(image, later, previous, previous_commit, address, s3, values, keep)
+    setup = Setup(image, later, previous, RELEASES[previous_commit], address, s3, values, keep)
     outcomes = {name: _outcome(name, setup) for name in names or _SCENARIOS}
     for name, outcome in outcomes.items():
         say(f"{name}: {outcome}")

@@ -12,15 +12,17 @@ from scripts.kubernetes import clients
 from scripts.kubernetes.release import (
     NAME,
     TIMEOUT_S,
+    TOKENS,
     TREE,
     Release,
     Setup,
-    expect,
     namespace,
     until,
 )
 from scripts.stage.cluster import ClusterError
+from scripts.stage.expect import expect
 from scripts.stage.play import LoadMonitor, say
+from scripts.stage.workload.history import documents_of
 
 _VALID_CONFIG: Final = "[http]\nidle_timeout_s = 80"
 _INVALID_CONFIG: Final = "[http]\nidle_timeout = 80"
@@ -28,7 +30,7 @@ _WAIT: Final = ("--wait", f"--timeout={TIMEOUT_S}s")
 #: Reads a missing document with a token and prints the HTTP status: 404 if the token is valid.
 _PROBE: Final = """
 import http.client, ssl, sys
-context = ssl.create_default_context(cafile="/stele/ca.crt")
+context = ssl.create_default_context(cafile="/stele/shop/ca.crt")
 connection = http.client.HTTPSConnection(sys.argv[1], 8000, context=context, timeout=10)
 connection.request("GET", "/documents?key=absent", headers={"Authorization": f"Bearer {input()}"})
 print(connection.getresponse().status)
@@ -158,15 +160,14 @@ def _lose_volume(release: Release, pod: str) -> None:
 
 
 def _narrow_and_remove_token(release: Release) -> None:
-    shop = release.values["tokens"]["shop"]
-    release.deploy(tokens={"shop": shop, "audit": {"allow": ["read", "delete"]}})
+    release.deploy(tokens=TOKENS | {"audit": {"allow": ["read", "delete"]}})
     wide = release.secret(f"{NAME}-token-audit")["token"]
     until("the new token works", lambda: _status_with(release, wide) == 404)
-    release.deploy(tokens={"shop": shop, "audit": {"allow": ["read"]}})
+    release.deploy(tokens=TOKENS | {"audit": {"allow": ["read"]}})
     narrow = release.secret(f"{NAME}-token-audit")["token"]
     statuses = [_status_with(release, token) for token in (wide, narrow)]
     expect(statuses == [401, 404], f"only the narrower token works, not {statuses}")
-    release.deploy(tokens={"shop": shop})
+    release.deploy(tokens=TOKENS)
     expect(_status_with(release, narrow) == 401, "a removed application's token is revoked")
 
 
@@ -199,21 +200,29 @@ def faults(setup: Setup) -> bool:
         until("the pods are gone", lambda: not release.pods())
         release.deploy()
         wrong = clients.wrong_documents(release, written)
-        say(f"reinstalled: {wrong} of {clients.size_of(written):,} documents are wrong")
+        say(f"reinstalled: {wrong} of {len(documents_of(written)):,} documents are wrong")
         return good and not wrong
 
 
 def _install_previous(release: Release, directory: Path) -> None:
-    archive = ["git", "archive", release.setup.previous_commit, "deploy/helm"]
+    previous = release.setup.previous_release
+    # The chart has a symbolic link to the alert rules beside it.
+    archive = ["git", "archive", previous.commit, "deploy"]
     packed = subprocess.run(archive, cwd=TREE, capture_output=True, check=True).stdout
     subprocess.run(["tar", "-x", "-C", directory], input=packed, check=True)
     current, release.chart = release.chart, directory / "deploy" / "helm"
-    tokens = release.values["tokens"] | {"retired": {"allow": ["read"]}}
+    tokens = TOKENS | {"retired": {"allow": ["read"]}}
     values = {"image": {"name": release.setup.previous}, "tokens": tokens, "config": _VALID_CONFIG}
-    release.submit(values | {"nodes": 4, "backup": {"size": "1Gi"}})
-    job = f"job/{NAME}-members-1"
-    release.kubectl("wait", "--for=condition=complete", job, f"--timeout={TIMEOUT_S}s")
-    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={TIMEOUT_S}s")
+    values |= {"nodes": 4, "backup": {"size": "1Gi"}}
+    if previous.version >= (0, 2):
+        release.deploy(**values)
+    else:
+        # Chart 0.1.0 has no Redis port, and a Job instead of the controller.
+        del release.values["redis"]
+        release.submit(values)
+        job = f"job/{NAME}-members-1"
+        release.kubectl("wait", "--for=condition=complete", job, f"--timeout={TIMEOUT_S}s")
+        release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={TIMEOUT_S}s")
     release.chart = current
 
 
@@ -238,14 +247,15 @@ def _cluster_formats(release: Release) -> tuple[int, int]:
 
 def _finalize(release: Release) -> None:
     before, newest = _cluster_formats(release)
-    expect(before < newest, "the upgrade is not finalized until the values say so")
+    previous = release.setup.previous_release.format
+    expect(before == previous, f"the format stays {previous} until the values change it")
     release.deploy(upgrade={"finalizeFormat": newest})
     expect(_cluster_formats(release)[0] == newest, "the upgrade is finalized")
 
 
 def _retire_and_shrink(release: Release) -> None:
     token = release.secret(f"{NAME}-token-retired")["token"]
-    release.deploy(tokens={"shop": release.values["tokens"]["shop"]}, nodes=3)
+    release.deploy(tokens=TOKENS, nodes=3)
     expect(_status_with(release, token) == 401, "a token of the previous chart is revoked")
     release.wait_until_healthy()
 
@@ -260,7 +270,7 @@ def upgrade(setup: Setup, *, gitops: bool) -> bool:
         _install_previous(release, Path(directory))
         say("installed the previous chart and image")
         new, old = ({"name": name} for name in (setup.image, setup.previous))
-        with clients.inside(release) as load:
+        with clients.inside(release, setup.previous_release.version) as load:
             monitor = LoadMonitor({"inside": load})
             monitor.run_step("new chart, old image", partial(_upgrade_chart, release))
             monitor.run_step("new image", partial(release.deploy, image=new))

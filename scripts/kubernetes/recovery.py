@@ -2,21 +2,24 @@
 
 import os
 import time
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from kvnode.security.authority import new_certificate_authority
 from scripts.kubernetes import clients
 from scripts.kubernetes.lifecycle import succeeded
-from scripts.kubernetes.release import NAME, Object, Release, Setup, expect, namespace, until
+from scripts.kubernetes.release import NAME, Object, Release, Setup, namespace, until
+from scripts.stage.expect import expect
 from scripts.stage.play import LoadMonitor, say
+from scripts.stage.workload.history import Operation, documents_of
 
 _CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 #: Authenticates over the Redis protocol, trusting only the certificate on standard input.
 _REDIS: Final = """
 import socket, ssl, sys
 context = ssl.create_default_context(cadata=sys.stdin.read())
-token = open("/stele/token").read()
+token = open("/stele/shop/token").read()
 with context.wrap_socket(socket.create_connection((sys.argv[1], 6379), 10),
                          server_hostname=sys.argv[1]) as link:
     link.sendall(f"*2\\r\\n$4\\r\\nAUTH\\r\\n${len(token)}\\r\\n{token}\\r\\n".encode())
@@ -63,13 +66,13 @@ def _copy_secrets(original: Release, drill: Release) -> None:
     drill.kubectl("delete", "secret", *copies)
 
 
-def _restore(original: Release, drill: Release, url: str, written: str) -> None:
+def _restore(original: Release, drill: Release, url: str, written: Sequence[Operation]) -> None:
     drill.create("Secret", "original", stringData=original.secret(f"{NAME}-cluster"))
     drill.deploy(s3=_s3_values(drill), restore={"from": url, "identitySecret": "original"})
     clients.start_pod(drill)
     wrong = clients.wrong_documents(drill, written)
-    say(f"restored: {wrong} of a tenant's {clients.size_of(written):,} documents are wrong")
-    expect(not wrong, "the restored cluster has the tenant's documents and deletions")
+    say(f"restored: {wrong} of {len(documents_of(written)):,} documents are wrong")
+    expect(not wrong, "the restored cluster has the tenants' documents and deletions")
     authorities = {release.secret(f"{NAME}-cluster")["ca.crt"] for release in (original, drill)}
     expect(len(authorities) == 2, "the restored cluster has its own certificate authority")
 
@@ -116,10 +119,10 @@ def _new_identity(release: Release) -> dict[str, str]:
     return files
 
 
-def _lose_region(survivor: Release, lost: Release, written: str) -> None:
+def _lose_region(survivor: Release, lost: Release, written: Sequence[Operation]) -> None:
     lost.remove()
     wrong = clients.wrong_documents(survivor, written)
-    say(f"{wrong} of the deleted region's {clients.size_of(written):,} documents are wrong")
+    say(f"{wrong} of the deleted region's {len(documents_of(written)):,} documents are wrong")
     expect(not wrong, "the remaining region serves everything that was replicated")
 
 
@@ -170,7 +173,6 @@ def own_secrets(setup: Setup) -> bool:
         release.deploy(
             existingSecret="identity",
             tls={"existingSecret": "certificate"},
-            redis={"enabled": True},
             networkPolicy={"enabled": True},
         )
         clients.start_pod(release)

@@ -12,13 +12,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from scripts.stage import releases
 from scripts.stage.cluster import ClusterError
+from scripts.stage.expect import expect
 from scripts.stage.play import print_raw
 
 TREE: Final = Path(__file__).parents[2]
 #: The release's name. It differs from the chart's, so that a change of naming scheme is noticed.
 NAME: Final = "docs"
 TIMEOUT_S: Final = 1200
+#: The applications that the workload acts as. "blog" uses the default tenant.
+TOKENS: Final = {
+    "blog": {"allow": ["create", "read", "delete"]},
+    "shop": {"allow": ["create", "read", "delete"], "tenant": "shop"},
+}
 _POLL_S: Final = 2.0
 
 Object = dict[str, Any]
@@ -31,7 +38,7 @@ class Setup:
     image: str
     later: str
     previous: str
-    previous_commit: str
+    previous_release: releases.Release
     address: str
     s3: str
     values: Path | None
@@ -51,11 +58,6 @@ def until(what: str, condition: Callable[[], object]) -> None:
     raise ClusterError(f"timed out waiting until {what}{problem}")
 
 
-def expect(condition: object, what: str) -> None:
-    if not condition:
-        raise ClusterError(f"expected that {what}")
-
-
 class Release:
     """A Helm release under test. Failed commands and checks raise ClusterError."""
 
@@ -65,7 +67,8 @@ class Release:
         self.chart = TREE / "deploy" / "helm"
         self.values: Object = {
             "image": {"name": setup.image},
-            "tokens": {"shop": {"allow": ["create", "read", "delete"], "tenant": "shop"}},
+            "tokens": TOKENS,
+            "redis": {"enabled": True},
         }
         #: Whether to use `helm template | kubectl apply` instead of `helm upgrade`.
         self.gitops = False
@@ -140,11 +143,14 @@ class Release:
             "rollout", "status", f"deployment/{NAME}-controller", f"--timeout={TIMEOUT_S}s"
         )
 
+    @property
+    def region(self) -> str:
+        return str(self.values.get("region", "a"))
+
     def members(self) -> Object:
         """Return the layout of the release's own region."""
         views = json.loads(self.stele("layout", "--output=json"))
-        region = self.values.get("region", "a")
-        layout: Object = views[region]["regions"][region]
+        layout: Object = views[self.region]["regions"][self.region]
         return layout
 
     def pods(self) -> dict[str, Object]:

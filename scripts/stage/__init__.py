@@ -2,6 +2,7 @@
 
 cluster.py     a local cluster that ``stele up`` starts
 proxied.py     a local cluster whose nodes connect through the proxies of proxy.py
+mixed.py       a local cluster of different releases, which releases.py builds
 workload/      clients that send every kind of request, and record a history
 load.py        starts the workload here, on a test host or in a container
 final.py       reads back, probes and searches the files after the last fault
@@ -11,4 +12,5 @@ faults.py      injects faults into nodes and the network between them
 play.py        runs steps under load, and reports what the clients observed
 balancers.py   starts Envoy or HAProxy        disks.py     small disks for full-disk tests
 processes.py   lists and kills processes      quantile.py  latency quantiles
+expect.py      fails a script if a condition does not hold
 """

@@ -1,0 +1,71 @@
+"""The releases that upgrade tests start from, and installed builds of them and of this tree.
+
+Each wheel is installed in its own directory, and uses the libraries of the environment that runs
+this script, so that nothing is downloaded.
+"""
+
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from scripts.package import PIP, ROOT, build_wheels, copy_tree, run
+from scripts.stage.cluster import ClusterError
+
+
+class Release(NamedTuple):
+    """A published release of Stele."""
+
+    commit: str
+    version: tuple[int, int]
+    #: The format of the clusters that this release creates.
+    format: int
+
+
+LAST_RELEASE: Final = Release("823ab657", (0, 2), format=5)
+#: The releases from which this tree can be upgraded, by commit.
+RELEASES: Final = {
+    release.commit: release for release in (LAST_RELEASE, Release("8609ff15", (0, 1), format=4))
+}
+
+#: The environment variables with which commands run a certain build.
+Environment = Mapping[str, str]
+
+
+def install_tree(directory: Path) -> Environment:
+    """Build and install the working tree."""
+    tree = directory / "tree"
+    tree.mkdir(parents=True)
+    return _activate(_install(copy_tree(tree), directory / "stele"))
+
+
+def install_release(release: Release, directory: Path) -> Environment:
+    """Build and install a release from the git history, unless it is already installed."""
+    target = directory.resolve() / f"stele-{release.commit}"
+    if not target.exists():
+        tree = target.with_name(f"tree-{release.commit}")
+        tree.mkdir(parents=True, exist_ok=True)
+        archive = tree.with_suffix(".tar")
+        run(["git", "archive", "--output", archive, release.commit], ROOT)
+        run(["tar", "--extract", "--file", archive], tree)
+        _install(tree, target)
+    return _activate(target)
+
+
+def _install(tree: Path, target: Path) -> Path:
+    wheel = build_wheels(tree, tree / "dist")["stele"]
+    run([sys.executable, *PIP, "install", "--no-deps", "--target", target, wheel], tree)
+    return target
+
+
+def _activate(target: Path) -> Environment:
+    """Return the environment in which the build in ``target`` runs instead of the checkout."""
+    path = f"{target / 'bin'}:{os.environ['PATH']}"
+    environment = {**os.environ, "PYTHONPATH": str(target), "PATH": path}
+    # Releases of one format look alike from outside, so no later check would notice a mix-up.
+    probe = [sys.executable, "-P", "-c", "import kvnode; print(kvnode.__file__)"]
+    imported = Path(run(probe, target, environment).strip())
+    if not imported.is_relative_to(target):
+        raise ClusterError(f"Python imports {imported} instead of the build in {target}")
+    return environment

@@ -1,0 +1,196 @@
+"""Upgrades a cluster of an earlier release under load, rolls it back, and upgrades it again.
+
+If this tree has a newer format than that release, the script also checks what finalizing enables
+and forbids. Run it with ``make upgrade-check``; it needs the git history.
+"""
+
+import base64
+import os
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Final
+
+import typer
+from msgspec.structs import replace
+
+from kvnode.topology.formats import NEWEST_FORMAT
+from scripts.command import run
+from scripts.stage.cluster import Answer, ClusterError, redis_config
+from scripts.stage.expect import expect
+from scripts.stage.final import Files
+from scripts.stage.load import running_load
+from scripts.stage.mixed import TIMEOUT_S, MixedCluster
+from scripts.stage.play import LoadMonitor, print_raw, say
+from scripts.stage.releases import LAST_RELEASE, RELEASES, Environment, Release, install_release
+from scripts.stage.workload.target import Target
+
+_NEW: Final = os.environ
+#: The clients' pause between rounds leaves CPU time for the nodes that restart.
+_PAUSE_S: Final = 1.0
+_ERASURE_DEADLINE_S: Final = 5
+#: The settings for the complete workload. Release 0.1 rejects them.
+_CONFIG: Final = f"{redis_config(3)}[lifecycle]\nerasure_deadline_s = {_ERASURE_DEADLINE_S}\n"
+_LARGE_CONFIG: Final = "[documents]\ncontent_bytes_max = 100000\n"
+
+_Steps = dict[str, Callable[[], object]]
+
+
+def _send_format_5_requests(cluster: MixedCluster, node: str, *, large: bool) -> dict[str, Answer]:
+    """Send one request for each feature that needs format 5.
+
+    Args:
+        large: Whether the node has the settings of ``_LARGE_CONFIG``.
+    """
+    send, path = partial(cluster.request, node), "/documents"
+    first, second = (send("POST", f"{path}?w=quorum", {"content": "x"}).json["id"] for _ in "12")
+    binary = {"content": base64.b64encode(b"\xff\x00").decode(), "encoding": "base64"}
+    return {
+        "erase": send("DELETE", f"{path}/{first}?erase=true"),
+        "take": send("POST", f"{path}/{second}/take"),
+        "binary content": send("POST", path, binary),
+        "attributes": send("POST", path, {"content": "x", "attributes": {"media_type": "a/b"}}),
+        **({"large content": send("POST", path, {"content": "x" * 50_000})} if large else {}),
+    }
+
+
+#: A new format needs an entry here.
+_NEW_REQUESTS_BY_FORMAT: Final = {5: _send_format_5_requests}
+
+
+def _expect_new_requests_rejected(cluster: MixedCluster, node: str, *, large: bool) -> None:
+    send = _NEW_REQUESTS_BY_FORMAT[NEWEST_FORMAT]
+    for name, (status, _, body) in send(cluster, node, large=large).items():
+        has_remedy = status == 409 and b"stele upgrade finalize" in body
+        expect(has_remedy, f"{name} is rejected before finalizing, not {status} {body!r}")
+
+
+def _expect_finalize_rejected(cluster: MixedCluster, reason: str) -> None:
+    output = cluster.stele("upgrade", "finalize", exit_code=1).stdout
+    expect(reason in output, f"finalizing is rejected with {reason!r}, not {output!r}")
+    print_raw(output.rstrip())
+
+
+def _upgrade_with_early_finalize(cluster: MixedCluster) -> None:
+    first = [nodes[0] for nodes in cluster.regions.values()]
+    rest = [node for node in cluster.nodes if node not in first]
+    _expect_finalize_rejected(cluster, f"Older release on {', '.join(cluster.nodes)}")
+    cluster.roll(_NEW, *first)
+    _expect_new_requests_rejected(cluster, first[0], large=False)
+    _expect_finalize_rejected(cluster, f"Older release on {', '.join(rest)}")
+    cluster.roll(_NEW, *rest)
+
+
+def _finalize(cluster: MixedCluster) -> None:
+    for command in ("status", "finalize"):
+        print_raw(cluster.stele("upgrade", command).stdout.rstrip())
+
+
+def _finalize_new_format(cluster: MixedCluster) -> None:
+    """Finalize, at first with a node down. The new format's requests work only afterwards."""
+    node = cluster.nodes[-1]
+    cluster.stop(node)
+    _expect_finalize_rejected(cluster, f"No connection to {node}")
+    with cluster.additional_settings(_LARGE_CONFIG):
+        cluster.spawn(node, _NEW)
+        cluster.wait_connected(TIMEOUT_S)
+    _expect_new_requests_rejected(cluster, node, large=True)
+    _finalize(cluster)
+    send = _NEW_REQUESTS_BY_FORMAT[NEWEST_FORMAT]
+    for name, (status, _, body) in send(cluster, node, large=True).items():
+        expect(status < 300, f"{name} works after finalizing, not {status} {body!r}")
+
+
+def _expect_locked_out(cluster: MixedCluster, old: Environment) -> None:
+    """Check that the old release can neither open finalized data nor join with an empty disk."""
+    cluster.stop("a2")
+    start = cluster.var.log_file("a2").stat().st_size
+    expect(cluster.spawn("a2", old).wait(TIMEOUT_S), "the old release fails on finalized data")
+    print_raw(cluster.wait_for_log("a2", f"format version {NEWEST_FORMAT}", start))
+    cluster.replace_disk("a2", old)
+    start = cluster.var.log_file("a2").stat().st_size
+    cluster.spawn("a2", old)
+    print_raw(cluster.wait_for_log("a2", "stele upgrade finalize", start))
+    cluster.roll(_NEW, "a2")
+    formats = {node["format"] for node in cluster.view("a2", "upgrade")["nodes"]}
+    expect(formats == {NEWEST_FORMAT}, f"all nodes use format {NEWEST_FORMAT}, not {formats}")
+
+
+def _run_under_load(cluster: MixedCluster, steps: _Steps, target: Target) -> bool:
+    """Run steps under load. Returns True if no retryable request and no check failed."""
+    files = Files(lambda: [*map(cluster.var.node_directory, cluster.nodes)], _ERASURE_DEADLINE_S)
+    with running_load(replace(target, consistency="quorum", pause_s=_PAUSE_S)) as load:
+        monitor = LoadMonitor({"clients": load})
+        for name, action in steps.items():
+            monitor.run_step(name, action)
+        settle = partial(cluster.wait_converged, TIMEOUT_S)
+        return monitor.end(settle, files) and not monitor.failures
+
+
+def _upgrade(cluster: MixedCluster, release: Release, old: Environment) -> bool:
+    """Create a cluster of ``release``, and upgrade it. Returns True if the clients saw no error."""
+    # Tenants need a secure cluster. The older releases cover connections without TLS.
+    tenants = ("shop", "bank") if release == LAST_RELEASE else ()
+    cluster.create(old, secure=bool(tenants))
+    say(f"a cluster of {release.commit} is running: {', '.join(cluster.nodes)}")
+    steps: _Steps = {
+        "upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
+        "rollback": partial(cluster.roll, old, *cluster.nodes),
+        "second upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
+        "finalize": partial(_finalize, cluster),
+    }
+    target = replace(cluster.target(tenants), release=release.version)
+    if release.format == NEWEST_FORMAT:
+        return _run_under_load(cluster, steps, target)
+    steps |= {
+        "upgrade": partial(_upgrade_with_early_finalize, cluster),
+        "finalize": partial(_finalize_new_format, cluster),
+        "old release locked out": partial(_expect_locked_out, cluster, old),
+    }
+    if not _run_under_load(cluster, steps, target):
+        return False
+    say("restarting the cluster, for a load that also uses the new format")
+    cluster.stop(*cluster.nodes)
+    with cluster.additional_settings(_CONFIG):
+        cluster.start_all(_NEW)
+        restart = partial(cluster.roll, _NEW, *cluster.regions["a"])
+        return _run_under_load(cluster, {"restart": restart}, cluster.target(tenants))
+
+
+def _check_upgrade_from(release: Release, regions: int, builds: Path | None) -> bool:
+    with TemporaryDirectory(prefix="stele-upgrade-") as name:
+        say(f"building {release.commit}")
+        old = install_release(release, builds or Path(name))
+        config = _CONFIG if release.version >= (0, 2) else ""
+        with closing(MixedCluster(Path(name), regions=regions, config=config)) as cluster:
+            return _upgrade(cluster, release, old)
+
+
+def main(
+    commits: Annotated[
+        list[str] | None,
+        typer.Argument(help=f"Releases to upgrade from (default: all): {', '.join(RELEASES)}."),
+    ] = None,
+    regions: Annotated[int, typer.Option(min=1, max=2, help="Number of regions.")] = 2,
+    releases: Annotated[
+        Path | None, typer.Option(help="Directory that caches the built releases.")
+    ] = None,
+) -> None:
+    """Test a rolling upgrade from earlier releases, and a rollback."""
+    if unknown := [commit for commit in commits or () if commit not in RELEASES]:
+        raise typer.BadParameter(f"there is no release {unknown[0]}; see --help.")
+    for commit in commits or RELEASES:
+        try:
+            passed = _check_upgrade_from(RELEASES[commit], regions, releases)
+        except ClusterError as error:
+            typer.echo(f"upgrade-check: {error}", err=True)
+            passed = False
+        say(f"upgrade from {commit}: {'passed' if passed else 'FAILED'}")
+        if not passed:
+            raise typer.Exit(1)
+
+
+if __name__ == "__main__":
+    run("upgrade-check", main)

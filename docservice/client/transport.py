@@ -56,6 +56,9 @@ class HttpTransport:
         except aiohttp.ClientConnectorCertificateError as error:
             raise sockets.untrusted_certificate_error(url, error.certificate_error) from error
         except aiohttp.ClientConnectorError as error:
+            if sent:
+                # aiohttp repeats an idempotent request if a reused connection breaks.
+                raise sockets.broken_connection_error(url, error) from error
             in_handshake = isinstance(error, aiohttp.ClientConnectorSSLError)
             raise sockets.unreachable_error(url, error, in_handshake=in_handshake) from error
         except TimeoutError as error:

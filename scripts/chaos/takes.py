@@ -78,7 +78,7 @@ class Races:
         ]
 
     def run_phase(self, phase: Phase, count: int) -> list[Violation]:
-        """Run a phase, and return a violation if it had no fault but a document has no winner."""
+        """Run a phase, and check what the workload's checker cannot know about it."""
         cluster, documents = self._cluster, self._load.fill(count)
         cluster.wait_replicated(_RECOVERY_TIMEOUT_S)
         if phase.down:
@@ -94,9 +94,12 @@ class Races:
         counts = count, winners[1], winners[0], winners[2]
         _print_row(phase.name, *counts, results[Result.NOT_APPLIED], results[Result.UNKNOWN])
         cluster.wait_settled(_RECOVERY_TIMEOUT_S)
+        problems = []
         if phase.inject_faults is None and winners[0]:
-            return [Violation("winners", f"{phase.name}: {winners[0]:,} documents have no winner")]
-        return []
+            problems.append(f"{winners[0]:,} documents have no winner")
+        if results[Result.NOT_FOUND]:
+            problems.append(f"{results[Result.NOT_FOUND]:,} takes did not find their document")
+        return [Violation("races", f"{phase.name}: {problem}") for problem in problems]
 
     def finish(self) -> list[Violation]:
         """Take every document again after all faults have ended, and judge the whole history."""

@@ -38,7 +38,7 @@ _POSSIBLY_APPLIED: Final = (Result.OK, Result.UNKNOWN, Result.UNEXPECTED)
 class Violation(NamedTuple):
     """A broken rule."""
 
-    #: The name of the function that checks the rule.
+    #: The name of the rule, such as ``writes_survive``.
     rule: str
     problem: str
     #: The operation that broke the rule, and the history of its document.

@@ -3,7 +3,7 @@
 import asyncio
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from scripts.stage.workload import kinds
@@ -16,7 +16,7 @@ from scripts.stage.workload.history import (
     Result,
     value_of,
 )
-from scripts.stage.workload.kinds import Call, Kind, Reply, Trait
+from scripts.stage.workload.kinds import Call, Content, Kind, Reply, Trait
 from scripts.stage.workload.target import Target
 
 #: The history uses a monotonic clock, shifted so that it is comparable between processes.
@@ -35,6 +35,16 @@ def new_content(size: int, *, is_binary: bool = False) -> bytes:
     if is_binary:
         padding = b"\xff\x00" + random.randbytes(rest)
     return b"MARK%024x%b" % (random.getrandbits(96), padding[:rest])
+
+
+def _traits_of(sent: Content, reply: Reply) -> Iterator[Trait]:
+    """Yield the traits of a request's content. Its form counts only once it has been read back."""
+    if sent.ttl_s:
+        yield kinds.TTL
+    if reply.data and not reply.data.isascii():
+        yield kinds.BINARY
+    if reply.media_type:
+        yield kinds.MEDIA_TYPE
 
 
 class Requests:
@@ -86,13 +96,9 @@ class Requests:
             data, media_type = reply.data, reply.media_type
             if kind.effect is Effect.CREATE:
                 data, media_type = content.data, "" if kind.needs.redis else content.media_type
-            applicable = {
-                kinds.TTL: content.ttl_s,
-                kinds.BINARY: reply.data and not reply.data.isascii(),
-                kinds.MEDIA_TYPE: reply.media_type,
-                kinds.IN_SESSION: session,
-                kinds.OTHER_REGION: region != document.region,
-            } | dict.fromkeys(traits, True)
+            all_traits = [*traits, *_traits_of(content, reply)]
+            all_traits += [kinds.IN_SESSION] if session else []
+            all_traits += [kinds.OTHER_REGION] if region != document.region else []
             operation = Operation(
                 kind=kind.name,
                 effect=kind.effect,
@@ -100,14 +106,14 @@ class Requests:
                 region=reply.region or region,
                 started_s=started_s,
                 ended_s=ended_s,
-                result=self._result_of(reply),
+                result=self._result_of(kind, reply),
                 quorum=kind.quorum,
                 value="" if data is None else value_of(data),
                 media_type=media_type,
                 ttl_s=content.ttl_s,
                 session=session,
                 is_final=is_final,
-                traits=tuple(trait.name for trait, applies in applicable.items() if applies),
+                traits=tuple(trait.name for trait in all_traits),
                 detail=reply.detail,
             )
             if operation.result is Result.OK:
@@ -116,7 +122,9 @@ class Requests:
         self._unreported += operations
         return operations
 
-    def _result_of(self, reply: Reply) -> Result:
+    def _result_of(self, kind: Kind, reply: Reply) -> Result:
         # Behind a load balancer, a response describes only the last of several attempts.
-        is_doubtful = self.target.load_balancer and reply.result is Result.NOT_APPLIED
-        return Result.UNKNOWN if is_doubtful else reply.result
+        may_be_repeated = self.target.load_balancer and not kind.needs.redis
+        if may_be_repeated and reply.result is Result.NOT_APPLIED:
+            return Result.UNKNOWN
+        return reply.result

@@ -334,7 +334,7 @@ class Transport:
     def set_monitored_peers(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers whose liveness is monitored continuously."""
         before, self._watched_peers = self._watched_peers, frozenset(nodes)
-        for node in before ^ self._watched_peers:
+        for node in sorted(before ^ self._watched_peers):
             if node in self.links:
                 self.links[node].set_liveness_monitoring(node in self._watched_peers)
 

@@ -231,3 +231,14 @@ def test_peer_without_a_connection_counts_as_up_while_other_nodes_can_reach_it()
         assert one.changes[-2:] == [(B2, True), (B2, False)]
 
     play(scenario)
+
+
+def test_monitoring_of_peers_changes_in_an_order_that_does_not_depend_on_hashes():
+    """Each change sets a timer, so another order gives a simulation's seed another history."""
+    nodes, changed = [f"a{number:02}" for number in range(20)], []
+    links = {
+        node: SimpleNamespace(set_liveness_monitoring=lambda _, node=node: changed.append(node))
+        for node in nodes
+    }
+    Transport.set_monitored_peers(SimpleNamespace(links=links, _watched_peers=frozenset()), nodes)
+    assert changed == nodes

@@ -13,13 +13,13 @@ from unittest.mock import ANY
 
 import pytest
 
-from kvnode.record import V1_CONTENT_BYTES_MAX
 from tests.simulation.copying import paths
 from tests.simulation.copying.kinds import KINDS
 
 _NOT_FOUND = {"http status": 404, "code": "not-found", "visible to other tenants": False}
 _FIELDS_OF_IDENTITY = ("id", "location", "content-location", "created_at")
 _REQUESTS_BY_KEY = ("by key", "object", "repeated create")
+_SMALL_TEXT_BYTES_MAX = 2048
 
 
 # Each of these functions returns what clients should see after the copy.
@@ -78,7 +78,7 @@ class Defect(NamedTuple):
 def _is_small_plain_text(kind):
     is_text = kind.content.decode(errors="ignore").encode() == kind.content
     is_plain = not kind.attributes and kind.via != "create-only"
-    return is_text and is_plain and len(kind.content) <= V1_CONTENT_BYTES_MAX
+    return is_text and is_plain and len(kind.content) <= _SMALL_TEXT_BYTES_MAX
 
 
 DEFECTS = [

@@ -22,8 +22,9 @@ from scripts.stage.balancers import ENVOY, missing, running_balancer
 from scripts.stage.cluster import ClusterError, redis_config
 from scripts.stage.faults import Fault, Faults, Kind
 from scripts.stage.load import running_load
-from scripts.stage.play import LoadMonitor, print_raw, say
+from scripts.stage.play import LoadMonitor
 from scripts.stage.proxied import ProxiedCluster
+from scripts.stage.report import print_raw, say
 
 _CONFIG: Final = """\
 [storage]

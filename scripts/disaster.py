@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
 from scripts.stage.load import check_ledger, idle_load
-from scripts.stage.play import Tally, print_raw, say
-from scripts.stage.report import print_violations
+from scripts.stage.play import Tally
+from scripts.stage.report import print_raw, print_violations, say
 from scripts.stage.workload.history import Operation, documents_of
 from scripts.stage.workload.kinds import CLIENT_DELETE
 from scripts.stage.workload.process import Start, Stop

@@ -22,7 +22,7 @@ from scripts.command import run
 from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, balancer_for, missing
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.faults import Fault, Faults, Kind
-from scripts.stage.play import say
+from scripts.stage.report import say
 
 _CONTENT: Final = {"content": "what clients of the edge write " * 8}
 #: Documents that are created before the fault, for reads.

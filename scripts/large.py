@@ -19,7 +19,7 @@ from typing import Final
 from kvnode.record import CONTENT_BYTES_MAX
 from scripts.stage.cluster import LocalCluster, call, wait_until
 from scripts.stage.expect import expect
-from scripts.stage.play import say
+from scripts.stage.report import say
 
 _CONFIG: Final = f"""
 [documents]

@@ -23,8 +23,9 @@ from scripts.stage.expect import expect
 from scripts.stage.final import Files
 from scripts.stage.load import running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
-from scripts.stage.play import LoadMonitor, print_raw, say
+from scripts.stage.play import LoadMonitor
 from scripts.stage.releases import LAST_RELEASE, RELEASES, Environment, Release, install_release
+from scripts.stage.report import print_raw, say
 from scripts.stage.workload.target import Target
 
 _NEW: Final = os.environ

@@ -27,9 +27,11 @@ from scripts.command import run
 from scripts.stage.cluster import NODES_MAX, ClusterError, redis_config
 from scripts.stage.disks import CannotMount, small_disk
 from scripts.stage.faults import Fault, Faults, Kind
+from scripts.stage.final import Files
 from scripts.stage.load import running_load
-from scripts.stage.play import Files, LoadMonitor, print_raw, say
+from scripts.stage.play import LoadMonitor
 from scripts.stage.proxied import ProxiedCluster
+from scripts.stage.report import print_raw, say
 
 _RETENTION_S: Final = 12.0
 _ERASURE_DEADLINE_S: Final = 4.0

@@ -23,8 +23,9 @@ from scripts.hosts.network import Network, NetworkError, network
 from scripts.stage.cluster import ClusterError, wait_until
 from scripts.stage.final import Files
 from scripts.stage.load import Launcher, Load, running_load
-from scripts.stage.play import LoadMonitor, print_raw
+from scripts.stage.play import LoadMonitor
 from scripts.stage.releases import LAST_RELEASE, Environment, install_release, install_tree
+from scripts.stage.report import print_raw
 from scripts.stage.workload.target import Target
 
 _OPERATOR: Final = "office"

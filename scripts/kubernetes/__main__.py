@@ -16,8 +16,8 @@ from scripts.command import run
 from scripts.kubernetes import lifecycle, recovery
 from scripts.kubernetes.release import Setup
 from scripts.stage.cluster import ClusterError
-from scripts.stage.play import say
 from scripts.stage.releases import LAST_RELEASE, RELEASES
+from scripts.stage.report import say
 
 #: Each scenario, and the option without which it cannot run.
 _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from scripts.kubernetes.release import NAME, TIMEOUT_S, TOKENS, Release
 from scripts.stage import load
 from scripts.stage.load import Launcher, Load, running_load
-from scripts.stage.play import print_raw
+from scripts.stage.report import print_raw
 from scripts.stage.workload.history import Operation
 from scripts.stage.workload.target import Target
 

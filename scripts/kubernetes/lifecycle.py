@@ -21,7 +21,8 @@ from scripts.kubernetes.release import (
 )
 from scripts.stage.cluster import ClusterError
 from scripts.stage.expect import expect
-from scripts.stage.play import LoadMonitor, say
+from scripts.stage.play import LoadMonitor
+from scripts.stage.report import say
 from scripts.stage.workload.history import documents_of
 
 _VALID_CONFIG: Final = "[http]\nidle_timeout_s = 80"

@@ -11,7 +11,8 @@ from scripts.kubernetes import clients
 from scripts.kubernetes.lifecycle import succeeded
 from scripts.kubernetes.release import NAME, Object, Release, Setup, namespace, until
 from scripts.stage.expect import expect
-from scripts.stage.play import LoadMonitor, say
+from scripts.stage.play import LoadMonitor
+from scripts.stage.report import say
 from scripts.stage.workload.history import Operation, documents_of
 
 _CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")

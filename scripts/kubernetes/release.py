@@ -15,7 +15,7 @@ from typing import Any, Final
 from scripts.stage import releases
 from scripts.stage.cluster import ClusterError
 from scripts.stage.expect import expect
-from scripts.stage.play import print_raw
+from scripts.stage.report import print_raw
 
 TREE: Final = Path(__file__).parents[2]
 #: The release's name. It differs from the chart's, so that a change of naming scheme is noticed.

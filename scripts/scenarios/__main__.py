@@ -16,7 +16,7 @@ from scripts.command import run
 from scripts.scenarios.catalogue import SCENARIOS
 from scripts.scenarios.stage import Stage
 from scripts.stage.cluster import ClusterError
-from scripts.stage.play import print_raw, say
+from scripts.stage.report import print_raw, say
 
 
 def _run_scenario(name: str, *, keep: bool) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from scripts.scenarios.stage import EVERY_NODE, Documents, Stage
-from scripts.stage.play import say
+from scripts.stage.report import say
 
 
 def hints_delivered(stage: Stage) -> None:

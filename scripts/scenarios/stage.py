@@ -12,7 +12,7 @@ from itertools import cycle
 from typing import Any, Final
 
 from scripts.stage.cluster import Answer, ClusterError, LocalCluster, call, wait_until
-from scripts.stage.play import say
+from scripts.stage.report import say
 
 #: Contents by id.
 Documents = Mapping[str, str]

@@ -18,8 +18,6 @@ from scripts.stage.workload.history import FAILED, Operation
 from scripts.stage.workload.kinds import KINDS
 from scripts.stage.workload.process import Command, Poll, Stop
 
-__all__ = ["Files", "LoadMonitor", "print_raw", "say"]
-
 _FAILURES_SHOWN_MAX: Final = 20
 #: A step's effects on clients may appear up to this long after it ends.
 _AFTERMATH_S: Final = 3.0

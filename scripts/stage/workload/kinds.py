@@ -209,26 +209,23 @@ def _client_reply(found: object) -> Reply:
             return Reply(Result.OK)
 
 
-def _new_document(content: Content) -> client.NewDocument:
-    return client.NewDocument(content.data, content.ttl_s, media_type=content.media_type or None)
-
-
 async def _client(method: str, connections: Connections, call: Call) -> Reply:
+    """Call the client's method of this name, with the content or the id as its argument."""
+    content, options = call.content, {}
+    argument = content.data if method == "create" else call.document.id
+    if method == "create":
+        options = {"ttl_seconds": content.ttl_s, "media_type": content.media_type or None}
     try:
-        if method != "create":
-            return _client_reply(await getattr(connections.client, method)(call.document.id))
-        new = _new_document(call.content)
-        return _client_reply(
-            await connections.client.create(
-                new.content, ttl_seconds=new.ttl_seconds, media_type=new.media_type
-            )
-        )
+        return _client_reply(await getattr(connections.client, method)(argument, **options))
     except client.SteleError as error:
         return _client_reply(error)
 
 
 async def _create_many(connections: Connections, calls: Sequence[Call]) -> list[Reply]:
-    documents = [_new_document(call.content) for call in calls]
+    documents = [
+        client.NewDocument(content.data, content.ttl_s, media_type=content.media_type or None)
+        for _, content in calls
+    ]
     return [*map(_client_reply, await connections.client.create_many(documents))]
 
 
@@ -265,6 +262,7 @@ def _http(request: str) -> Send:
     return _single(_documents, request)
 
 
+# A kind has a name in this module only if other code sends that very kind.
 CLIENT_CREATE: Final = _retried("client create", _CREATE, _single(_client, "create"))
 CLIENT_GET: Final = _retried("client get", _READ, _single(_client, "get"))
 CLIENT_DELETE: Final = _retried("client delete", _DELETE, _single(_client, "delete"))

@@ -14,7 +14,7 @@ from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.workload.process import Poll
 from tests.cluster.conftest import QUICK
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.xdist_group("workload")]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.xdist_group("known defects")]
 
 #: Keys are purged soon after they expire, and by each replica at a different time.
 CONFIG = f"""{QUICK}{redis_config(3)}

@@ -118,6 +118,8 @@ class DiskWatch:
         self._first_expires_ms = {}
         #: The creation time of the newest document that a disk has stored, by id and disk.
         self._created_ms = {}
+        #: For each create that has lost a conflict on some disk, the record that replaced it.
+        self._displaced_by = {}
         self.atlas = Atlas(disks, true_s)
         #: Machines whose disk was replaced and that are not fenced yet, with the time of
         #: replacement.
@@ -234,7 +236,11 @@ class DiskWatch:
         if new.create is not None:
             self._created_ms[document_id, disk.name] = new.create.created_at_ms
         old = readable(document_id, before)
-        if old is None or merge(new, old) is new:
+        if old is None:
+            return
+        if merge(new, old) is new:
+            if None not in (old.create, new.create) and old.create != new.create:
+                self._displaced_by[old.create] = new
             return
         another_life = new.tombstone is None and self.is_purged(disk, document_id, old)
         if old.tombstone is not None and (new.create is None or another_life):
@@ -316,13 +322,18 @@ class DiskWatch:
             or quarantine_key(document_id) in disk.values
             or owner in self.purged.get(document_id, ())
             or self._excused(owner, document_id)
-            or self._expired(disk, wanted)
+            or self._expired_or_displaced(disk, wanted)
             or self.is_purged(disk, document_id, wanted)
         )
 
     def _expired(self, disk, record):
         expires_at_ms = record.create.expires_at_ms if record.create is not None else 0
         return 0 < expires_at_ms <= (self._latest_ms or self._wall_ms[disk.name])()
+
+    def _expired_or_displaced(self, disk, record):
+        """Whether a record has expired, or has lost its key to a document that has expired."""
+        winner = self._displaced_by.get(record.create, record)
+        return self._expired(disk, record) or self._expired(disk, winner)
 
     def _purged(self, disk, document_id):
         """Check that a tombstone may be removed from a disk."""
@@ -486,7 +497,7 @@ class DiskWatch:
                 return True
             if self._excused(owner, document_id):
                 return True
-        return self._expired(self._disks[owner], wanted)
+        return self._expired_or_displaced(self._disks[owner], wanted)
 
     def _note(self, disk, document_id, what, record):
         says = f"{what} {describe(record)}"

@@ -6,6 +6,7 @@ from tests.simulation import test_backup, test_crash_points, test_leveldb
 from tests.simulation.ablations import (
     ABLATIONS,
     clocks,
+    erasure,
     layouts,
     lifetimes,
     regions,
@@ -16,7 +17,7 @@ from tests.simulation.ablations import (
 
 #: The modules that register ablations when they are imported.
 REGISTERED = (
-    *(requests, lifetimes, sessions, regions, layouts, clocks, takes),
+    *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
     *(test_backup, test_crash_points, test_leveldb),
 )
 # In an order that doesn't depend on who imports them.

@@ -142,6 +142,32 @@ async def test_erase_receipt_confirms_a_node_only_after_the_content_is_gone_from
     assert traces(machines, created) == []
 
 
+@simulated(erasing(sweep_interval_s=1))
+async def test_quarantined_copy_is_erased_once_it_is_merged(cluster):
+    keep_old_values(cluster)
+    created, machine = await cluster.create("a1", "a secret", write=3), cluster.nodes["a1"]
+
+    async def quarantine(node):
+        encoded = machine.disk.values[record_key(created.document_id)]
+        node.replica.quarantine.add(created.document_id, encoded)
+        await node.replica.wait_until_durable()
+
+    await on(cluster, "a1", quarantine)
+    assert traces([machine], created) == [("a1", "q"), ("a1", "r")]
+    await cluster.until(lambda: traces([machine], created) == [("a1", "r")], 2 * DEADLINE_S, "kept")
+
+
+@simulated(erasing())
+async def test_corrupt_record_is_erased_when_it_expires(cluster):
+    """Every copy is corrupt, so none can be repaired first."""
+    keep_old_values(cluster)
+    created = await cluster.create("a1", "a secret", ttl_s=2, write=3)
+    for machine in cluster.nodes.values():
+        machine.damage(created.document_id, -1)
+    assert traces(cluster.alive(), created)
+    await cluster.until_none(lambda: traces(cluster.alive(), created), 2 * DEADLINE_S)
+
+
 @simulated(erasing())
 async def test_restarts_do_not_postpone_the_erasure_deadline(cluster):
     keep_old_values(cluster)

@@ -1,0 +1,117 @@
+"""Ablations for erasure: each removes one call that marks a key range for rewriting.
+
+An earlier mark of the same range hides a missing one. So the random histories here run with their
+conditions, which may include a short erasure deadline.
+"""
+
+import sys
+from functools import partial
+
+from kvnode.replica.conflicts import IdempotencyConflictLog
+from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.replica.hints import Hints
+from kvnode.replica.outbox import Outbox
+from kvnode.replica.quarantine import Quarantine
+from kvnode.replica.records import RecordStore
+from kvnode.replica.replica import Replica
+from kvnode.replica.votes import IdempotencyKeyVotes
+from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
+from tests.simulation import test_antientropy, test_erasure
+from tests.simulation.ablations import ablation, played
+from tests.simulation.histories import random_history, random_keys, random_layouts, random_lifetimes
+
+
+def _unmarked(prefix, check):
+    """Register an ablation that leaves a row with this key prefix unmarked."""
+    return ablation(f"I39: .* in the row b.{prefix}", check)
+
+
+def _with_conditions(play, seed):
+    return played(play, seed, None)
+
+
+def _skip_marks(patch, *callers, backdated=None):
+    """Ignore the marks that these functions set; with ``backdated``, only those of one kind."""
+    codes = {caller.__code__ for caller in callers}
+
+    def unless_skipped(original):
+        def mark(self, place, dropped_ms=None):
+            is_of_kind = backdated in (None, dropped_ms is not None)
+            if not (is_of_kind and sys._getframe(1).f_code in codes):
+                original(self, place, dropped_ms)
+
+        return mark
+
+    for name in ("mark_range_for_rewrite", "mark_record_for_rewrite"):
+        patch.setattr(ErasureMarks, name, unless_skipped(getattr(ErasureMarks, name)))
+
+
+@_unmarked("r", played(random_keys, 0))
+def erased_record_not_marked(patch):
+    _skip_marks(patch, Replica._replace_record)
+
+
+@_unmarked("r", played(random_keys, 0))
+def expired_record_not_marked(patch):
+    _skip_marks(patch, RecordStore.remove, backdated=True)
+
+
+@_unmarked("r", partial(test_antientropy.test_rebalancing_alone_transfers_all_moved_partitions, 0))
+def record_without_a_ttl_not_marked(patch):
+    _skip_marks(patch, RecordStore.remove, backdated=False)
+
+
+@_unmarked("r", _with_conditions(random_lifetimes, 14))
+def repaired_corrupt_record_not_marked(patch):
+    _skip_marks(patch, RecordStore.replace_corrupt)
+
+
+@_unmarked("r", partial(test_erasure.test_corrupt_record_is_erased_when_it_expires, 0))
+def expired_corrupt_record_not_marked(patch):
+    _skip_marks(patch, RecordStore.remove_corrupt)
+
+
+@_unmarked("v", played(random_keys, 0))
+def deleted_vote_not_marked(patch):
+    _skip_marks(patch, IdempotencyKeyVotes.delete_vote)
+
+
+@_unmarked("v", _with_conditions(random_layouts, 3))
+def vote_of_a_former_owner_not_marked(patch):
+    _skip_marks(patch, IdempotencyKeyVotes.drop_for_unowned_partitions)
+
+
+@_unmarked("h", played(random_keys, 1))
+def removed_hint_not_marked(patch):
+    _skip_marks(patch, Hints.remove_hint)
+
+
+@_unmarked("h", _with_conditions(random_history, 6))
+def erased_hint_not_marked(patch):
+    _skip_marks(patch, Hints.store_hint)
+
+
+@_unmarked("w", played(random_keys, 16))
+def shipped_outbox_entry_not_marked(patch):
+    _skip_marks(patch, Outbox.delete_acknowledged_entries)
+
+
+@_unmarked(
+    "w",
+    partial(
+        test_erasure.test_erasure_removes_content_from_hints_and_outbox_while_targets_are_down, 0
+    ),
+)
+def erased_outbox_entry_not_marked(patch):
+    """The cleaner marks the range again, to backdate the mark, so either call is enough."""
+    _skip_marks(patch, Outbox.replace_record, ErasedCopyCleaner._drop_copy_content)
+
+
+@_unmarked("q", partial(test_erasure.test_quarantined_copy_is_erased_once_it_is_merged, 0))
+def merged_quarantined_copy_not_marked(patch):
+    _skip_marks(patch, Quarantine.remove)
+
+
+@_unmarked("c", _with_conditions(random_history, 1))
+def erased_conflict_not_marked(patch):
+    _skip_marks(patch, IdempotencyConflictLog.erase_fingerprints)

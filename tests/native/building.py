@@ -2,13 +2,14 @@
 
 import os
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
 import pytest
 
 from kvnode.native import NO_CORE_WARNING, core
+from scripts.corebuild.compiler import Compiler
 from scripts.corebuild.options import Options
 from scripts.corebuild.sources import find_compiler
 from scripts.corebuild.toolchain import LANGUAGE_FLAGS
@@ -18,6 +19,8 @@ _CHECKS = [
     *("-O0", "-g1", "-Wall", "-Wextra", "-Wconversion", "-Werror"),
     *("-fsanitize=address,undefined", "-fno-sanitize-recover=all"),
 ]
+#: Cancels the release flags that would turn off assertions and some checks of the sanitizers.
+_NOT_RELEASE = ["-UNDEBUG", "-fno-wrapv", "-frtti"]
 #: Where the core could not be built, neither can its tests.
 needs_core = pytest.mark.skipif(core is None, reason=NO_CORE_WARNING)
 
@@ -37,16 +40,13 @@ def compile_command(*flags):
 
 def built(to, *sources, link_flags=()):
     """Build a program at the path ``to``."""
-    objects = [to.with_name(f"{to.name}-{Path(source).stem}.o") for source in sources]
+    options = Options.read()
+    checked = replace(options, compile_flags=(*_CHECKS, *_NOT_RELEASE, *options.compile_flags))
+    # The core's compiler caches object files, so only changed sources are compiled again.
+    objects = Compiler(toolchain(), checked, hardened=False).compile(sources)
     command = compile_command(*_CHECKS)
-
-    def compile_source(source, output):
-        subprocess.run([*command, "-c", source, "-o", output], check=True)
-
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        list(pool.map(compile_source, sources, objects))
     search = [f"-Wl,-rpath,{library.parent}" for library in toolchain().bundled[:1]]
-    libraries = [*Options.read().link_flags, *toolchain().link_flags, *search, "-pthread"]
+    libraries = [*options.link_flags, *toolchain().link_flags, *search, "-pthread"]
     subprocess.run([*command, *link_flags, *objects, *libraries, "-o", to], check=True)
     return to
 

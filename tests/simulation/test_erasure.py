@@ -27,6 +27,7 @@ from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
+from tests.simulation.test_rebalancing import begin, changed
 
 DEADLINE_S = 24.0
 LIFECYCLE = LifecycleSettings(erasure_deadline_s=DEADLINE_S, purge_bucket_s=1)
@@ -140,6 +141,17 @@ async def test_erase_receipt_confirms_a_node_only_after_the_content_is_gone_from
     machines = await confirmed()
     assert len(machines) == len(cluster.nodes)
     assert traces(machines, created) == []
+
+
+@simulated(erasing(4))
+async def test_former_owner_erases_its_vote(cluster):
+    keep_old_values(cluster)
+    key, machine = cluster.key_of("a2", "a3", "a4"), cluster.nodes["a4"]
+    created = await cluster.create("a4", "a secret", key=key, write=3)
+    assert ("a4", "v") in traces([machine], created)
+    begin(cluster, remove=("a4",))
+    await changed(cluster)
+    await cluster.until_none(lambda: traces([machine], created), 2 * DEADLINE_S)
 
 
 @simulated(erasing(sweep_interval_s=1))

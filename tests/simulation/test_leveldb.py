@@ -12,6 +12,7 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.database import is_disk_full_error
 from kvnode.storage.keys import record_key
 from kvnode.storage.leveldb import LevelDBEngine
+from tests.simulation import conditions
 from tests.simulation.ablations import first_failing, instead
 from tests.simulation.convergence import level
 from tests.simulation.histories import random_history, random_lifetimes
@@ -22,6 +23,12 @@ from tests.simulation.test_leases import OFTEN
 
 #: A commit takes longer than this.
 LOOK_S = 0.000_05
+
+
+@pytest.fixture(autouse=True)
+def _without_early_erasure(monkeypatch):
+    """An erasure pass on LevelDB has steps of its own, and compacts files for every range."""
+    monkeypatch.setattr(conditions, "_ERASING", 0.0)
 
 
 @each_seed(2)

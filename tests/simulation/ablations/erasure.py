@@ -18,7 +18,7 @@ from kvnode.replica.votes import IdempotencyKeyVotes
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from tests.simulation import test_antientropy, test_erasure
 from tests.simulation.ablations import ablation, played
-from tests.simulation.histories import random_history, random_keys, random_layouts, random_lifetimes
+from tests.simulation.histories import random_history, random_keys, random_lifetimes
 
 
 def _unmarked(prefix, check):
@@ -76,7 +76,7 @@ def deleted_vote_not_marked(patch):
     _skip_marks(patch, IdempotencyKeyVotes.delete_vote)
 
 
-@_unmarked("v", _with_conditions(random_layouts, 3))
+@_unmarked("v", partial(test_erasure.test_former_owner_erases_its_vote, 0))
 def vote_of_a_former_owner_not_marked(patch):
     _skip_marks(patch, IdempotencyKeyVotes.drop_for_unowned_partitions)
 

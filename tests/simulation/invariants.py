@@ -179,7 +179,8 @@ class DiskWatch:
                         before = None
                     if before or value:
                         self._record_changed(disk, document_id, before, value)
-                case b"h":
+                # To erase a range, LevelDB's engine may write its first key, which is no hint.
+                case b"h" if len(key) > 1:
                     self._hint_changed(disk, key, before, changes)
                 case b"f" if value is not None and decode_purge_state(value).fenced:
                     self.atlas.is_told(disk.name)

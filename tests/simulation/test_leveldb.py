@@ -27,7 +27,7 @@ LOOK_S = 0.000_05
 
 @pytest.fixture(autouse=True)
 def _without_early_erasure(monkeypatch):
-    """An erasure pass on LevelDB has steps of its own, and compacts files for every range."""
+    """An erasure pass on LevelDB has commits of its own, so it changes the course of a run."""
     monkeypatch.setattr(conditions, "_ERASING", 0.0)
 
 

@@ -12,7 +12,6 @@ from docservice.documents import (
     DocumentNotFound,
     FoundDocument,
 )
-from docservice.keys import UnchangedPutResult
 from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
@@ -99,7 +98,6 @@ def met_by_key(cluster):
     by_key = [op for op in cluster.history if op.by_key]
     created = [op for op in by_key if isinstance(op.answer, CreateSuccess)]
     met = Counter({"key reused": len(created) - len({op.key for op in created})})
-    met["put unchanged"] = sum(isinstance(op.answer, UnchangedPutResult) for op in by_key)
     met["create-only put lost"] = sum(op.create_only and op.lost_its_key for op in by_key)
     met["condition failed"] = sum(isinstance(op.answer, ConditionFailed) for op in by_key)
     met["key taken"] = sum(op.won for op in by_key)

@@ -20,6 +20,11 @@ from scripts.stage.releases import Environment
 TIMEOUT_S: Final = 300.0
 
 
+def _with(release: Environment, command: list[str]) -> list[str]:
+    """Return a command line that runs a Python command with a release, keeping the same pid."""
+    return ["env", f"PYTHONPATH={release.get('PYTHONPATH', '')}", *command]
+
+
 class MixedCluster(LocalCluster):
     """A local cluster without a supervisor, which would start all nodes with the same release."""
 
@@ -46,7 +51,7 @@ class MixedCluster(LocalCluster):
         return call(method, self.http_url(node) + path, body, self._headers, tls=self._tls)
 
     def _run_with(self, release: Environment, command: list[str]) -> str:
-        return self._run(["env", f"PYTHONPATH={release['PYTHONPATH']}", *command], 0).stdout
+        return self._run(_with(release, command), 0).stdout
 
     # Processes ----------------------------------------------------------------------------------
 
@@ -60,8 +65,7 @@ class MixedCluster(LocalCluster):
         """Start a node with a release, without waiting for it."""
         command = processes.node_command(self.var, node)
         command[command.index("--cluster-file") + 1] = str(self._cluster_file_of(node))
-        with self.var.log_file(node).open("ab") as log:
-            self._processes[node] = subprocess.Popen(command, env=release, stdout=log, stderr=log)
+        self._processes[node] = processes.spawn(_with(release, command), self.var.log_file(node))
         return self._processes[node]
 
     def stop(self, *nodes: str) -> None:

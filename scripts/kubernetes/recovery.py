@@ -13,9 +13,11 @@ from scripts.kubernetes.release import NAME, Object, Release, Setup, namespace, 
 from scripts.stage.expect import expect
 from scripts.stage.play import LoadMonitor
 from scripts.stage.report import say
-from scripts.stage.workload.history import Operation, documents_of
+from scripts.stage.workload.history import Effect, Operation, Result, documents_of
 
 _CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+#: The error of a read that finds nothing while another region is unreachable.
+_UNCONFIRMED_MISS: Final = "region us may have the document"
 #: Authenticates over the Redis protocol, trusting only the certificate on standard input.
 _REDIS: Final = """
 import socket, ssl, sys
@@ -135,6 +137,27 @@ def _forget_region(survivor: Release) -> None:
     survivor.wait_until_healthy()
 
 
+def _failed_only_to_confirm_misses(monitor: LoadMonitor, history: Sequence[Operation]) -> bool:
+    """Return whether every failure was a read of a document that was never created.
+
+    The workload reads other tenants' ids. While a region is unreachable, such a read gets 503
+    instead of 404, because the document might have been created in that region.
+    """
+    created = {
+        (create.document.tenant, create.document.name)
+        for create in history
+        if create.effect is Effect.CREATE and create.result is Result.OK
+    }
+    unconfirmed = {
+        (read.document.tenant, read.document.name)
+        for read in history
+        if _UNCONFIRMED_MISS in read.detail
+    }
+    say(f"{len(unconfirmed)} misses were unconfirmed, {len(unconfirmed & created)} of them wrongly")
+    has_other_failures = any(_UNCONFIRMED_MISS not in failure for failure in monitor.failures)
+    return not has_other_failures and created.isdisjoint(unconfirmed)
+
+
 def regions(setup: Setup) -> bool:
     """Run two regions in two namespaces, grow one, and delete the other."""
     with namespace("eu", setup) as eu, namespace("us", setup) as us:
@@ -153,7 +176,8 @@ def regions(setup: Setup) -> bool:
             until("us has replicated to eu", lambda: not clients.wrong_documents(eu, written))
             monitor.run_step("us is deleted", partial(_lose_region, eu, us, written))
             monitor.run_step("us is declared gone", partial(_forget_region, eu))
-            return succeeded(monitor) and not clients.wrong_documents(eu, written)
+            passed = monitor.end() and _failed_only_to_confirm_misses(monitor, load.history)
+            return passed and not clients.wrong_documents(eu, written)
 
 
 def _certificate(release: Release) -> str:

@@ -183,10 +183,10 @@ hosts: $(INSTALLED_DEV) ## Test deployment, failures and upgrades (needs root)
 	@$(BIN)/python -m scripts.hosts
 
 .PHONY: kubernetes
-kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG: make kubernetes IMAGE=stele:2 NAME=regions PREVIOUS=stele:1 LATER=stele:3 S3=s3://bucket VALUES=file.yaml ADDRESS=10.0.0.1
+kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG: make kubernetes IMAGE=stele:2 NAME=regions PREVIOUS=stele:1 PREVIOUS_COMMIT=823ab657 LATER=stele:3 S3=s3://bucket VALUES=file.yaml ADDRESS=10.0.0.1
 	@$(BIN)/python -m scripts.kubernetes $(NAME) $(if $(IMAGE),--image "$(IMAGE)") $(if $(LATER),--later "$(LATER)") \
-	  $(if $(PREVIOUS),--previous "$(PREVIOUS)") $(if $(PREVIOUS_COMMIT),--previous-commit "$(PREVIOUS_COMMIT)") $(if $(S3),--s3 "$(S3)") \
-	  $(if $(VALUES),--values "$(VALUES)") $(if $(ADDRESS),--address "$(ADDRESS)")
+	  $(if $(PREVIOUS),--previous "$(PREVIOUS)") $(if $(PREVIOUS_COMMIT),--previous-commit "$(PREVIOUS_COMMIT)") \
+	  $(if $(S3),--s3 "$(S3)") $(if $(VALUES),--values "$(VALUES)") $(if $(ADDRESS),--address "$(ADDRESS)")
 
 ##@ Benchmarks and documentation
 

@@ -33,6 +33,8 @@ _INITIAL_NODES: Final = {"a1": "10.0.0.1", "a2": "10.0.0.2", "a3": "10.0.0.3"}
 _COMMAND_TIMEOUT_S: Final = 120.0
 _CUT_S: Final = 6.0
 _DOWN_S: Final = 3.0
+#: The clients' pause between rounds leaves CPU time for rebalancing and rebuilding.
+_PAUSE_S: Final = 0.25
 _ERASURE_DEADLINE_S: Final = 5
 _CONFIG: Final = f"""
 [redis]
@@ -182,6 +184,7 @@ class Hosts:
             redis={"a": [f"{address}:11000" for address in addresses]},
             ca="prod/ca.crt",
             tokens=tokens,
+            pause_s=_PAUSE_S,
             release=LAST_RELEASE.version,
         )
         launcher = Launcher(self._net.on(_OPERATOR, []), cwd=operator_directory, env=self.release)
@@ -207,6 +210,9 @@ def _run_under_load(net: Network, directory: Path) -> bool:
             for name, action in _steps(hosts, net, upgraded):
                 monitor.run_step(name, action)
             hosts.run_as_operator("stele --cluster prod status")
+            # The final checks send thousands of requests. An empty host at the lost address rejects
+            # their connections at once, so that they do not each wait for a timeout.
+            hosts.add("vacant", _INITIAL_NODES["a2"])
             files = Files(hosts.data_directories, _ERASURE_DEADLINE_S)
             return monitor.end(files=files) and not monitor.failures
 

@@ -212,7 +212,9 @@ class Release:
         self.user = ""
         zones = f"stele:{self.namespace}:{NAME}:zones", f"{self.namespace}-{NAME}-zones"
         self.kubectl("delete", "clusterrole,clusterrolebinding", *zones, "--ignore-not-found")
-        self.kubectl("delete", "namespace", self.namespace, "--ignore-not-found")
+        self.kubectl("delete", "namespace", self.namespace, "--ignore-not-found", "--wait=false")
+        # Kubernetes removes the empty namespace only minutes later.
+        until("the pods are gone", lambda: not self.get("pods")["items"])
 
 
 @contextmanager

@@ -213,7 +213,7 @@ async def purge(cluster, crash):
     await cluster.delete("a1", doomed.document_id, write=3)
     leader = cluster.nodes[cluster.owners(doomed.document_id)[0]].serving
     partition = partition_of(doomed.document_id, cluster.ring.partitions)
-    voter = PurgeVoter(leader.replica, leader.rings)
+    voter = PurgeVoter(leader.replica, leader.state.region_states, leader.rings)
     await cluster.until(lambda: voter.propose(partition) is not None, _WITHIN_S, "not due")
     await crash.during(purged(cluster, doomed.document_id))
 

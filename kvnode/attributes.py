@@ -12,7 +12,7 @@ Rules
 2. Decoding ignores unknown fields, so this release can serve documents written by a later one.
 """
 
-from typing import Annotated, Final
+from typing import Annotated, Final, get_type_hints
 
 import msgspec
 from msgspec import Meta
@@ -65,14 +65,22 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
         return Attributes(*msgspec.structs.astuple(self)[: len(Attributes.__struct_fields__)])
 
 
-class _ClientPart(Attributes, frozen=True, forbid_unknown_fields=False):
-    """Decodes stored attributes without their internal fields."""
-
+#: The fields of ``Attributes`` without their constraints. Text is safe in JSON, and matching a
+#: pattern would add a tenth to the cost of a read.
+_UncheckedAttributes: Final = msgspec.defstruct(
+    "_UncheckedAttributes",
+    [
+        (field.name, get_type_hints(Attributes)[field.name], field.default)
+        for field in msgspec.structs.fields(Attributes)
+    ],
+    omit_defaults=True,
+    gc=False,
+)
 
 NO_ATTRIBUTES: Final = Attributes()
 _EMPTY_STORED_ATTRIBUTES: Final = StoredAttributes()
 _decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
-_decode_client_part: Final = msgspec.msgpack.Decoder(_ClientPart).decode
+_decode_client_part: Final = msgspec.msgpack.Decoder(_UncheckedAttributes).decode
 _encode_json: Final = msgspec.json.Encoder().encode
 
 

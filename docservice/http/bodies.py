@@ -476,12 +476,18 @@ def _expected_json_string_count(
 
     If the actual JSON contains more strings, it has a duplicate field.
     """
-    given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
-    count = _STRINGS_IN_OP_FIELD + len(given) + sum(isinstance(value, str) for value in given)
-    if isinstance(operation, CreateRequest) and operation.attributes:
-        # The struct does not distinguish a null attribute from an omitted one.
-        attributes = msgspec.json.decode(raw, type=_RawAttributes).attributes
-        count += count_json_strings(encode_json(msgspec.json.decode(attributes)))
+    count = _STRINGS_IN_OP_FIELD
+    for value in msgspec.structs.astuple(operation):
+        if value is UNSET:
+            continue
+        count += 2 if type(value) is str else 1
+        if type(value) is Attributes:
+            attributes: object = value
+            if b"null" in bytes(raw):
+                # The struct does not distinguish a null attribute from an omitted one.
+                given = msgspec.json.decode(raw, type=_RawAttributes).attributes
+                attributes = msgspec.json.decode(given)
+            count += count_json_strings(encode_json(attributes))
     return count
 
 

@@ -306,17 +306,19 @@ class DocumentService:
         Args:
             session: The client's session, in which the new document is recorded.
         """
-        prepared = self._prepare_create(new, session)
-        if isinstance(prepared, StoreError):
-            done(prepared)
+        prepared, stored_id = prepare_document(new, self._entropy), None
+        size = len(prepared.content) + len(prepared.attributes)
+        # Most creates cannot fail the check, and are spared the call.
+        if (new.key is not None or size > self.content_bytes_max) and (
+            rejection := self._precheck_create(prepared, session)
+        ):
+            done(rejection)
             return
-        stored_id = None
         if new.key is not None:
             options = _idempotent_write_options(options)
             stored_id = self._store.to_stored_document_id(self.id_of_key(new.key))
-        creation = prepared, session, get_log_fields
-        size = len(prepared.content) + len(prepared.attributes)
-        self._store.batch(self._create_batch, creation, stored_id, size, options, deadline_s, done)
+        batch, creation = self._store.batch, (prepared, session, get_log_fields)
+        batch(self._create_batch, creation, stored_id, size, options, deadline_s, done)
 
     async def create_all(
         self,
@@ -334,7 +336,8 @@ class DocumentService:
         """
         if wanted and wanted[0].key is not None:
             options = _idempotent_write_options(options)
-        prepared = [self._prepare_create(new, session) for new in wanted]
+        documents = (prepare_document(new, self._entropy) for new in wanted)
+        prepared = [self._precheck_create(new, session) or new for new in documents]
         batches: list[list[_CreateBatchItem]] = []
         batch_bytes = 0
         for document in prepared:
@@ -350,22 +353,21 @@ class DocumentService:
         results = chain.from_iterable(by_batch)
         return [item if isinstance(item, StoreError) else next(results) for item in prepared]
 
-    def _prepare_create(self, new: NewDocument, session: Session) -> PreparedDocument | StoreError:
-        """Prepare a document for its batch, or reject it without contacting the store.
+    def _precheck_create(self, new: PreparedDocument, session: Session) -> StoreError | None:
+        """Return an error if a create can be rejected without contacting the store, or else None.
 
-        A create is rejected if its content is too large, or if the client's session shows that the
-        document with its idempotency key was deleted.
+        There are two such cases. The content is too large, or the client's session shows that the
+        document with this idempotency key was deleted.
         """
-        prepared = prepare_document(new, self._entropy)
-        if len(prepared.content) > self.content_bytes_max:
-            return ContentTooLarge(len(prepared.content), self.content_bytes_max)
+        if len(new.content) > self.content_bytes_max:
+            return ContentTooLarge(len(new.content), self.content_bytes_max)
         if new.key is not None and session.encoded_entries:
             entry = session.get_document_entry(self.id_of_key(new.key))
             if entry is not None and entry.deleted and not self._may_have_been_purged(entry):
                 return IdempotencyKeyDeleted(
                     deleted_or_expired_message(entry.id_reuse_cutoff_ms, self._clock.wall_ms())
                 )
-        return prepared
+        return None
 
     async def _create_batch(
         self, creations: list[_CreateBatchItem], options: WriteOptions, deadline_s: float
@@ -405,8 +407,10 @@ class DocumentService:
             results = [
                 CreateSuccess(document_id, create, stored, False) for document_id, create in built
             ]
-            if events is not None and events.throttle_create_logs(len(built)):
-                events = None
+            if events is None or events.throttle_create_logs(len(built)):
+                for (_, session, _), (document_id, create) in zip(creations, built, strict=True):
+                    self._record_in_session(session, document_id, create, now_ms)
+                return results
         else:
             results = list(map(_to_create_result, built, stored))
         for (_, session, get_log_fields), (document_id, _), result in zip(

@@ -109,9 +109,9 @@ class DocumentApplication:
     def respond(self, exchange: HttpExchange, header_suffix: bytes) -> HandlerResult[Reply]:
         """Route, authenticate and serve a request, using a fast path where possible."""
         request = exchange.request
-        route, path, query = self._split_natively(request.target) or _split_route_path_and_query(
-            request.target
-        )
+        # Python 3.11 calls a local variable faster than an attribute.
+        split, should_sample = self._split_natively, self._should_sample
+        route, path, query = split(request.target) or _split_route_path_and_query(request.target)
         method, caller = request.method, self._anonymous_caller
         is_host_allowed = self._is_host_allowed
         if is_host_allowed is not None and not is_host_allowed(request.host):
@@ -120,7 +120,7 @@ class DocumentApplication:
             caller = None
         elif caller is None:
             caller = self._authenticate_and_check_quota(exchange, route)
-        if (TRACEPARENT in request.headers or self._should_sample()) and (
+        if (TRACEPARENT in request.headers or should_sample()) and (
             span := self._traces.start_root_span(request.headers)
         ):
             serve = partial(self._api.respond, exchange, route, path, query, caller)

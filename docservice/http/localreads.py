@@ -136,7 +136,8 @@ class LocalReadFastPath:
         except (RequestRefused, StoreError):
             return None
         local_replica = self._local_replica
-        database = local_replica.database()
+        get_database = local_replica.database
+        database = get_database()
         if database is None or options.quorum_in_each_region:
             return None
         mask, now_ms = caller.document_service.id_mask, self._clock.wall_ms()

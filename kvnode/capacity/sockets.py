@@ -27,7 +27,7 @@ DISCARDED_BYTES_MAX: Final = 256 * 1024 * 1024
 #: While memory is exhausted, a client has only this long to read a response.
 UNREAD_TIMEOUT_WHILE_EXHAUSTED_S: Final = 1.0
 #: The TLS buffers for messages up to this size are part of the uncounted cost of a connection.
-_UNCOUNTED_TLS_MESSAGE_BYTES: Final = 16 * 1024
+UNCOUNTED_TLS_MESSAGE_BYTES: Final = 16 * 1024
 #: The TLS buffers for a read: the socket's, the decryption's, and the latter's spare capacity.
 _TLS_BYTES_PER_READ_BYTE: Final = 3
 #: The size to which the encryption's buffer grows for a large response.
@@ -36,6 +36,22 @@ _TLS_OUTPUT_BUFFER_BYTES: Final = 64 * 1024
 
 class ClientSocket(asyncio.Protocol):
     """The base class of the connections of all client protocols."""
+
+    # Beyond 30 attributes without slots, CPython takes a slower path for each of them.
+    __slots__ = (
+        "_client_listener",
+        "_counted_read_bytes",
+        "_discarded_bytes",
+        "_expects_more_input",
+        "_last_discarded_at_s",
+        "_lingering_since_s",
+        "_output",
+        "_tls_memory",
+        "_uses_tls",
+        "_write_blocked_since_s",
+        "loop",
+        "transport",
+    )
 
     def __init__(self, loop: asyncio.AbstractEventLoop, listener: ClientListener) -> None:
         self.loop = loop
@@ -61,9 +77,9 @@ class ClientSocket(asyncio.Protocol):
         self._output.connection_made(self.transport)
         self._uses_tls = not self.transport.can_write_eof()
         if self._uses_tls:
-            self._counted_read_bytes = _UNCOUNTED_TLS_MESSAGE_BYTES
+            self._counted_read_bytes = UNCOUNTED_TLS_MESSAGE_BYTES
             # By default, a paused TLS transport keeps reading until it has buffered 256 KiB.
-            self.transport.set_read_buffer_limits(high=_UNCOUNTED_TLS_MESSAGE_BYTES)  # type: ignore[attr-defined]
+            self.transport.set_read_buffer_limits(high=UNCOUNTED_TLS_MESSAGE_BYTES)  # type: ignore[attr-defined]
 
     def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 (asyncio's)
         self.transport = None
@@ -130,10 +146,15 @@ class ClientSocket(asyncio.Protocol):
     # Writing and closing
 
     def _write(self, head: bytes, body: bytes) -> None:
-        if self.transport is None or self.transport.is_closing():
+        transport = self.transport
+        if transport is None or transport.is_closing():
             return
-        if len(body) > _UNCOUNTED_TLS_MESSAGE_BYTES:
+        if len(body) > UNCOUNTED_TLS_MESSAGE_BYTES:
             self._count_tls_buffers(0)
+        elif self._write_blocked_since_s is None:
+            # Nothing is queued, and the message is smaller than a chunk.
+            transport.write(head + body)
+            return
         self._output.write(head + body)
 
     def _start_lingering_close(self, *, expects_more_input: bool) -> None:

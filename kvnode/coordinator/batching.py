@@ -112,17 +112,18 @@ class WriteBatcher:
             if len(self._queues) >= _QUEUES_MAX:
                 self._queues.clear()
             queue = self._queues[kind] = _BatchQueue(write, options)
+        queue.size_bytes += size_bytes
         if (
             not 0 < len(queue.items) < BATCH_RECORDS_MAX
-            or queue.size_bytes + size_bytes > BATCH_BYTES_MAX
+            or queue.size_bytes > BATCH_BYTES_MAX
             or document_id in queue.group_by_document_id
         ):
             self._schedule_next_batch(queue, now_s, deadline_s)
+            queue.size_bytes = size_bytes
         elif deadline_s < queue.deadline_s:
             queue.deadline_s = deadline_s
         queue.items.append(item)
         queue.callbacks.append(done)
-        queue.size_bytes += size_bytes
         if document_id is not None:
             queue.group_by_document_id[document_id] = group
 
@@ -131,7 +132,7 @@ class WriteBatcher:
         # A callback that is called at once may add another item.
         while queue.items:
             self._flush(queue)
-        queue.size_bytes, queue.deadline_s = 0, deadline_s
+        queue.deadline_s = deadline_s
         if now_s < queue.under_load_until_s:
             queue.timer = self._loop.call_later(BATCH_DELAY_S, self._flush, queue)
         else:

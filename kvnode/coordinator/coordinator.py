@@ -100,10 +100,11 @@ class Coordinator:
     def can_read_locally(self, partition: int) -> bool:
         """Return whether this node may serve reads of a partition from its own disk."""
         context = self.context
-        is_valid = context.placement.serves_reads_by_partition[
-            partition
-        ] and context.replica.is_readable(partition)
-        return is_valid and not context.clock_guard.is_wrong
+        return (
+            context.placement.serves_reads_by_partition[partition]
+            and context.replica.is_readable(partition)
+            and not context.clock_guard.is_wrong
+        )
 
     def batch(
         self,

@@ -75,7 +75,8 @@ class Write:
     """A batch of documents being written to one replica set. The caller awaits ``results``.
 
     Args:
-        records: Documents with their ids. All have the same replicas.
+        records: Documents with their ids. All have the same replicas. A client's batch has either
+            only creates or only deletes.
         from_replica: Whether the records come from a replica in any region, not from a client. They
             are then not queued for replication to other regions (see rule 6 in the module
             docstring).
@@ -110,9 +111,7 @@ class Write:
         self.span = CURRENT_SPAN.get()
         #: Whether the response waits for every healthy replica even after the quorum is reached, as
         #: a client's delete does (rule 7).
-        self.waits_for_all_replicas = not from_replica and any(
-            map(has_tombstone, records.flat[1::2])
-        )
+        self.waits_for_all_replicas = not from_replica and has_tombstone(records.flat[1])
         #: When ``expire`` is called (``kvnode.rpc.timers.DeadlineEntry``).
         self.deadline_s = (
             context.straggler_deadline_s(request_deadline_s)

@@ -193,8 +193,8 @@ class Replica:
         The partition must not be fenced (waiting to be rebuilt), and this node must hold a lease:
         a recent confirmation from the other replicas that its data is up to date.
         """
-        leased = self._clock.monotonic_with_suspend_s() < self.leased_until_s[partition]
-        return leased and not self.fenced[partition]
+        now_s = self._clock.monotonic_with_suspend_s
+        return now_s() < self.leased_until_s[partition] and not self.fenced[partition]
 
     def get(self, document_id: bytes) -> tuple[Record, bytes] | None:
         """Return a durable record and its encoding, or None. Raises CorruptRecord."""

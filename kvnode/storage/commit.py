@@ -84,6 +84,32 @@ class Engine(ABC):
         failed: Called once in the event loop when a batch could not be written.
     """
 
+    # With a subclass's attributes there are over 30, which would slow down every access.
+    __slots__ = (
+        "_average_commit_s",
+        "_barriers_in_flight",
+        "_before_commit_hook",
+        "_commit_ended_s",
+        "_commit_start_handle",
+        "_commit_started_s",
+        "_has_deferrable_barrier",
+        "_has_waiting_client",
+        "_in_flight_has_deferrable_barrier",
+        "_in_flight_has_waiting_client",
+        "_is_commit_delayed",
+        "_last_concurrent_load_s",
+        "_loop",
+        "_on_failure",
+        "_pending",
+        "_pending_barriers",
+        "_pending_bytes",
+        "_records_in_flight",
+        "batch_in_flight",
+        "has_failed",
+        "is_closed",
+        "out_of_space",
+    )
+
     def __init__(
         self, loop: asyncio.AbstractEventLoop, failed: Callable[[BaseException], None]
     ) -> None:

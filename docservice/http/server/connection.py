@@ -49,7 +49,7 @@ from docservice.http.server.messages import (
 from docservice.http.server.parser import HEADER_BYTES_MAX, NativeParseResult, Parser
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, ConnectionAdmission
-from kvnode.capacity.sockets import DISCARDED_BYTES_MAX
+from kvnode.capacity.sockets import DISCARDED_BYTES_MAX, UNCOUNTED_TLS_MESSAGE_BYTES
 from kvnode.work import SuspendedCoroutine, start
 
 PIPELINED_REQUESTS_MAX: Final = 32
@@ -59,6 +59,8 @@ _BYTES_PER_QUEUED_REQUEST: Final = 16 * 1024
 _BUFFERED_INPUT_BYTES_MAX: Final = 384 * 1024
 #: A body up to this size fits in the socket's buffers, so sending it cannot keep a client busy.
 _QUICKLY_SENT_BYTES_MAX: Final = 16 * 1024
+#: For longer input, ``Parser.feed`` must check the size of the head, and TLS buffers are counted.
+_UNCHECKED_INPUT_BYTES_MAX: Final = min(HEADER_BYTES_MAX, UNCOUNTED_TLS_MESSAGE_BYTES)
 _SERVICE_UNAVAILABLE: Final = 503
 _PROXY_HEADER: Final = "x-forwarded-for"
 _CONTINUE_RESPONSE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -86,6 +88,26 @@ _IDLE, _READING_HEADERS, _SERVING, _WRITING, _LINGERING = Phase
 
 class Connection(FlowControl):
     """One HTTP connection from a client. It implements the ``HttpExchange`` interface."""
+
+    __slots__ = (
+        "_arriving_body",
+        "_body_started_s",
+        "_capacity",
+        "_input_memory",
+        "_is_closing",
+        "_is_scheduled",
+        "_listener",
+        "_parser",
+        "_phase",
+        "_phase_started_s",
+        "_rejection",
+        "_request_memory",
+        "_request_queue",
+        "_request_started_s",
+        "_skip_linger",
+        "_suspended_handler",
+        "request",
+    )
 
     def __init__(self, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         super().__init__(loop, listener)
@@ -140,20 +162,14 @@ class Connection(FlowControl):
 
         ``data`` is empty if the call only resumes the parsing of buffered input.
         """
-        if len(data) > self._counted_read_bytes:
-            self._count_tls_buffers(len(data))
-        if self._is_closing:
-            self._discard_input(len(data))
-            return
         # Nearly all input is one complete request on an idle connection, or only its head, or the
         # rest of its body. These cases need no queue.
         parser, parsed = self._parser, None
         if (
             self._phase is _IDLE
             and parser.is_between_requests
-            and not self._request_queue
-            # Longer input goes through ``Parser.feed``, which checks the size of the head.
-            and len(data) <= HEADER_BYTES_MAX
+            and len(data) <= _UNCHECKED_INPUT_BYTES_MAX
+            and not (self._request_queue or self._is_closing)
             and self._capacity.large_records_left
         ):
             parse_head = parser.parse_head
@@ -168,6 +184,10 @@ class Connection(FlowControl):
                     self._body_started_s = self._listener.now_s
                     self._start_request(request, True)
                     return
+        if len(data) > self._counted_read_bytes:
+            self._count_tls_buffers(len(data))
+        if self._is_closing:
+            self._discard_input(len(data))
         elif (
             self._arriving_body is not None
             and 0 < len(data) == parser.missing_body_bytes
@@ -176,8 +196,8 @@ class Connection(FlowControl):
             body, self._arriving_body = self._arriving_body, None
             parser.reset_after_body()
             body.append_and_finish(data)
-            return
-        self._parse_and_enqueue(data, parsed)
+        else:
+            self._parse_and_enqueue(data, parsed)
 
     def _parse_and_enqueue(self, data: bytes, first: NativeParseResult | None) -> None:
         parser, queue = self._parser, self._request_queue

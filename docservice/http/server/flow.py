@@ -13,6 +13,11 @@ from kvnode.capacity.sockets import ClientSocket
 class FlowControl(ClientSocket):
     """Pauses and resumes reading from a client's socket. ``Connection`` derives from this class."""
 
+    __slots__ = (
+        "_body_buffer_is_full",
+        "_queue_is_full",
+    )
+
     def __init__(self, loop: asyncio.AbstractEventLoop, listener: ClientListener) -> None:
         super().__init__(loop, listener)
         self._body_buffer_is_full = False

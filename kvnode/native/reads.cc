@@ -15,6 +15,10 @@ namespace {
 
 using leveldb::Slice;
 
+// A connection must count the memory of a larger response: see UNCOUNTED_TLS_MESSAGE_BYTES in
+// kvnode/capacity/sockets.py. JSON escapes can make a small record that large.
+constexpr size_t kBodyBytesMax = 16 * 1024;
+
 // One read of the local replica. The slices of `create` point into `record`.
 struct Lookup {
   std::string record, noted;
@@ -118,7 +122,8 @@ class ReadResponder {
          !(ToClientText(token, &text) && writer_.tokens().Read(text, &received_))) ||
         !lookup_.Run(database, sighting, mask, partitions_, {Slice(), received_}) ||
         !EncodeAttributes(&attributes) ||
-        !AppendDocument(&body_, sighting.id, lookup_.create, attributes)) {
+        !AppendDocument(&body_, sighting.id, lookup_.create, attributes) ||
+        body_.size() > kBodyBytesMax) {
       return false;
     }
     response_.assign(parts_.start);

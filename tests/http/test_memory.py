@@ -14,6 +14,7 @@ from kvnode.capacity import sockets
 from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
 from kvnode.capacity.listener import TCP_NOTSENT_LOWAT
 from kvnode.capacity.scheduler import LARGE_RECORDS_PER_ITERATION
+from kvnode.capacity.sockets import UNCOUNTED_TLS_MESSAGE_BYTES
 from kvnode.errors import ShortOfMemory, WriteTimeout
 from kvnode.topology.settings import DocumentSettings
 from tests.http.test_connections import GET, TARGET, bulk, until_arrived, until_no_connection
@@ -123,6 +124,15 @@ async def test_fast_path_leaves_large_documents_to_the_store_which_counts_them(s
     size = UNCOUNTED_RECORD_BYTES_MAX + 1
     created = await served.call("POST", "/documents", json.dumps({"content": "x" * size}).encode())
     assert (await served.call("GET", created.headers["location"])).status == 200
+    assert not served.metrics.native[-1]
+
+
+async def test_fast_path_leaves_large_responses_to_the_connection_which_counts_them(served):
+    """JSON escapes make the response six times as large as the record."""
+    content = "\0" * (UNCOUNTED_TLS_MESSAGE_BYTES // 6 + 1)
+    created = await served.call("POST", "/documents", json.dumps({"content": content}).encode())
+    response = await served.call("GET", created.headers["location"])
+    assert json.loads(response.body)["content"] == content
     assert not served.metrics.native[-1]
 
 

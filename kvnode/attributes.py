@@ -10,6 +10,8 @@ Rules
    encoded in declaration order, and default values are omitted. Empty attributes are encoded as an
    empty byte string. Add new fields at the end.
 2. Decoding ignores unknown fields, so this release can serve documents written by a later one.
+3. The client's attributes precede the internal fields. So if the first field is the key or the
+   tenant, the document has no attributes for clients, and a read decodes nothing.
 """
 
 from typing import Annotated, Final, get_type_hints
@@ -44,12 +46,15 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
 
     #: Whether the content is not valid UTF-8.
     binary: bool = False
-    #: The document's idempotency key, which ``stele export`` outputs. It is not stored for a
-    #: plain document (``docservice.creation``).
+    #: The document's key. Before cluster format 6, it was not stored for a plain document
+    #: (``docservice.creation``).
     key: str | None = None
     #: Random bytes, set only by a create-only write. They make two such writes differ even if their
     #: content is equal, so that only one of them succeeds.
     nonce: bytes = b""
+    #: The document's tenant, which is "" for the default tenant. None if it was not recorded:
+    #: before cluster format 6, or in a cluster that is not secure and so has no tenants.
+    tenant: str | None = None
 
     @classmethod
     def from_client_attributes(
@@ -79,6 +84,8 @@ _UncheckedAttributes: Final = msgspec.defstruct(
 
 NO_ATTRIBUTES: Final = Attributes()
 _EMPTY_STORED_ATTRIBUTES: Final = StoredAttributes()
+#: The names ``key`` and ``tenant`` in MessagePack (rule 3).
+_KEY_OR_TENANT_FIELD: Final = (b"\xa3key", b"\xa6tenant")
 _decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
 _decode_client_part: Final = msgspec.msgpack.Decoder(_UncheckedAttributes).decode
 _encode_json: Final = msgspec.json.Encoder().encode
@@ -104,6 +111,8 @@ def client_attributes_json(encoded: bytes) -> bytes:
 
     The native core calls this function while it formats a document. Raises CorruptRecord.
     """
+    if encoded.startswith(_KEY_OR_TENANT_FIELD, 1):
+        return b"{}"
     try:
         return _encode_json(_decode_client_part(encoded))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

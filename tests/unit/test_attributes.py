@@ -5,7 +5,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.attributes import Attributes, StoredAttributes, decode_attributes, encode_attributes
+from kvnode.attributes import (
+    Attributes,
+    StoredAttributes,
+    client_attributes_json,
+    decode_attributes,
+    encode_attributes,
+)
 from kvnode.errors import CorruptRecord
 
 
@@ -20,6 +26,12 @@ def test_attributes_round_trip_and_internal_fields_stay_hidden(media_type, binar
     stored = StoredAttributes.from_client_attributes(given, binary=binary, key=key, nonce=nonce)
     decoded = decode_attributes(encode_attributes(stored))
     assert (decoded, decoded.client_attributes) == (stored, given)
+
+
+@given(st.builds(StoredAttributes, st.sampled_from([None, "a/b"]), key=..., tenant=..., nonce=...))
+def test_clients_see_exactly_their_own_attributes(stored):
+    if encoded := encode_attributes(stored):
+        assert client_attributes_json(encoded) == msgspec.json.encode(stored.client_attributes)
 
 
 def test_attribute_encoding_is_byte_for_byte_stable():

@@ -690,9 +690,12 @@ class DocumentService:
         )
 
     def _session_entry_for_deletion(self, record: Record | None) -> SessionEntry:
-        now_ms, skew_ms = self._clock.wall_ms(), self._clock_skew_ms
         return entry_for_deleted_document(
-            record, region=self.region_tag, now_ms=now_ms, clock_skew_ms=skew_ms
+            record,
+            region=self.region_tag,
+            now_ms=self._clock.wall_ms(),
+            retention_ms=self._tombstone_retention_ms,
+            clock_skew_ms=self._clock_skew_ms,
         )
 
     def _deleted_error_message(self, document_id: DocumentId, until_ms: int) -> str:

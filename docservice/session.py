@@ -17,6 +17,7 @@ Rules
    was created after the cutoff is new: reads return it, and it replaces the deletion in the token.
    The cutoff is at least ``clock_skew_ms`` after the delete, because clock skew can make the old
    document appear to have been created after it was deleted.
+   Before the cutoff, only a later generation of the key is new (``kvnode.record``).
 4. A token is authenticated but not encrypted. It contains the ids that the client knows, never the
    ids under which a tenant's documents are stored.
 5. A client may use one session for several tenants, because their document ids differ.
@@ -53,7 +54,9 @@ _KEY_DERIVATION_LABEL: Final = b"stele session token"
 _SHA256_BLOCK_BYTES: Final = 64
 _UINT32_SECONDS_MAX: Final = 2**32 - 1
 #: The binary layout of one entry in a token: the document id, then the fields of ``SessionEntry``.
+#: The generation is in the upper bits of the creation time.
 _ENTRY_STRUCT: Final = Struct(">16s?2sIQQ3s")
+_CREATION_TIME_LIMIT_MS: Final = 1 << 48
 _ENCODED_ENTRIES_BYTES_MAX: Final = ENTRIES_MAX * _ENTRY_STRUCT.size
 #: How many bytes of older entries can be kept when a new entry is added.
 _OLDER_ENTRIES_BYTES_MAX: Final = _ENCODED_ENTRIES_BYTES_MAX - _ENTRY_STRUCT.size
@@ -79,13 +82,22 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     #: The creation time and checksum prefix distinguish live documents that have the same id.
     created_at_ms: int = 0
     checksum_prefix: bytes = bytes(VersionSeenByClient.CHECKSUM_PREFIX_BYTES)
+    #: At most ``VersionSeenByClient.GENERATION_MAX``.
+    generation: int = 0
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """Orders the generations of a key."""
+        return _position(self.generation, self.created_at_ms)
 
     @property
     def seen_version(self) -> VersionSeenByClient | None:
         """The version of the document that the client has seen, or None if it saw a deletion."""
         if self.deleted:
             return None
-        return VersionSeenByClient(self.created_at_ms, self.checksum_prefix, self.region)
+        return VersionSeenByClient(
+            self.created_at_ms, self.checksum_prefix, self.region, self.generation
+        )
 
     def is_newer_than(self, record: Record | None) -> bool:
         """Return whether a replica's ``record`` is stale compared with what the client has seen.
@@ -101,7 +113,16 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
         A newer document that reuses the same idempotency key is not hidden.
         """
-        return self.deleted and create.created_at_ms <= self.id_reuse_cutoff_ms
+        return (
+            self.deleted
+            and create.created_at_ms <= self.id_reuse_cutoff_ms
+            and _position(create.generation, create.created_at_ms) <= self.position
+        )
+
+
+def _position(generation: int, created_at_ms: int) -> tuple[int, int]:
+    highest = VersionSeenByClient.GENERATION_MAX
+    return (generation, 0) if generation < highest else (highest, created_at_ms)
 
 
 def entry_for_live_document(
@@ -109,43 +130,62 @@ def entry_for_live_document(
 ) -> SessionEntry:
     """Build the session entry for a live document that the client has read or created."""
     until_ms = create.created_at_ms + max(retention_ms, clock_skew_ms)
-    if create.expires_at_ms != NEVER_EXPIRES_MS:
+    if create.expires_at_ms != NEVER_EXPIRES_MS and not create.generation:
         until_ms = min(until_ms, create.expires_at_ms)
     head = create.checksum[: VersionSeenByClient.CHECKSUM_PREFIX_BYTES]
+    generation = min(create.generation, VersionSeenByClient.GENERATION_MAX)
     return SessionEntry(
-        False, region, _to_uint32_seconds(now_ms), until_ms, create.created_at_ms, head
+        False, region, _to_uint32_seconds(now_ms), until_ms, create.created_at_ms, head, generation
     )
 
 
 def entry_for_deleted_document(
-    record: Record | None, *, region: bytes, now_ms: int, clock_skew_ms: int
+    record: Record | None, *, region: bytes, now_ms: int, retention_ms: int, clock_skew_ms: int
 ) -> SessionEntry:
     """Build the session entry for a document that the client deleted or found deleted.
 
     ``record`` is the document's tombstone or expired record, or None if neither is available.
     """
+    observed_at_s = _to_uint32_seconds(now_ms)
     if record is None:
-        until_ms = now_ms + clock_skew_ms
-    elif record.tombstone is not None:
-        tombstone = record.tombstone
+        return SessionEntry(True, region, observed_at_s, now_ms + clock_skew_ms)
+    tombstone, generation = record.tombstone, record.generation
+    if tombstone is not None and not (tombstone.is_named and record.has_expired(now_ms)):
         until_ms = max(tombstone.purge_at_ms, tombstone.deleted_at_ms + clock_skew_ms)
     else:
-        assert record.create is not None
-        until_ms = max(record.create.expires_at_ms, record.create.created_at_ms)
-    return SessionEntry(True, region, _to_uint32_seconds(now_ms), until_ms)
+        until_ms = max(record.expires_at_ms, record.created_at_ms)
+        until_ms += retention_ms if generation else 0
+    if not (generation or (tombstone is not None and tombstone.is_named)):
+        return SessionEntry(True, region, observed_at_s, until_ms)
+    return SessionEntry(
+        True,
+        region,
+        observed_at_s,
+        until_ms,
+        record.created_at_ms,
+        generation=min(generation, VersionSeenByClient.GENERATION_MAX),
+    )
 
 
 def merge_entries(a: SessionEntry, b: SessionEntry) -> SessionEntry:
     """Merge two session entries for the same document. The result is independent of their order."""
     for entry, other in ((a, b), (b, a)):
-        if entry.created_at_ms > other.id_reuse_cutoff_ms:
+        if entry.created_at_ms > max(other.id_reuse_cutoff_ms, other.created_at_ms):
             # The key was reused after the other document was purged; see rule 3.
             return entry
+    if a.position != b.position:
+        return a if a.position > b.position else b
     if a.deleted != b.deleted:
         return a if a.deleted else b
     if a.deleted:
         return min(
-            a, b, key=lambda entry: (-entry.id_reuse_cutoff_ms, *_newest_first_sort_key(entry))
+            a,
+            b,
+            key=lambda entry: (
+                -entry.id_reuse_cutoff_ms,
+                *_newest_first_sort_key(entry),
+                entry.created_at_ms,
+            ),
         )
     return min(
         a,
@@ -293,13 +333,15 @@ def _pack_entry(document_id: bytes, entry: SessionEntry) -> bytes:
         entry.region,
         entry.observed_at_s,
         entry.id_reuse_cutoff_ms,
-        entry.created_at_ms,
+        entry.generation * _CREATION_TIME_LIMIT_MS + entry.created_at_ms % _CREATION_TIME_LIMIT_MS,
         entry.checksum_prefix,
     )
 
 
 def _unpack_entry(rows: bytes, at: int) -> SessionEntry:
-    return SessionEntry(*_ENTRY_STRUCT.unpack_from(rows, at)[1:])
+    _, deleted, region, observed_at_s, cutoff_ms, both, head = _ENTRY_STRUCT.unpack_from(rows, at)
+    generation, created_at_ms = divmod(both, _CREATION_TIME_LIMIT_MS)
+    return SessionEntry(deleted, region, observed_at_s, cutoff_ms, created_at_ms, head, generation)
 
 
 def _to_uint32_seconds(now_ms: int) -> int:

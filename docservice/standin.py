@@ -45,6 +45,7 @@ from kvnode.store import (
     start_batch_write,
 )
 from kvnode.system import SystemClock, SystemEntropy
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.settings import ClusterSettings, DocumentSettings
 from kvnode.tracing import Tracer
 
@@ -92,6 +93,9 @@ class MemoryStore:
     def __init__(self, *, copies: int) -> None:
         self.copies = copies
         self.records: dict[bytes, Record] = {}
+
+    def cluster_format(self) -> int:
+        return NEWEST_FORMAT
 
     def partition_for_new_id(self) -> int | None:
         return None

@@ -11,8 +11,9 @@ Rules for the encoding
 1. The encoding is canonical: equal records have equal bytes, so the bytes can be compared.
 2. The CRC also covers the document id. If a fault moves a record to another document's key, the
    record fails to decode.
-3. The header includes the content's SHA-256, and a hash that covers the attributes. Records with
-   equal headers are therefore equal, so replicas only need to compare headers (``header_of``).
+3. The header includes the content's SHA-256, a hash that covers the attributes, and the CRC, which
+   covers the generation. Records with equal headers are therefore equal, so replicas only need to
+   compare headers (``header_of``).
 
 Rules for removing old records
 ------------------------------
@@ -27,9 +28,10 @@ Rules for removing old records
 
 Rules for format versions
 -------------------------
-7. A record is encoded in version 1 unless it needs a feature of version 2: attributes, larger
-   content or erasure. Every version starts with the CRC and the version number, so a record from a
-   later release can be distinguished from a corrupt one.
+7. A record is encoded in the oldest version that can hold it. Version 2 adds attributes, larger
+   content and erasure. Version 3 adds a key's generation, and the document that a tombstone names.
+   Every version starts with the CRC and the version number, so a record from a later release can be
+   distinguished from a corrupt one.
 8. Only this module and its native counterpart know what each version can hold. Other code compares
    ``required_format`` with the cluster's format. Backups store a version as an opaque number.
 """
@@ -53,10 +55,10 @@ from kvnode.record import (
 )
 
 #: The newest record version that this release reads.
-NEWEST_RECORD_VERSION: Final = 2
+NEWEST_RECORD_VERSION: Final = 3
 OLDEST_RECORD_VERSION: Final = 1
 #: By record version, the first cluster format that allows it (``kvnode.topology.formats``).
-_FIRST_FORMAT_BY_VERSION: Final = {1: 4, 2: 5}
+_FIRST_FORMAT_BY_VERSION: Final = {1: 4, 2: 5, 3: 6}
 _V1_CONTENT_BYTES_MAX: Final = 2048
 _FLAG_CREATE: Final = 1
 _FLAG_TOMBSTONE: Final = 2
@@ -64,6 +66,7 @@ _FLAG_ERASED: Final = 4
 _VALID_V2_FLAGS: Final = frozenset(
     {_FLAG_CREATE, _FLAG_CREATE | _FLAG_TOMBSTONE, _FLAG_TOMBSTONE | _FLAG_ERASED}
 )
+_VALID_FLAGS_BY_VERSION: Final = {2: _VALID_V2_FLAGS, 3: _VALID_V2_FLAGS | {_FLAG_TOMBSTONE}}
 
 _CRC_STRUCT: Final = struct.Struct(">I")
 #: crc, version, flags
@@ -72,12 +75,23 @@ _HEADER_PREFIX_STRUCT: Final = struct.Struct(">IBB")
 _HEADER_AFTER_CRC_STRUCT: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
 HEADER_BYTES: Final = _CRC_STRUCT.size + _HEADER_AFTER_CRC_STRUCT.size
 _FINGERPRINT_OFFSET: Final = _CRC_STRUCT.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
-#: In version 2, the length of the attributes follows the header.
+#: In version 3, these follow the header: the generation, and the creation and expiry times of the
+#: document that the tombstone names.
+_GENERATION_STRUCT: Final = struct.Struct(">QQQ")
+#: From version 2, the length of the attributes precedes them.
 _ATTRIBUTES_LENGTH_STRUCT: Final = struct.Struct(">H")
-_ATTRIBUTES_OFFSET: Final = HEADER_BYTES + _ATTRIBUTES_LENGTH_STRUCT.size
+_ATTRIBUTES_LENGTH_OFFSET_BY_VERSION: Final = {
+    2: HEADER_BYTES,
+    3: HEADER_BYTES + _GENERATION_STRUCT.size,
+}
 #: The size of the largest record that every cluster format allows.
 PLAIN_RECORD_BYTES_MAX: Final = HEADER_BYTES + _V1_CONTENT_BYTES_MAX
-RECORD_BYTES_MAX: Final = _ATTRIBUTES_OFFSET + ATTRIBUTES_BYTES_MAX + CONTENT_BYTES_MAX
+RECORD_BYTES_MAX: Final = (
+    _ATTRIBUTES_LENGTH_OFFSET_BY_VERSION[NEWEST_RECORD_VERSION]
+    + _ATTRIBUTES_LENGTH_STRUCT.size
+    + ATTRIBUTES_BYTES_MAX
+    + CONTENT_BYTES_MAX
+)
 #: The all-zero header fields that are encoded for a record that has no create.
 _ZEROED_CREATE_FIELDS: Final = Create(b"", 0, 0, bytes(CHECKSUM_BYTES))
 #: The all-zero header fields that are encoded for a record that has no tombstone.
@@ -94,11 +108,19 @@ def encode(document_id: bytes, record: Record) -> bytes:
         _FLAG_TOMBSTONE if record.tombstone is not None else 0
     )
     rest = create.content
-    version = required_version(len(rest), len(create.attributes), erased=tombstone.erased)
+    version = required_version(
+        len(rest),
+        len(create.attributes),
+        erased=tombstone.erased,
+        has_generation=bool(create.generation or tombstone.created_at_ms),
+    )
     if version != 1:
         assert record.create is None or not tombstone.erased, "an erased record has no create"
         rest = _ATTRIBUTES_LENGTH_STRUCT.pack(len(create.attributes)) + create.attributes + rest
         flags |= _FLAG_ERASED if tombstone.erased else 0
+    if version == 3:
+        named = tombstone.created_at_ms, tombstone.expires_at_ms
+        rest = _GENERATION_STRUCT.pack(record.generation, *named) + rest
     body = (
         _HEADER_AFTER_CRC_STRUCT.pack(
             version,
@@ -153,17 +175,28 @@ def _verify_non_v1_record(version: int, flags: int, encoded: bytes) -> None:
             f"{NEWEST_RECORD_VERSION}: upgrade this node"
         )
         raise UnsupportedFormat(msg)
-    size = len(encoded)
-    if version == 0 or flags not in _VALID_V2_FLAGS or size < _ATTRIBUTES_OFFSET:
+    size, length_at = len(encoded), _ATTRIBUTES_LENGTH_OFFSET_BY_VERSION.get(version, 0)
+    attributes_at = length_at + _ATTRIBUTES_LENGTH_STRUCT.size
+    if flags not in _VALID_FLAGS_BY_VERSION.get(version, ()) or size < attributes_at:
         msg = f"the record's version ({version}), flags ({flags:#x}) or size ({size}) is invalid"
         raise CorruptRecord(msg)
-    (attributes,) = _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, HEADER_BYTES)
-    content = size - _ATTRIBUTES_OFFSET - attributes
-    if flags & _FLAG_ERASED:
-        valid = attributes == content == 0
-    else:
+    if version == 3:
+        generation, created_at_ms, expires_at_ms = _GENERATION_STRUCT.unpack_from(
+            encoded, HEADER_BYTES
+        )
+        is_live_generation = generation and not (created_at_ms or expires_at_ms)
+        if not (created_at_ms if flags & _FLAG_TOMBSTONE else is_live_generation):
+            msg = f"the record's generation ({generation}) is invalid for its flags ({flags:#x})"
+            raise CorruptRecord(msg)
+    (attributes,) = _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, length_at)
+    content = size - attributes_at - attributes
+    if flags & _FLAG_CREATE:
         in_limits = attributes <= ATTRIBUTES_BYTES_MAX and 0 <= content <= CONTENT_BYTES_MAX
-        valid = in_limits and version == required_version(content, attributes, erased=False)
+        valid = in_limits and version == required_version(
+            content, attributes, erased=False, has_generation=version == 3
+        )
+    else:
+        valid = attributes == content == 0
     if not valid:
         msg = (
             f"the record's size ({size} bytes, including {attributes} bytes of attributes) is "
@@ -172,8 +205,16 @@ def _verify_non_v1_record(version: int, flags: int, encoded: bytes) -> None:
         raise CorruptRecord(msg)
 
 
-def required_version(content_bytes: int, attributes_bytes: int, *, erased: bool) -> int:
-    """Return the version in which a record with these properties is encoded (rule 7)."""
+def required_version(
+    content_bytes: int, attributes_bytes: int, *, erased: bool, has_generation: bool = False
+) -> int:
+    """Return the version in which a record with these properties is encoded (rule 7).
+
+    Args:
+        has_generation: Whether the generation is above 0, or the tombstone is named.
+    """
+    if has_generation:
+        return 3
     return 2 if attributes_bytes or erased or content_bytes > _V1_CONTENT_BYTES_MAX else 1
 
 
@@ -228,18 +269,29 @@ def decode_without_verifying(encoded: bytes) -> Record:
         purge_at_ms,
     ) = _HEADER_AFTER_CRC_STRUCT.unpack_from(encoded, _CRC_STRUCT.size)
     create = tombstone = None
+    named = _GENERATION_STRUCT.unpack_from(encoded, HEADER_BYTES) if version == 3 else (0, 0, 0)
     if flags & _FLAG_CREATE:
         if version == 1:
             attributes, content = b"", encoded[HEADER_BYTES:]
         else:
-            content_at = (
-                _ATTRIBUTES_OFFSET + _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, HEADER_BYTES)[0]
-            )
-            attributes, content = encoded[_ATTRIBUTES_OFFSET:content_at], encoded[content_at:]
-        create = Create(content, created_at_ms, expires_at_ms, checksum, fingerprint, attributes)
+            length_at = _ATTRIBUTES_LENGTH_OFFSET_BY_VERSION[version]
+            start = length_at + _ATTRIBUTES_LENGTH_STRUCT.size
+            stop = start + _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, length_at)[0]
+            attributes, content = encoded[start:stop], encoded[stop:]
+        create = Create(
+            content, created_at_ms, expires_at_ms, checksum, fingerprint, attributes, named[0]
+        )
     if flags & _FLAG_TOMBSTONE:
-        tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _FLAG_ERASED > 0)
+        tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _FLAG_ERASED > 0, *named)
     return Record(create, tombstone)
+
+
+def generation_of(encoded: bytes) -> int:
+    """Return the generation of an encoded record, which must have passed ``verify``."""
+    if encoded[_CRC_STRUCT.size] != 3:
+        return 0
+    generation: int = _GENERATION_STRUCT.unpack_from(encoded, HEADER_BYTES)[0]
+    return generation
 
 
 def header_of(encoded: bytes) -> bytes:

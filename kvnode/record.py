@@ -19,11 +19,29 @@ Rules
    fingerprint and attributes. When two tombstones are merged, the result has the flag if either had
    it.
 
+Rules for keys
+--------------
+A key has one id and one record, but may name several documents in turn: its *generations*. Rules 2
+to 5 apply within a generation.
+
+6. A record of a later document replaces the other record completely (``supersedes``). Normally the
+   later document is the one with the higher generation.
+7. Generations restart at 0 once a key's record has been removed, which replicas do at different
+   times. So a document that was created after another record's *end* is the later one, whatever
+   their generations are. Between such records ``merge`` is associative only if the ended record is
+   really obsolete; ``kvnode.replica.lifecycle`` keeps older copies away.
+8. A record ends at its purge time. Generation 0 also ends when it expires. A later generation does
+   not: it hides earlier ones, which may have no TTL, so it becomes a tombstone when it expires.
+9. A key's tombstone *names* the document that it deletes, so that it cannot delete the next one.
+   An unnamed tombstone, which is all that cluster format 5 allows, belongs to generation 0 and
+   never ends.
+
 Source: Shapiro et al., "Conflict-free Replicated Data Types", SSS 2011, section 2.2.
 """
 
 import hashlib
 from enum import Enum
+from math import inf
 from typing import ClassVar, Final
 
 import msgspec
@@ -61,6 +79,8 @@ class Create(msgspec.Struct, frozen=True, gc=False):
     #: The encoded ``kvnode.attributes.Attributes``, which replication never interprets. If this
     #: field is empty, the content is UTF-8 text.
     attributes: bytes = b""
+    #: The position of this document among those that its key has named, from 0.
+    generation: int = 0
 
     def conflict_sort_key(self) -> tuple[int, bytes, int, bytes, bytes, bytes]:
         """Return the sort key that decides between two conflicting creates. The smaller wins."""
@@ -81,6 +101,28 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
     purge_at_ms: int
     #: Whether the content is dropped at once. A record with such a tombstone has no create.
     erased: bool = False
+    #: The document that a named tombstone deletes (rule 9). All three are 0 in any other.
+    generation: int = 0
+    created_at_ms: int = 0
+    expires_at_ms: int = NEVER_EXPIRES_MS
+
+    @property
+    def is_named(self) -> bool:
+        return self.created_at_ms != 0
+
+    def naming(self, record: "Record | None") -> "Tombstone":
+        """Return this tombstone, named for the document of a key's ``record``.
+
+        If no document is known, it names a first generation that was created just as it was
+        deleted.
+        """
+        record = record or Record()
+        return msgspec.structs.replace(
+            self,
+            generation=record.generation,
+            created_at_ms=record.created_at_ms or self.deleted_at_ms,
+            expires_at_ms=record.expires_at_ms,
+        )
 
     @property
     def is_blind(self) -> bool:
@@ -96,7 +138,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
     def as_blind(self) -> "Tombstone":
         """Return this tombstone as a blind one, which is purged less than a second later."""
         extra_ms = (1 - (self.purge_at_ms - self.deleted_at_ms)) % 1000
-        return Tombstone(self.deleted_at_ms, self.purge_at_ms + extra_ms, erased=True)
+        return msgspec.structs.replace(self, purge_at_ms=self.purge_at_ms + extra_ms, erased=True)
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -110,6 +152,41 @@ class Record(msgspec.Struct, frozen=True, gc=False):
         """The size of the content, which is 0 if the record has none."""
         return 0 if self.create is None else len(self.create.content)
 
+    @property
+    def _document(self) -> Create | Tombstone:
+        """The part of this record that identifies its document."""
+        tombstone = self.tombstone
+        if tombstone is not None and tombstone.created_at_ms:
+            return tombstone
+        return self.create or _UNKNOWN_DOCUMENT
+
+    @property
+    def generation(self) -> int:
+        return self._document.generation
+
+    @property
+    def created_at_ms(self) -> int:
+        """When the document was created; 0 if only an unnamed tombstone is known."""
+        return self._document.created_at_ms
+
+    @property
+    def expires_at_ms(self) -> int:
+        return self._document.expires_at_ms
+
+    @property
+    def ends_at_ms(self) -> float:
+        """The time from which other replicas may have removed this record (rules 8 and 9)."""
+        tombstone, document = self.tombstone, self._document
+        if tombstone is not None and tombstone is not document:
+            return inf
+        expires_at_ms = inf if document.generation else document.expires_at_ms or inf
+        return expires_at_ms if tombstone is None else min(expires_at_ms, tombstone.purge_at_ms)
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether the document's TTL has passed, and no delete came before that."""
+        until_ms = now_ms if self.tombstone is None else self.tombstone.deleted_at_ms
+        return NEVER_EXPIRES_MS != self.expires_at_ms <= until_ms
+
     def status(self, now_ms: int) -> Status:
         """Return DELETED if the record has a tombstone or its TTL has passed, else ACTIVE."""
         if self.tombstone is not None or self.create is None:
@@ -120,10 +197,15 @@ class Record(msgspec.Struct, frozen=True, gc=False):
         return Status.ACTIVE
 
 
+_UNKNOWN_DOCUMENT: Final = Tombstone(0, 0)
+
+
 class VersionSeenByClient(msgspec.Struct, frozen=True, gc=False):
     """Identifies the version of a document that a client has read, to detect stale later reads."""
 
     CHECKSUM_PREFIX_BYTES: ClassVar[int] = 3
+    #: Session tokens have no space for higher generations, so their creation times order those.
+    GENERATION_MAX: ClassVar[int] = 0xFFFF
 
     created_at_ms: int
     #: A prefix of the checksum. It matters only if an idempotency key was used with two bodies in
@@ -132,16 +214,23 @@ class VersionSeenByClient(msgspec.Struct, frozen=True, gc=False):
     #: The hash of the name of the region in which the client read this version
     #: (``region_name_hash``).
     region_hash: bytes = b""
+    generation: int = 0
 
     @property
     def rpc_fields(self) -> list[int | bytes]:
         """The fields as they are sent in RPC messages."""
-        return [self.created_at_ms, self.checksum_prefix, self.region_hash]
+        fields: list[int | bytes] = [self.created_at_ms, self.checksum_prefix, self.region_hash]
+        # Nodes that know no generations reject a fourth field.
+        return [*fields, self.generation] if self.generation else fields
 
     def is_satisfied_by(self, record: Record | None) -> bool:
         """Return whether ``record`` is at least as new as the version that the client has read."""
-        if record is None:
+        if record is None or record.created_at_ms < self.created_at_ms >= record.ends_at_ms:
             return False
+        if self.generation == self.GENERATION_MAX:
+            return record.created_at_ms >= self.created_at_ms
+        if record.generation != self.generation:
+            return record.generation > self.generation
         if record.tombstone is not None or record.create is None:
             return True
         create = record.create
@@ -155,8 +244,20 @@ def region_name_hash(region: str) -> bytes:
     return hashlib.blake2b(region.encode(), digest_size=REGION_NAME_HASH_BYTES).digest()
 
 
+def supersedes(a: Record, b: Record) -> bool:
+    """Return whether ``a`` is the record of a later document than ``b`` (rules 6 and 7)."""
+    a_ms, b_ms = a.created_at_ms, b.created_at_ms
+    if b_ms < a_ms >= b.ends_at_ms:
+        return True
+    return a.generation > b.generation and not a_ms < b_ms >= a.ends_at_ms
+
+
 def merge(a: Record, b: Record) -> Record:
-    """Merge two records of one document. Returns ``a`` itself if ``b`` adds nothing to it."""
+    """Merge two records of one id. Returns ``a`` itself if ``b`` adds nothing to it."""
+    if supersedes(a, b):
+        return a
+    if supersedes(b, a):
+        return b
     create = a.create
     if b.create is not None and (
         create is None or b.create.conflict_sort_key() < create.conflict_sort_key()
@@ -176,5 +277,10 @@ def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
     if (b.purge_at_ms, b.deleted_at_ms) > (a.purge_at_ms, a.deleted_at_ms):
         a, b = b, a
     if b.erased and not a.erased:
-        return Tombstone(a.deleted_at_ms, a.purge_at_ms, erased=True)
+        a = msgspec.structs.replace(a, erased=True)
+    # As of two creates, the earlier document wins.
+    if b.is_named and not (
+        a.is_named and (a.created_at_ms, a.expires_at_ms) <= (b.created_at_ms, b.expires_at_ms)
+    ):
+        a = msgspec.structs.replace(a, created_at_ms=b.created_at_ms, expires_at_ms=b.expires_at_ms)
     return a

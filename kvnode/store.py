@@ -314,6 +314,9 @@ class DocumentStore(Protocol):
     These errors mean that nothing was written. Each method documents its other errors.
     """
 
+    def cluster_format(self) -> int:
+        """Return the cluster's format (``kvnode.topology.formats``), as far as it is known here."""
+
     def partition_for_new_id(self) -> int | None:
         """Choose the partition for a new document id, preferring one that this process stores.
 

@@ -46,7 +46,9 @@ initial_format = {}
 #: Nodes of the previous release reject these keys. So a key that has its default value is commented
 #: out, as is a table in which all keys are. Those nodes can then still read the file during a
 #: rolling upgrade or after a rollback.
-_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset({"http.allowed_hosts"})
+_KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
+    {"documents.reuse_deleted_keys", "http.allowed_hosts"}
+)
 #: Example values for the keys that are unset by default.
 _EXAMPLE_VALUE_BY_KEY: Final = {"lifecycle.recovery_window_s": 86_400, "http.allowed_hosts": ()}
 #: These tables apply only to secure clusters.
@@ -78,6 +80,10 @@ SETTING_DESCRIPTIONS: Final = {
     "documents.object_ttl_s": (
         "TTL of a document that is stored with PUT /objects/KEY and no Stele-TTL header "
         "(0 = no expiry)."
+    ),
+    "documents.reuse_deleted_keys": (
+        "Whether /objects and the Redis port can set a deleted or taken key again at once. "
+        "Otherwise the key stays unusable until its tombstone is purged."
     ),
     "storage.fsync": (
         '"always": a write is acknowledged after fsync. "interval": fsync once a second; a '

@@ -86,6 +86,9 @@ class Coordinator:
         self._batcher = WriteBatcher(context.loop, self.clock)
         self._strict_majority_options = WriteOptions(context.copies // 2 + 1, sloppy=False)
 
+    def cluster_format(self) -> int:
+        return self._cluster_format.number
+
     def partition_for_new_id(self) -> int | None:
         """Choose a partition for a new document id, at random among those that this node stores.
 

@@ -37,6 +37,15 @@ from kvnode.topology.ids import NodeId
 OperationHandler = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, ResponseWithSize]]
 
 
+class _SeenVersionFields(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """``VersionSeenByClient.rpc_fields``."""
+
+    created_at_ms: int
+    checksum_prefix: bytes
+    region_hash: bytes
+    generation: int = 0
+
+
 async def _handle_create(
     coordinator: Coordinator, fields: Fields, deadline_s: float
 ) -> ResponseWithSize:
@@ -124,8 +133,8 @@ def _parse_quorum(required: object) -> int:
 def _parse_version_seen_by_client(seen_create: object) -> VersionSeenByClient | None:
     if seen_create is None:
         return None
-    fields = tuple[int, bytes, bytes]
-    return VersionSeenByClient(*msgspec.convert(seen_create, fields, builtin_types=(bytes,)))
+    fields = msgspec.convert(seen_create, _SeenVersionFields, builtin_types=(bytes,))
+    return VersionSeenByClient(*msgspec.structs.astuple(fields))
 
 
 _HANDLER_BY_OPERATION: Final[Mapping[int, OperationHandler]] = {

@@ -11,10 +11,12 @@ Rules
    would mistake it for an old copy of a deleted document, and quarantine it.
 """
 
+from msgspec.structs import replace
+
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import DELETED, EXPIRING, encode, is_erased, lifetime_of
+from kvnode.codec import DELETED, EXPIRING, encode, lifetime_of
 from kvnode.errors import ClockWrong, Unavailable
-from kvnode.record import NEVER_EXPIRES_MS, Record, Tombstone
+from kvnode.record import NEVER_EXPIRES_MS, Record
 from kvnode.store import EncodedRecords, ReadOptions, ReadResult
 
 
@@ -66,7 +68,9 @@ def adjust_timestamps_after_clock_jump(
         lifetime = lifetime_of(flat[2 * index + 1])
         if lifetime.family is DELETED:
             retention_ms = lifetime.expires_or_purge_at_ms - lifetime.deleted_at_ms
-            tombstone = Tombstone(now_ms, now_ms + retention_ms, is_erased(flat[2 * index + 1]))
+            tombstone = records[index][1].tombstone
+            assert tombstone is not None
+            tombstone = replace(tombstone, deleted_at_ms=now_ms, purge_at_ms=now_ms + retention_ms)
             flat[2 * index + 1] = encode(document_id, Record(tombstone=tombstone))
         elif lifetime.family is EXPIRING or lifetime.created_at_ms <= maybe_purged_before_ms:
             raise Unavailable(

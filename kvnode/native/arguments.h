@@ -62,13 +62,14 @@ class Attribute {
 
 inline bool Convert(PyObject* object, CreateArgument* to) {
   static const Attribute kContent("content"), kChecksum("checksum"), kCreated("created_at_ms"),
-      kExpires("expires_at_ms");
+      kExpires("expires_at_ms"), kGeneration("generation");
   Create& create = to->create;
   Reference number;
   if (!kContent.Read(object, &to->content, &create.content) ||
       !kChecksum.Read(object, &to->checksum, &create.checksum) ||
       !kCreated.Read(object, &number, &create.created_at_ms) ||
-      !kExpires.Read(object, &number, &create.expires_at_ms)) {
+      !kExpires.Read(object, &number, &create.expires_at_ms) ||
+      !kGeneration.Read(object, &number, &create.generation)) {
     return false;
   }
   if (create.checksum.size() == kChecksumBytes) return true;
@@ -104,11 +105,14 @@ inline Reference NewCreate(PyObject* type, const Create& create, const Reference
                            const Reference& attributes) {
   const Reference checksum(ToBytes(create.checksum)), fingerprint(ToBytes(create.fingerprint)),
       created(PyLong_FromUnsignedLongLong(create.created_at_ms)),
-      expires(PyLong_FromUnsignedLongLong(create.expires_at_ms));
-  if (!content || !attributes || !checksum || !fingerprint || !created || !expires) return nullptr;
+      expires(PyLong_FromUnsignedLongLong(create.expires_at_ms)),
+      generation(PyLong_FromUnsignedLongLong(create.generation));
+  if (!content || !attributes || !checksum || !fingerprint || !created || !expires || !generation) {
+    return nullptr;
+  }
   return Reference(PyObject_CallFunctionObjArgs(type, content.get(), created.get(), expires.get(),
                                                 checksum.get(), fingerprint.get(), attributes.get(),
-                                                nullptr));
+                                                generation.get(), nullptr));
 }
 
 // Builds a tuple of references. Returns null if any is null, because an error is set then.

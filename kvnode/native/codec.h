@@ -34,6 +34,7 @@ struct Create {
   // Opaque to the core: see kvnode/attributes.py.
   leveldb::Slice attributes;
   leveldb::Slice content;
+  uint64_t generation = 0;
 };
 
 constexpr char kHasCreate = 1, kHasTombstone = 2;
@@ -44,12 +45,13 @@ constexpr size_t kTombstoneAt = 4 + 2 + 8 + 8 + 32 + 16, kHeaderBytes = kTombsto
 
 // Returns the oldest record version that can hold a create. No other version is valid for it.
 inline char RequiredVersion(const Create& create) {
+  if (create.generation != 0) return 3;
   return create.attributes.empty() && create.content.size() <= kV1ContentBytesMax ? 1 : 2;
 }
 
 // Returns the oldest cluster format that allows a record, which must have been decoded.
 inline uint64_t RequiredFormat(const leveldb::Slice& encoded) {
-  return encoded[kVersionAt] == 1 ? 4 : 5;
+  return encoded[kVersionAt] == 1 ? 4 : encoded[kVersionAt] == 2 ? 5 : 6;
 }
 
 // Returns whether these bytes have the form of a small record that has a create, and no tombstone.
@@ -62,6 +64,11 @@ inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
   create->checksum = fields.Take(kChecksumBytes);
   create->fingerprint = fields.Take(kFingerprintBytes);
   fields.Take(8 + 8);  // the times of a tombstone
+  create->generation = version == 3 ? fields.TakeNumber<uint64_t>() : 0;
+  // Only a tombstone names a document.
+  if (version == 3 && (fields.TakeNumber<uint64_t>() != 0 || fields.TakeNumber<uint64_t>() != 0)) {
+    return false;
+  }
   create->attributes = fields.Take(version == 1 ? 0 : fields.TakeNumber<uint16_t>());
   create->content = fields.Rest();
   return fields.IsComplete() && encoded.size() <= kDecodedRecordBytesMax && flags == kHasCreate &&
@@ -98,7 +105,8 @@ inline void Seal(const leveldb::Slice& document_id, std::string* encoded) {
   encoded->replace(0, checksum.size(), checksum);
 }
 
-// Encodes the record of a new document, whose content and attributes must be within their limits.
+// Encodes the record of a new document. It must be of generation 0, and its content and attributes
+// must be within their limits.
 inline std::string EncodeCreate(const leveldb::Slice& document_id, const Create& create) {
   const char version = RequiredVersion(create);
   std::string encoded;
@@ -118,7 +126,7 @@ inline std::string EncodeCreate(const leveldb::Slice& document_id, const Create&
   return encoded;
 }
 
-// Returns the merge of a live record with a record that has only a tombstone.
+// Returns the merge of a live record of generation 0 with a record that has only a tombstone.
 inline std::string MergeDeletion(const leveldb::Slice& document_id, const leveldb::Slice& existing,
                                  const leveldb::Slice& deletion) {
   std::string merged = existing.ToString();

@@ -22,6 +22,8 @@ constexpr size_t kTagBytes = 16, kIdBytes = 16, kRowBytes = 42, kRowsBytesMax = 
 // it is kept, and what identifies the document.
 constexpr size_t kDeletedAt = 16, kRegionAt = 17, kSeenAt = 19, kUntilAt = 23, kCreatedAt = 31,
                  kChecksumAt = 39, kRegionBytes = kSeenAt - kRegionAt;
+// The generation shares eight bytes with the creation time.
+constexpr uint64_t kGenerationMax = 0xFFFF, kTimeBits = 48;
 // A longer text is not a single token.
 constexpr size_t kTextBytesMax = (kMagic.size() + kRowsBytesMax + kTagBytes) / 3 * 4;
 
@@ -71,14 +73,15 @@ void AppendMerged(std::string* to, string_view newer, string_view older) {
 std::array<char, kRowBytes> RowOf(const Sighting& sighting, const Create& create) {
   const uint64_t kept_until_ms = create.created_at_ms + sighting.kept_ms;
   const auto seen_s = static_cast<uint32_t>(std::min<uint64_t>(sighting.now_ms / 1000, UINT32_MAX));
-  const bool expires = create.expires_at_ms != kNeverMs;
+  const bool expires = create.expires_at_ms != kNeverMs && create.generation == 0;
   std::array<char, kRowBytes> row{};
   std::copy(sighting.id.begin(), sighting.id.end(), row.begin());
   std::copy_n(sighting.region.data(), kRegionBytes, &row[kRegionAt]);
   PutNumber(&row[kSeenAt], seen_s);
   PutNumber(&row[kUntilAt],
             expires ? std::min(kept_until_ms, create.expires_at_ms) : kept_until_ms);
-  PutNumber(&row[kCreatedAt], create.created_at_ms);
+  PutNumber(&row[kCreatedAt], std::min(create.generation, kGenerationMax) << kTimeBits |
+                                  (create.created_at_ms & ((1ULL << kTimeBits) - 1)));
   std::copy_n(create.checksum.data(), kRowBytes - kChecksumAt, &row[kChecksumAt]);
   return row;
 }

@@ -63,7 +63,7 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.notes import DiskFullNote
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.topology.formats import ERASURE_FORMAT, NEWEST_FORMAT
+from kvnode.topology.formats import ERASURE_FORMAT, KEY_GENERATIONS_FORMAT, NEWEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
@@ -345,6 +345,10 @@ class ClusterFormat:
     def allows_erasure(self) -> bool:
         return self.number >= ERASURE_FORMAT
 
+    @property
+    def allows_generations(self) -> bool:
+        return self.number >= KEY_GENERATIONS_FORMAT
+
     def require(self, number: int, feature: str) -> None:
         """Raise UpgradeNotFinalized unless the cluster has at least the format ``number``.
 
@@ -359,8 +363,9 @@ class ClusterFormat:
     def require_record_allowed(self, encoded: bytes) -> None:
         """Raise UpgradeNotFinalized if a verified record needs a newer cluster format."""
         if self.number < NEWEST_FORMAT:
+            needed = required_format(encoded)
             feature = "an erased, binary or large document, or one with attributes,"
-            self.require(required_format(encoded), feature)
+            self.require(needed, feature if needed <= ERASURE_FORMAT else "a key's generation")
 
     def upgrade_to(self, number: int) -> bool:
         """Increase the stored format to ``number``. Returns False if it is already that high."""

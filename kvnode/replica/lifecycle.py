@@ -292,8 +292,7 @@ class ExpiryAndPurgePolicy:
             return alive
         if self._clock_guard.is_wrong:
             now_ms = max(now_ms, promised * self.bucket_ms)
-        purge_at_ms = now_ms + self.retention_ms
-        renewed = Tombstone(tombstone.deleted_at_ms, purge_at_ms, tombstone.erased)
+        renewed = msgspec.structs.replace(tombstone, purge_at_ms=now_ms + self.retention_ms)
         return Record(merged.create, renewed)
 
     def first_unexpired_ttl_bucket(self) -> int:

@@ -63,7 +63,7 @@ NONCE_WITH_FEATURES_PREFIX: Final = b"stele+"
 _FEATURE_BITS: Final = {
     feature: 1 << index
     for index, feature in enumerate(
-        (*NODE_ONLY_PROTOCOL_FEATURES, "format5", VOTE_AND_MERGE_RPC_FEATURE)
+        (*NODE_ONLY_PROTOCOL_FEATURES, "format5", VOTE_AND_MERGE_RPC_FEATURE, "format6")
     )
 }
 _NAME_BYTES_MAX: Final = 64

@@ -4,6 +4,7 @@
 |---|---|
 | 4 | record version 1 |
 | 5 | record version 2 (erasure, attributes, binary and large content), and read-and-erase |
+| 6 | record version 3 (generations of a key), and elections with ballots |
 
 The number never decreases (``kvnode.services.membership.upgrade``). A release supports every format
 from ``OLDEST_FORMAT`` to ``NEWEST_FORMAT``, so it can run in one cluster with the previous release.
@@ -18,7 +19,9 @@ OLDEST_FORMAT: Final = 4
 ERASURE_FORMAT: Final = 5
 #: The first format that allows content beyond the default size limit.
 LARGE_CONTENT_FORMAT: Final = 5
-NEWEST_FORMAT: Final = 5
+#: The first format in which a key can name one document after another.
+KEY_GENERATIONS_FORMAT: Final = 6
+NEWEST_FORMAT: Final = 6
 
 #: Whether a process's release supports the newest format ("ready") or not ("outdated"). That is
 #: unknown for a process that is "down".

@@ -90,6 +90,11 @@ def creation_time_ms(document_id: bytes) -> int:
     return int.from_bytes(document_id[:6], "big") if is_time_ordered else 0
 
 
+def is_derived_from_key(document_id: bytes) -> bool:
+    """Return whether an id has the UUID version of ``id_from_idempotency_key``."""
+    return document_id[6] >> 4 == 8
+
+
 def id_from_idempotency_key(cluster_id: bytes, tenant: str, idempotency_key: str) -> DocumentId:
     """Derive the id for an idempotency key, so that a retry on any node finds the same record.
 

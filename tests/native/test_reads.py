@@ -97,7 +97,9 @@ def test_core_read_returns_the_same_document_and_session_as_python(
     create = Create(b"text", created_ms, expires_ms, sha256(b"text").digest(), b"f" * 16)
     write(database, {record_key(stored_id): encode(stored_id, Record(create))})
     other = entry_of(Create(b"", created_ms, 0, bytes(32)), now_ms)
-    deleted = entry_for_deleted_document(None, region=b"ab", now_ms=now_ms, clock_skew_ms=1)
+    deleted = entry_for_deleted_document(
+        None, region=b"ab", now_ms=now_ms, retention_ms=1, clock_skew_ms=1
+    )
     same = entry_of(create, max(0, now_ms + earlier_ms), earlier_region)
     session = Session()
     for other_id, is_deleted in others:
@@ -140,7 +142,10 @@ def test_core_and_python_accept_the_same_session_tokens(ids, random):
     session = Session()
     for document_id in ids:
         session.add_entry(
-            document_id, entry_for_deleted_document(None, region=b"ab", now_ms=1, clock_skew_ms=1)
+            document_id,
+            entry_for_deleted_document(
+                None, region=b"ab", now_ms=1, retention_ms=1, clock_skew_ms=1
+            ),
         )
     token, native = TOKENS.write(session), NATIVE_TOKENS._native_codec
     assert native.read(token) == session.encoded_entries

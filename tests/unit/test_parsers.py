@@ -132,7 +132,10 @@ def sessions():
         )
         session.add_entry(bytes([number]) * 16, known)
         session.add_entry(
-            ID, entry_for_deleted_document(RECORDS[2], region=b"aa", now_ms=9, clock_skew_ms=5)
+            ID,
+            entry_for_deleted_document(
+                RECORDS[2], region=b"aa", now_ms=9, retention_ms=1, clock_skew_ms=5
+            ),
         )
         tokens.append(token_of(session))
     return [*tokens, b",".join(tokens)]

@@ -20,10 +20,12 @@ from collections.abc import Iterator
 from math import inf
 from typing import Final
 
+from msgspec.structs import replace
+
 from kvnode.codec import DELETED, decode
 from kvnode.errors import StoreError
 from kvnode.ports import SCAN_PAGE_BYTES
-from kvnode.record import Record, Tombstone
+from kvnode.record import Record
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.erasure import erasure_check_interval_s
 from kvnode.services.service import RunOutcome
@@ -159,7 +161,7 @@ class DeletedContentEraser(ServiceBase):
             return inf
         if ends_ms > cutoff_ms:
             return ends_ms
-        erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)
+        erased = replace(tombstone, erased=True)
         # A delete of an unknown id must not come to look like the erasure of a document.
         self._replica.erase_stored_record(
             document_id, erased if record.create else erased.as_blind()

@@ -25,8 +25,23 @@ async def test_overwriting_a_key_is_an_error_and_changes_nothing(wire):
 
 async def test_repeated_set_of_the_same_value_succeeds_and_keeps_the_original_ttl(wire):
     assert await wire.call("SET", "k", "v", "EX", 100) == OK
-    assert await wire.pipeline([["SET", "k", "v", "EX", 5], ["SET", "k", "v"]]) == [OK, OK]
+    assert await wire.pipeline([["SET", "k", "v", "EX", 500], ["SET", "k", "v"]]) == [OK, OK]
     assert await wire.call("TTL", "k") == b":100\r\n"
+
+
+@pytest.mark.parametrize("first", ["SET k v", "SETEX k 3600 v"])
+@pytest.mark.parametrize("second", ["SETEX k 60 v", "PSETEX k 60000 v", "SET k v EX 60"])
+async def test_set_is_rejected_if_the_key_would_outlive_the_requested_ttl(wire, first, second):
+    assert await wire.call(*first.split()) == OK
+    ttl = await wire.call("TTL", "k")
+    assert (await wire.call(*second.split())).startswith(b"-ERR the key already has this value")
+    assert await wire.call("TTL", "k") == ttl
+
+
+async def test_set_can_be_repeated_on_a_node_whose_clock_is_behind(served, wire):
+    assert await wire.call("SETEX", "k", "60", "v") == OK
+    served.http.clock.now_ms -= 1000
+    assert await wire.call("SETEX", "k", "60", "v") == OK
 
 
 async def test_a_ttl_is_rounded_up_to_seconds(served, wire):

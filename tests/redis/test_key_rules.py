@@ -14,7 +14,7 @@ from tests.support.http import request
 #: Each step is ``OPERATION [VALUE [TTL]] -> OUTCOME``. ``add`` is a create-only put.
 HISTORIES = {
     "absent": "get -> absent; take -> absent; delete -> absent; put a -> ok; get -> a",
-    "repeated put": "put a -> ok; put a -> ok; put a 1 -> ok; pass 1; get -> a",
+    "repeated put": "put a -> ok; put a -> ok; pass 1; get -> a",
     "repeat keeps the TTL": "put a 1 -> ok; put a -> ok; put a 9 -> ok; pass 1; get -> absent",
     "other value": "put a -> ok; put b -> conflict; get -> a",
     "create-only": "add a -> ok; add a -> exists; add b -> exists; put a -> ok; put b -> conflict",
@@ -29,7 +29,7 @@ HISTORIES = {
 #: A request that has lost the vote, the winner's value, and the outcome once that value is stored.
 RACES = [
     ("put a", "a", "ok"),
-    ("put a 9", "a", "ok"),
+    ("put a 9", "a 5", "ok"),
     ("put b", "a", "conflict"),
     ("add a", "a", "exists"),
     ("add b", "a", "exists"),
@@ -130,7 +130,7 @@ async def test_put_that_lost_a_race_waits_until_the_winner_is_readable(
     losing = asyncio.create_task(send(served, *loser.split()))
     await until(lambda: store.arrived >= 2 or losing.done())
     assert not losing.done(), losing.result()
-    assert await send(served, "put", winner) == "ok"
+    assert await send(served, "put", *winner.split()) == "ok"
     assert await losing == outcome
     # The winner may have reached one replica only, so a loser that succeeds stores it again.
     assert len(store.writes) == 1 + (outcome == "ok")

@@ -16,6 +16,7 @@
 
     options.py   shared options, and the printing of results
     access.py    connects the commands for documents to the HTTP API
+    selection.py selects a document by its id or its key
     lookups.py   explains why a document was not found
     tables.py    tables, events and findings for the terminal
 

@@ -5,7 +5,6 @@ they import no slow modules (``tests/clients/test_command_imports.py``).
 """
 
 import base64
-import os
 import re
 import sys
 from typing import Annotated, Final, cast
@@ -22,6 +21,7 @@ from cluster.commands.lookups import (
     describe_doubts,
     in_tenant,
 )
+from cluster.commands.selection import DocumentIdArgument, DocumentKeyOption, check_id_or_key
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import escape_control_characters, print_json, print_stderr
 from docservice.client.wire import (
@@ -40,34 +40,16 @@ _ACKS_HEADER_PATTERN: Final = re.compile(
 )
 
 
-def decode_key_as_utf_8(key: str | None) -> str | None:
-    """Decode a key as UTF-8 whatever the locale, because keys are compared as bytes."""
-    try:
-        return key and os.fsencode(key).decode()
-    except UnicodeError:
-        raise UsageError("--key is not valid UTF-8; convert it, for example with iconv.") from None
-
-
-DocumentKeyOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="KEY",
-        help="Select the document by its key (as in `stele put --key`) instead of its id.",
-        callback=decode_key_as_utf_8,
-    ),
-]
-
-
 def get(
     call: DocumentInvocation,
-    document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
+    document: DocumentIdArgument = None,
     key: DocumentKeyOption = None,
 ) -> None:
     """Read a document, and print its content.
 
     With -o json, prints all of the document's fields.
     """
-    _require_either_id_or_key(document, key)
+    check_id_or_key(document, key)
     with explain_client_errors():
         read = about("get", document, key)
         [(_, response)] = call.send_operations([read])
@@ -78,7 +60,7 @@ def get(
 
 def take(
     call: DocumentInvocation,
-    document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
+    document: DocumentIdArgument = None,
     key: DocumentKeyOption = None,
 ) -> None:
     """Print a document and erase it, so that it can be read only once.
@@ -86,7 +68,7 @@ def take(
     Even with concurrent requests, at most one caller gets the document. With -o json, prints all of
     the document's fields.
     """
-    _require_either_id_or_key(document, key)
+    check_id_or_key(document, key)
     try:
         streams.check_stdout_is_writable()
     except OSError as error:
@@ -156,7 +138,8 @@ def rm(
     A deleted document's key cannot be reused for 30 days (by default). Without --erase, --key
     blocks the key for that time even if no document has it.
     """
-    _require_either_id_or_key(documents, key)
+    for document in documents or [""]:
+        check_id_or_key(document, key)
     with explain_client_errors("it is safe to repeat the command"):
         deletes = {document_id: about("delete", document_id) for document_id in documents or []}
         if key:
@@ -223,11 +206,6 @@ def _describe_delete(
         text = f"{done} by {node}: {describe_acks(response)}"
     doubts = describe_doubts(lookup)
     return f"{text}. {' '.join(doubts)}" if doubts else text
-
-
-def _require_either_id_or_key(document: object, key: str | None) -> None:
-    if bool(key) == bool(document):
-        raise UsageError("specify either a document id or --key KEY.")
 
 
 def parse_acks(response: Answer) -> dict[str, int]:

@@ -9,9 +9,10 @@ import typer
 
 from cluster.admin.erasure import DocumentEraser
 from cluster.commands.lookups import MissingOkOption, advice_if_not_found, describe_doubts
-from cluster.commands.options import Invocation, TenantOption, check_document_id
+from cluster.commands.options import Invocation, TenantOption
+from cluster.commands.selection import DocumentIdArgument, DocumentKeyOption, check_id_or_key
 from cluster.commands.tables import AutoFitTable, Printable
-from cluster.errors import EXIT_DEGRADED, UsageError
+from cluster.errors import EXIT_DEGRADED
 from cluster.terminal import escape_control_characters
 from kvnode.views.erasure import (
     ERASURE_RESULTS,
@@ -32,15 +33,8 @@ _FINISHED_STATES: Final = ("confirmed", "partial")
 
 def erase(
     call: Invocation,
-    document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
-    key: Annotated[
-        str | None,
-        typer.Option(
-            "--key",
-            metavar="KEY",
-            help="Select the document by its key (as in `stele put --key`) instead of its id.",
-        ),
-    ] = None,
+    document: DocumentIdArgument = None,
+    key: DocumentKeyOption = None,
     tenant: TenantOption = "",
     timeout_s: Annotated[
         float,
@@ -59,16 +53,9 @@ def erase(
     is not found, or if some node has not confirmed the erasure. It is safe to run the command
     again.
     """
-    if (document is None) == (key is None):
-        raise UsageError("specify either a document id or --key KEY.")
-    if document is not None:
-        check_document_id(document)
-    if not all(text.encode(errors="replace").decode() == text for text in (key or "", tenant)):
-        raise UsageError(
-            "--key or --tenant is not valid UTF-8; convert it, for example with iconv."
-        )
+    check_id_or_key(document, key)
     eraser = DocumentEraser(call.settings.node)
-    lookup = eraser.look_up(DocumentSelector(document, key, tenant))
+    lookup = eraser.look_up(DocumentSelector(document or None, key or None, tenant))
     if lookup.is_certainly_missing and not missing_ok:
         _report_nothing_erased(call, lookup)
         return

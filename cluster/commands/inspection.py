@@ -17,9 +17,9 @@ from cluster.commands.options import (
     Invocation,
     ShowAllNodesOption,
     TenantOption,
-    check_document_id,
     parse_address,
 )
+from cluster.commands.selection import DocumentIdArgument, DocumentKeyOption, selected_id
 from cluster.commands.tables import (
     AutoFitTable,
     Printable,
@@ -137,14 +137,15 @@ def _format_ring(ring: RegionRing, *, owners: bool, show_all: bool) -> list[Prin
 
 def show_owners(
     call: Invocation,
-    document: Annotated[str, typer.Argument(metavar="ID", help="Document id.")],
+    document: DocumentIdArgument = None,
+    key: DocumentKeyOption = None,
     tenant: TenantOption = "",
 ) -> None:
     """Show which nodes store a document, and the state of each copy.
 
     Exits with code 1 if the copies differ, or if one of these nodes does not respond.
     """
-    check_document_id(document)
+    document = selected_id(call, document, key, tenant)
     replicas_view = first_response(
         call.settings.node, routes.document_replicas_request(document, tenant)
     )
@@ -218,7 +219,10 @@ def list_traces(
 
 def show_trace(
     call: Invocation,
-    wanted: Annotated[str, typer.Argument(metavar="ID", help="Trace id or document id.")],
+    wanted: Annotated[
+        str | None, typer.Argument(metavar="[ID]", help="Trace id or document id.")
+    ] = None,
+    key: DocumentKeyOption = None,
     tenant: TenantOption = "",
     at: Annotated[
         list[str] | None,
@@ -238,11 +242,15 @@ def show_trace(
     request traced. Exits with code 1 if no node knows the id.
     """
     nodes = call.settings.node
-    argument, wanted = wanted, wanted.lower()
+    if bool(wanted) == bool(key):
+        raise UsageError("specify either a trace id, a document id or --key KEY.")
+    argument = wanted or selected_id(call, None, key, tenant)
+    wanted = argument.lower()
     document = wanted if parse_document_id(wanted) is not None else None
     if document is None and not _TRACE_ID_PATTERN.fullmatch(wanted):
         raise UsageError(
-            f"{argument} is neither a trace id (32 hexadecimal digits) nor a document id (a UUID)."
+            f"{argument} is neither a trace id (32 hexadecimal digits) nor a document id (a UUID). "
+            "If it is a key, use --key."
         )
     request = routes.traces_request(f"?document={document}" if document else f"/{wanted}")
     services = [

@@ -21,7 +21,6 @@ from cluster.terminal import create_console, print_json, print_text
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.config.ports import PORT_MAX
 from kvnode.errors import ConfigError
-from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
@@ -278,10 +277,21 @@ ReuseClusterIdentityOption = Annotated[
         ),
     ),
 ]
+
+
+def _check_tenant_is_utf_8(tenant: str) -> str:
+    if tenant.encode(errors="replace").decode() != tenant:
+        raise UsageError("--tenant is not valid UTF-8; convert it, for example with iconv.")
+    return tenant
+
+
 TenantOption = Annotated[
     str,
     typer.Option(
-        "--tenant", help="Tenant that owns the documents (secure clusters only).", metavar="NAME"
+        "--tenant",
+        help="Tenant that owns the documents (secure clusters only).",
+        metavar="NAME",
+        callback=_check_tenant_is_utf_8,
     ),
 ]
 EncodingOption = Annotated[
@@ -293,15 +303,6 @@ EncodingOption = Annotated[
         callback=canonical_encoding,
     ),
 ]
-
-
-def check_document_id(document: str) -> None:
-    """Raise UsageError if the argument is not a document id."""
-    if parse_document_id(document) is None:
-        raise UsageError(
-            f"{document} is not a document id. Use the UUID that was returned when the document "
-            "was created."
-        )
 
 
 def parse_address(argument: str, option: str) -> tuple[str, int]:

@@ -15,8 +15,9 @@ import docservice.client as stele
 from cluster.admin import api
 from cluster.admin.fanout import first_response
 from cluster.commands.access import DocumentInvocation, explain_client_errors
-from cluster.commands.documents import decode_key_as_utf_8, describe_acks, parse_acks
+from cluster.commands.documents import describe_acks, parse_acks
 from cluster.commands.options import EncodingOption, path
+from cluster.commands.selection import decode_key_as_utf_8
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.loading.documents import Document, RejectedInput

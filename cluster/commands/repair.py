@@ -19,8 +19,8 @@ from cluster.commands.options import (
     OptionalNodesArgument,
     TenantOption,
     WaitOption,
-    check_document_id,
 )
+from cluster.commands.selection import DocumentKeyOption, selected_id
 from cluster.commands.status import print_start_or_stop_result
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import launch, processes
@@ -206,6 +206,7 @@ def recover(
         str | None,
         typer.Argument(metavar="ID", help="Id of the deleted document."),
     ] = None,
+    key: DocumentKeyOption = None,
     tenant: TenantOption = "",
 ) -> None:
     """Copy a deleted document's content into a new document, and print the new id.
@@ -213,14 +214,14 @@ def recover(
     This works only until the deleted content is erased. The setting lifecycle.recovery_window_s
     specifies how long that content is kept.
 
-    Without an ID, the command recovers whole databases instead, and then starts the cluster. You
-    need this only after a power cut under an older release, which could mistake a database for
-    corrupt and replace it with an empty one.
+    Without an ID or --key, the command recovers whole databases instead, and then starts the
+    cluster. You need this only after a power cut under an older release, which could mistake a
+    database for corrupt and replace it with an empty one.
     """
-    if document is None:
+    if document is None and key is None:
         _recover_databases(call)
         return
-    check_document_id(document)
+    document = selected_id(call, document, key, tenant)
     recovered = first_response(
         call.settings.node, routes.recover_document_request(document, tenant, getpass.getuser())
     )
@@ -237,8 +238,8 @@ def _recover_databases(call: Invocation) -> None:
     """
     var, console, settings = call.var, call.console, call.settings
     var.require_local_cluster(
-        "To recover a document, pass its id. To recover a node's database, stop the node, and run "
-        "`python -m kvnode.storage` with --take-back on its host."
+        "To recover a document, pass its id or --key. To recover a node's database, stop the node, "
+        "and run `python -m kvnode.storage` with --take-back on its host."
     )
     recoverable = {
         node.id: directories
@@ -248,7 +249,7 @@ def _recover_databases(call: Invocation) -> None:
     if not recoverable:
         raise CommandError(
             f"no node of {var.root} has a recoverable database. To recover a document, pass its "
-            "id; to check the cluster, run `stele doctor`."
+            "id or --key; to check the cluster, run `stele doctor`."
         )
     if any(processes.find(var, name) for name in recoverable):
         stop_for_restart(call, list(recoverable))

@@ -109,6 +109,16 @@ def test_trace_command_shows_events_and_replica_states_if_no_trace_was_sampled(c
     stele(cluster, "trace", document[:-1] + ("0" if document[-1] != "0" else "1"), exit_code=1)
 
 
+def test_commands_accept_a_key_instead_of_an_id(cluster):
+    by_key = "--key", "Grüße/1"
+    document = put(cluster, "named", *by_key, "--consistency", "all")
+    assert shown(cluster, "owners", *by_key) == shown(cluster, "owners", document)
+    assert shown(cluster, "trace", *by_key)["owners"]["id"] == document
+    stele(cluster, "rm", *by_key, "--consistency", "all")
+    recovered = stele(cluster, "recover", *by_key)[0].strip()
+    assert stele(cluster, "get", recovered)[0] == "named"
+
+
 def test_clocks_command_reports_synchronized_clocks_as_ok(cluster):
     lines = stele(cluster, "clocks")[0].splitlines()
     assert lines

@@ -112,6 +112,27 @@ def test_console_can_create_read_inspect_and_delete_a_document(page, two, compla
     expect(page.locator("#throughput path.reads")).to_have_attribute("d", re.compile("L"))
 
 
+def test_console_selects_a_document_by_its_key(page, two):
+    key = "notes/caf\u00e9 & 1+1?"
+    page.locator("#new-key").fill(key)
+    document_id = create(page, "named")
+    page.locator("#key").fill(key)
+    expect(page.get_by_label("Id")).to_be_empty()
+    press(page, "Read", "Read.")
+    expect(page.locator("#body")).to_contain_text(document_id)
+    press(page, "Inspect", "Queried all nodes.")
+    expect(page.locator("#inspected")).to_contain_text(document_id)
+    page.on("dialog", lambda dialog: dialog.accept())
+    press(page, "Delete", "Deleted")
+    wait_until(lambda: call("GET", f"{two.http_url('a1')}/documents/{document_id}").status == 410)
+
+    page.locator("#key").fill("mistyped")
+    press(page, "Delete", "does not exist")
+    assert call("PUT", f"{two.http_url('a1')}/objects/mistyped", "free").status == 201
+    page.locator("#key").fill("k" * 256)
+    press(page, "Inspect", "1 to 255 bytes")
+
+
 def test_console_uploads_and_downloads_binary_content_up_to_the_configured_limit(
     browser, shared, complaints
 ):

@@ -123,7 +123,11 @@ put                           | standard input is empty. Pass --empty to store i
 put hi-there                  | file hi-there does not exist. If you meant the argument as
 put /                         | / is a directory. Use `
 put --key ü /dev/null         | /dev/null is empty
-rm 1234                       | The document id is not valid: '1234' is not a UUID; nothing was
+rm 1234                       | 1234 is not a document id (a UUID). If it is a key, use --key.
+get greeting                  | greeting is not a document id (a UUID). If it is a key, use --key.
+recover --key=                | specify either a document id or --key KEY.
+owners                        | specify either a document id or --key KEY.
+trace                         | specify either a trace id, a document id or --key KEY.
 rm                            | specify either a document id or --key KEY.
 get 1234 --key k              | specify either a document id or --key KEY.
 get 1234 -c a/b               | --consistency is 'a/b', but must be one of: one, two, quorum

@@ -32,6 +32,7 @@ from kvnode.admin.console.overview import Overview
 from kvnode.admin.console.sections import render_document_details, render_sections
 from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRingBuffer, SseEndpoint
 from kvnode.admin.listener import AUTHENTICATED_OPERATOR_KEY
+from kvnode.admin.lookup import selected_document_id
 from kvnode.admin.operators import (
     SESSION_COOKIE_NAME,
     SIGN_IN_PATH,
@@ -39,9 +40,11 @@ from kvnode.admin.operators import (
     OperatorAuthenticator,
 )
 from kvnode.admin.traces import TraceEndpoints, trace_view
+from kvnode.errors import MalformedAdminRequest
 from kvnode.node import Node
-from kvnode.topology.ids import format_document_id, parse_document_id
+from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
 from kvnode.topology.settings import host_and_port
+from kvnode.views.erasure import DocumentSelector
 from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX
 from kvnode.views.pasting import CommandRewriter
 from kvnode.views.poller import STATUS_SNAPSHOT_URL_PATH
@@ -199,10 +202,13 @@ class Console:
             SseEndpoint(self._stream_updates, OPEN_BROWSER_TABS_MAX, _RESPONSE_HEADERS).serve,
         )
         router.add_get(STATUS_SNAPSHOT_URL_PATH, self._send_status_snapshot)
-        router.add_get("/ui/inspect/{id}", self._send_document_details)
         router.add_post("/ui/documents", self._proxy_document_request)
-        router.add_get("/ui/documents/{id}", self._proxy_document_request)
-        router.add_delete("/ui/documents/{id}", self._proxy_document_request)
+        # Without an id in the path, the query has a key.
+        for path in ("/ui/inspect/{id}", "/ui/inspect"):
+            router.add_get(path, self._send_document_details)
+        for path in ("/ui/documents/{id}", "/ui/documents"):
+            router.add_get(path, self._proxy_document_request)
+            router.add_delete(path, self._proxy_document_request)
         if self._authenticator is not None:
             SignInPage(self._authenticator, self._node.own_settings.id).add_routes(app)
         router.add_get("/ui/{file}", self._send_static_file)
@@ -294,10 +300,21 @@ class Console:
                     await response.write(f"data: {json.dumps(changed)}\n\n".encode())
                 await self._monitor.wait_for_next_poll()
 
+    def _selected_id(self, request: web.Request) -> DocumentId:
+        """Return the id in a request's path, or the id of the key in its query."""
+        if "id" in request.match_info:
+            document_id = parse_document_id(request.match_info["id"])
+            if document_id is None:
+                raise web.HTTPBadRequest(text="Invalid document id. Enter a UUID with hyphens.")
+            return document_id
+        selector = DocumentSelector(None, request.query.get("key"), request.query.get("tenant", ""))
+        try:
+            return selected_document_id(self._node, selector)
+        except MalformedAdminRequest as error:
+            raise web.HTTPBadRequest(text=f"{error}\n") from error
+
     async def _send_document_details(self, request: web.Request) -> web.Response:
-        document_id = parse_document_id(request.match_info["id"])
-        if document_id is None:
-            raise web.HTTPBadRequest(text="Invalid document id. Enter a UUID with hyphens.")
+        document_id = self._selected_id(request)
         async with self._monitor.keep_polling():
             # The next round of polling fetches all events up to now.
             await self._monitor.wait_for_next_poll()
@@ -314,6 +331,10 @@ class Console:
         url = f"http{'s' if certificates else ''}://{host_and_port(own.host, own.http_port)}{path}"
         names = ("Content-Type", "Idempotency-Key")
         headers = {name: request.headers[name] for name in names if name in request.headers}
+        if request.method != "POST" and "id" not in request.match_info:
+            url += f"/{format_document_id(self._selected_id(request))}"
+            # Otherwise, deleting a mistyped key would block that key.
+            headers["If-Match"] = "*"
         if self._authenticator is not None:
             tenant = request.query.get("tenant", "")
             try:

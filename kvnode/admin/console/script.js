@@ -135,8 +135,9 @@ async function send(method, path, body) {
   showStatus("…");
   try {
     const tenant = element("tenant")?.value;
-    const query = tenant ? `?tenant=${encodeURIComponent(tenant)}` : "";
-    const response = await fetch(path + query, {
+    const url = new URL(path, location.href);
+    if (tenant) url.searchParams.set("tenant", tenant);
+    const response = await fetch(url, {
       method,
       headers: { "Content-Type": "application/json" },
       body: body && JSON.stringify(body),
@@ -180,6 +181,13 @@ function chooseFile() {
   element("media-type").value = file?.type ?? "";
 }
 
+// A key may look like an id, so each has its own field, and only one of them is filled.
+function select(id, key) {
+  element("document").value = id;
+  element("document").required = !key;
+  element("key").value = key;
+}
+
 async function create(event) {
   event.preventDefault();
   const [file] = element("file").files;
@@ -202,8 +210,9 @@ async function create(event) {
   const mediaType = element("media-type").value.trim();
   if (mediaType) body.attributes = { media_type: mediaType };
   if (!Number.isNaN(ttl)) body.ttl_seconds = ttl;
+  if (element("new-key").value) body.idempotency_key = element("new-key").value;
   const response = await sendLatest("POST", "/ui/documents", body);
-  if (response.ok) element("document").value = JSON.parse(response.text).id;
+  if (response.ok) select(JSON.parse(response.text).id, "");
   if (response.ok && file) {
     // Browsers offer no obvious way to clear a file input, and it disables the text field.
     element("file").value = "";
@@ -232,18 +241,20 @@ function showDocument(stored) {
   showBody(JSON.stringify({ ...stored, content }, null, 2));
 }
 
+// Each action gets the end of its URL, which selects the document: `/ID` or `?key=KEY`.
 const actions = {
-  async read(id) {
-    const response = await sendLatest("GET", `/ui/documents/${id}`);
+  async read(which) {
+    const response = await sendLatest("GET", `/ui/documents${which}`);
     if (response.ok) showDocument(JSON.parse(response.text));
     showResult("Read.", response);
   },
-  async delete(id) {
+  async delete(which) {
     if (!confirm("Delete this document? This cannot be undone.")) return;
-    showResult("Deleted (or it never existed).", await sendLatest("DELETE", `/ui/documents/${id}`));
+    const response = await sendLatest("DELETE", `/ui/documents${which}`);
+    showResult("Deleted (or it never existed).", response);
   },
-  async inspect(id) {
-    const response = await sendLatest("GET", `/ui/inspect/${id}`);
+  async inspect(which) {
+    const response = await sendLatest("GET", `/ui/inspect${which}`);
     if (response.ok) element("inspected").innerHTML = response.text;
     reveal("inspected", response.ok);
     showResult("Queried all nodes.", response);
@@ -264,9 +275,13 @@ if (savedTheme) document.documentElement.dataset.theme = savedTheme;
 element("theme").addEventListener("click", toggleTheme);
 element("file").addEventListener("change", chooseFile);
 element("create").addEventListener("submit", create);
+element("document").addEventListener("input", ({ target }) => select(target.value, ""));
+element("key").addEventListener("input", ({ target }) => select("", target.value));
 element("look").addEventListener("submit", (event) => {
   event.preventDefault();
-  actions[event.submitter?.value ?? "inspect"](element("document").value);
+  const key = element("key").value;
+  const which = key ? `?key=${encodeURIComponent(key)}` : `/${element("document").value}`;
+  actions[event.submitter?.value ?? "inspect"](which);
 });
 if (location.search) history.replaceState(null, "", location.pathname);
 subscribe();

@@ -4,8 +4,15 @@ Every create takes the same two steps. ``prepare_document`` converts it to bytes
 and ``new_documents`` builds the records of a whole batch.
 
 A *plain* document is text within the default size limit that has no attributes and is not a
-create-only write. Nothing is stored with its content, not even its key, so every cluster format
-allows it.
+create-only write.
+
+Rules
+-----
+1. From cluster format 6, a document's attributes include its *name*: its key, and in a secure
+   cluster its tenant. A copy of the record is then enough to name the document in another cluster.
+2. In earlier formats, a plain document has no attributes, and no document has a tenant.
+3. The fingerprint always hashes the attributes of rule 2. Otherwise a create that is retried across
+   the upgrade would conflict with itself.
 """
 
 import hashlib
@@ -26,6 +33,7 @@ from kvnode.record import (
     Create,
     Record,
 )
+from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
 from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
@@ -57,6 +65,9 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     attributes: Attributes = NO_ATTRIBUTES
     #: If true, the create fails if the key is already in use, even by the same content.
     fail_if_key_exists: bool = False
+    #: The Unix time at which the document expires, if that is before the end of its TTL. It is not
+    #: part of the fingerprint, so a copy of a document can keep both its TTL and its expiry time.
+    expires_at_ms: int = NEVER_EXPIRES_MS
 
 
 class PreparedDocument(msgspec.Struct, frozen=True, gc=False):
@@ -67,11 +78,19 @@ class PreparedDocument(msgspec.Struct, frozen=True, gc=False):
     #: 0 if the document has no TTL.
     ttl_s: int
     key: str | None
+    #: The attributes that the fingerprint hashes (rule 3).
+    hashed_attributes: bytes = b""
+    expires_at_ms: int = NEVER_EXPIRES_MS
 
 
-def prepare_document(new: NewDocument, entropy: Entropy) -> PreparedDocument:
-    """Encode a new document's content and attributes."""
-    content, attributes, binary = new.content, b"", False
+def prepare_document(
+    new: NewDocument, entropy: Entropy, cluster_format: int, tenant: str | None
+) -> PreparedDocument:
+    """Encode a new document's content and attributes.
+
+    ``tenant`` is None in a cluster that has no tenants.
+    """
+    content, key, hashed, binary, stored = new.content, new.key, b"", False, None
     if isinstance(content, str):
         content = content.encode()
     else:
@@ -83,12 +102,17 @@ def prepare_document(new: NewDocument, entropy: Entropy) -> PreparedDocument:
         or (new.attributes is not NO_ATTRIBUTES and new.attributes != NO_ATTRIBUTES)
     ):
         nonce = entropy.random_bytes(_NONCE_BYTES) if new.fail_if_key_exists else b""
-        attributes = encode_attributes(
-            StoredAttributes.from_client_attributes(
-                new.attributes, binary=binary, key=new.key, nonce=nonce
-            )
+        stored = StoredAttributes.from_client_attributes(
+            new.attributes, binary=binary, key=key, nonce=nonce
         )
-    return PreparedDocument(content, attributes, new.ttl_s or 0, new.key)
+        hashed = encode_attributes(stored)
+    attributes = hashed
+    if cluster_format >= KEY_GENERATIONS_FORMAT:
+        if stored is None and (key is not None or tenant is not None):
+            attributes = encode_attributes(StoredAttributes(key=key, tenant=tenant))
+        elif stored is not None and tenant is not None:
+            attributes = encode_attributes(msgspec.structs.replace(stored, tenant=tenant))
+    return PreparedDocument(content, attributes, new.ttl_s or 0, key, hashed, new.expires_at_ms)
 
 
 def content_as_bytes(content: str | bytes) -> bytes:
@@ -124,14 +148,23 @@ def new_documents(
         else:
             document_id = id_from_idempotency_key(cluster_id, tenant, new.key)
         fingerprint = bytes(FINGERPRINT_BYTES)
-        if attributes or new.key is not None:
-            fingerprint = _fingerprint(checksum, ttl_s, attributes)
+        if new.hashed_attributes or new.key is not None:
+            fingerprint = _fingerprint(checksum, ttl_s, new.hashed_attributes)
         stored_id = xor_id_with_tenant_mask(document_id, int.from_bytes(mask, "big"))
-        expires_at_ms = now_ms + 1000 * ttl_s if ttl_s else NEVER_EXPIRES_MS
+        expires_at_ms = _expiry_time_ms(new, now_ms)
         create = Create(content, now_ms, expires_at_ms, checksum, fingerprint, attributes)
         flat += stored_id, encode(stored_id, Record(create))
         built.append((document_id, create))
     return flat, built
+
+
+def _expiry_time_ms(new: PreparedDocument, now_ms: int) -> int:
+    """Return when a document that is created now expires. That is always after its creation."""
+    end_of_ttl_ms = now_ms + 1000 * new.ttl_s if new.ttl_s else NEVER_EXPIRES_MS
+    if new.expires_at_ms == NEVER_EXPIRES_MS:
+        return end_of_ttl_ms
+    requested_ms = max(new.expires_at_ms, now_ms + 1)
+    return min(requested_ms, end_of_ttl_ms) if new.ttl_s else requested_ms
 
 
 def _is_utf8(content: bytes) -> bool:

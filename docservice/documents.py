@@ -205,6 +205,7 @@ class DocumentService:
         counts: The metrics for the calls to the store.
         local_replica: This process's database, which ``read_local`` reads.
         events: Logs creates and deletes.
+        has_tenants: Whether clients have tokens, which select their tenants.
     """
 
     def __init__(
@@ -219,10 +220,15 @@ class DocumentService:
         counts: CoordinatorMetrics | None = None,
         local_replica: LocalReplica | None = None,
         events: DocumentEventLogger | None = None,
+        has_tenants: bool = False,
     ) -> None:
         self._store = TenantStore(store, clock, counts)
         #: The tenant's name, and the mask that is XORed with its ids to get the stored ids.
         self.tenant, self.id_mask = DEFAULT_TENANT, bytes(DOCUMENT_ID_BYTES)
+        #: The tenant that new documents record. The default tenant is recorded too, because a
+        #: document that an earlier release created without a tenant may belong to any of them.
+        self._recorded_tenant = DEFAULT_TENANT if has_tenants else None
+        self._cluster_format = store.cluster_format
         self._tenant_services: dict[str, DocumentService] = {}
         self._clock = clock
         self._entropy = entropy
@@ -276,6 +282,7 @@ class DocumentService:
             assert self._secret, "tenants need the cluster secret, or their ids would be guessable"
             service = copy(self)
             service.tenant, service._tenant_services = tenant, {}  # noqa: SLF001 (a copy of this one)
+            service._recorded_tenant = tenant  # noqa: SLF001
             mask = derive_tenant_id_xor_mask(self._secret, tenant)
             service.id_mask = mask.to_bytes(DOCUMENT_ID_BYTES, "big")
             service._store = self._store.for_tenant(tenant, mask)  # noqa: SLF001
@@ -306,7 +313,10 @@ class DocumentService:
         Args:
             session: The client's session, in which the new document is recorded.
         """
-        prepared, stored_id = prepare_document(new, self._entropy), None
+        stored_id = None
+        prepared = prepare_document(
+            new, self._entropy, self._cluster_format(), self._recorded_tenant
+        )
         size = len(prepared.content) + len(prepared.attributes)
         # Most creates cannot fail the check, and are spared the call.
         if (new.key is not None or size > self.content_bytes_max) and (
@@ -336,7 +346,8 @@ class DocumentService:
         """
         if wanted and wanted[0].key is not None:
             options = _idempotent_write_options(options)
-        documents = (prepare_document(new, self._entropy) for new in wanted)
+        cluster_format, tenant = self._cluster_format(), self._recorded_tenant
+        documents = (prepare_document(new, self._entropy, cluster_format, tenant) for new in wanted)
         prepared = [self._precheck_create(new, session) or new for new in documents]
         batches: list[list[_CreateBatchItem]] = []
         batch_bytes = 0

@@ -94,6 +94,7 @@ class Service:
             counts=counts,
             local_replica=local_replica,
             events=DocumentEventLogger(log, clock, settings.log.documents_per_s),
+            has_tenants=authenticator is not None,
         )
         #: The caller of all requests in a cluster without tokens; otherwise None.
         self.anonymous_caller = (

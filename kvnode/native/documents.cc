@@ -52,22 +52,25 @@ DocumentId IdOfKey(const Slice& cluster_id, const Slice& tenant, const Slice& ke
 
 // A docservice.creation.PreparedDocument. The references keep the slices valid.
 struct PreparedDocument {
-  Slice content, attributes;
+  Slice content, attributes, hashed_attributes;
   Text key;
-  uint64_t ttl_s;
+  uint64_t ttl_s, expires_at_ms;
   bool is_keyed;
-  Reference held_content, held_attributes, held_key;
+  Reference held_content, held_attributes, held_hashed_attributes, held_key;
 };
 
 // Returns false after it has set an error.
 bool ToPreparedDocument(PyObject* object, PreparedDocument* to) {
-  static const Attribute kContent("content"), kAttributes("attributes"), kTtl("ttl_s"), kKey("key");
+  static const Attribute kContent("content"), kAttributes("attributes"), kTtl("ttl_s"), kKey("key"),
+      kHashed("hashed_attributes"), kExpires("expires_at_ms");
   // Reading an attribute can run Python code, which could remove the object from its list.
   const Reference held(Py_NewRef(object));
-  Reference ttl;
+  Reference ttl, expires;
   if (!kContent.Read(object, &to->held_content, &to->content) ||
       !kAttributes.Read(object, &to->held_attributes, &to->attributes) ||
-      !kTtl.Read(object, &ttl, &to->ttl_s)) {
+      !kHashed.Read(object, &to->held_hashed_attributes, &to->hashed_attributes) ||
+      !kTtl.Read(object, &ttl, &to->ttl_s) ||
+      !kExpires.Read(object, &expires, &to->expires_at_ms)) {
     return false;
   }
   to->held_key = kKey.Of(object);
@@ -80,13 +83,21 @@ bool ToPreparedDocument(PyObject* object, PreparedDocument* to) {
 std::array<char, kFingerprintBytes> Fingerprint(const PreparedDocument& document,
                                                 const Slice& checksum) {
   std::array<char, kFingerprintBytes> fingerprint{};
-  if (document.is_keyed || !document.attributes.empty()) {
+  if (document.is_keyed || !document.hashed_attributes.empty()) {
     std::string hashed = checksum.ToString();
     AppendNumber(&hashed, document.ttl_s);
-    Append(&hashed, document.attributes);
+    Append(&hashed, document.hashed_attributes);
     std::copy_n(Blake2b(hashed, kFingerprintBytes).begin(), kFingerprintBytes, fingerprint.begin());
   }
   return fingerprint;
+}
+
+// Returns when a new document expires, like `_expiry_time_ms` in docservice/creation.py.
+uint64_t ExpiryTimeMs(const PreparedDocument& document, uint64_t now_ms) {
+  const uint64_t end_of_ttl_ms = document.ttl_s == 0 ? kNeverMs : now_ms + 1000 * document.ttl_s;
+  if (document.expires_at_ms == kNeverMs) return end_of_ttl_ms;
+  const uint64_t requested_ms = std::max(document.expires_at_ms, now_ms + 1);
+  return document.ttl_s == 0 ? requested_ms : std::min(requested_ms, end_of_ttl_ms);
 }
 
 PyObject* Invalid(const char* problem) {
@@ -140,7 +151,7 @@ PyObject* NewDocuments(PyObject*, PyObject* const* arguments, Py_ssize_t count) 
     const Slice checksum(digest.data(), digest.size());
     const auto fingerprint = Fingerprint(document, checksum);
     const Create create{now_ms,
-                        document.ttl_s == 0 ? kNeverMs : now_ms + 1000 * document.ttl_s,
+                        ExpiryTimeMs(document, now_ms),
                         checksum,
                         Slice(fingerprint.data(), fingerprint.size()),
                         document.attributes,

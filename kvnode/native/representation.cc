@@ -144,6 +144,13 @@ void AppendIdMember(std::string* to, const DocumentId& id) {
   to->push_back('"');
 }
 
+// Returns whether a document's attributes, which must not be empty, start with its key or its
+// tenant. It then has none for clients: see rule 3 in kvnode/attributes.py.
+bool StartsWithKeyOrTenant(leveldb::Slice attributes) {
+  attributes.remove_prefix(1);  // the size of the map
+  return attributes.starts_with("\xa3key") || attributes.starts_with("\xa6tenant");
+}
+
 // Returns the bytes that `append` writes to an empty buffer, or raises ValueError if it fails.
 template <typename Appender>
 PyObject* Json(Appender append) {
@@ -167,7 +174,7 @@ void AppendId(std::string* to, const DocumentId& id) {
 }
 
 bool AttributesJson::Encode(PyObject* encoder, const leveldb::Slice& attributes) {
-  if (attributes.empty()) return true;
+  if (attributes.empty() || StartsWithKeyOrTenant(attributes)) return true;
   const Reference argument(ToBytes(attributes));
   if (argument == nullptr) return false;
   held_.reset(PyObject_CallFunctionObjArgs(encoder, argument.get(), nullptr));

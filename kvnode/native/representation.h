@@ -19,7 +19,7 @@ void AppendId(std::string* to, const DocumentId& id);
 class AttributesJson {
  public:
   // Calls `encoder`, which is kvnode.attributes.client_attributes_json, unless the document has no
-  // attributes. Returns false after it has set an error.
+  // attributes for clients. Returns false after it has set an error.
   bool Encode(PyObject* encoder, const leveldb::Slice& attributes);
 
   const leveldb::Slice& json() const { return json_; }

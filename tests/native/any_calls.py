@@ -37,7 +37,9 @@ def sealed(document_id, body):
 
 
 Create = namedtuple("Create", "content created_at_ms expires_at_ms checksum fingerprint attributes")
-PreparedDocument = namedtuple("PreparedDocument", "content attributes ttl_s key")
+PreparedDocument = namedtuple(
+    "PreparedDocument", "content attributes ttl_s key hashed_attributes expires_at_ms"
+)
 REQUEST = (
     b"POST /documents?key=a HTTP/1.1\r\nHost: a\r\nConnection: a, close\r\n"
     b"Accept: \xff 12345678\r\naccept:b\r\nContent-Length: 2\r\n\r\n{}"
@@ -131,7 +133,9 @@ def create_anything(random):
         text = sent.decode("latin-1") * random.choice([1, 1, 100])
         attributes, ttl_s = sent * random.choice([0, 1, 200]), random.choice([0, 2**63])
         wanted = [
-            PreparedDocument(text.encode(), attributes, ttl_s, random.choice([None, text]))
+            PreparedDocument(
+                text.encode(), attributes, ttl_s, random.choice([None, text]), attributes, ttl_s
+            )
         ] * 2
         with suppress(ValueError):  # the attributes are too long, or the random bytes are too few
             core.new_documents(Create, wanted, 5, sent[:25], 1, 8, bytes(16), text, bytes(16))

@@ -160,7 +160,7 @@ def test_core_and_python_accept_the_same_session_tokens(ids, random):
 
 @given(
     content=st.text(max_size=500).map(str.encode) | st.binary(max_size=50),
-    attributes=st.builds(StoredAttributes, MEDIA_TYPES, st.booleans(), st.none() | st.text()),
+    attributes=st.builds(StoredAttributes, MEDIA_TYPES, st.booleans(), key=..., tenant=...),
     created_ms=TIMES,
     expires_ms=TIMES,
     document_id=IDS,
@@ -181,6 +181,13 @@ def test_core_and_python_reject_the_same_unencodable_documents(encoder):
         encoder(bytes(16), Create(b"", LAST_MS + 1, NEVER_EXPIRES_MS, bytes(32)))
     with pytest.raises(CorruptRecord):
         encoder(bytes(16), Create(b"", 1, NEVER_EXPIRES_MS, bytes(32), attributes=b"\xc1"))
+
+
+@pytest.mark.parametrize("name", [{"key": "k"}, {"tenant": ""}, {"key": "k" * 255, "tenant": "t"}])
+def test_core_does_not_call_python_for_a_document_that_has_only_a_key_or_a_tenant(name):
+    plain = Create(b"text", 1, NEVER_EXPIRES_MS, bytes(32))
+    named = Create(b"text", 1, 0, bytes(32), attributes=encode_attributes(StoredAttributes(**name)))
+    assert core.document_json(None, bytes(16), named) == bodies.document_json(bytes(16), plain)
 
 
 def test_core_and_python_agree_on_utf8_validity_for_boundary_byte_values():

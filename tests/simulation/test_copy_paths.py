@@ -19,7 +19,6 @@ from tests.simulation.copying.kinds import KINDS
 _NOT_FOUND = {"http status": 404, "code": "not-found", "visible to other tenants": False}
 _FIELDS_OF_IDENTITY = ("id", "location", "content-location", "created_at")
 _REQUESTS_BY_KEY = ("by key", "object", "repeated create")
-_SMALL_TEXT_BYTES_MAX = 2048
 
 
 # Each of these functions returns what clients should see after the copy.
@@ -75,12 +74,6 @@ class Defect(NamedTuple):
     reason: str
 
 
-def _is_small_plain_text(kind):
-    is_text = kind.content.decode(errors="ignore").encode() == kind.content
-    is_plain = not kind.attributes and kind.via != "create-only"
-    return is_text and is_plain and len(kind.content) <= _SMALL_TEXT_BYTES_MAX
-
-
 DEFECTS = [
     Defect(
         paths.restore_fresh,
@@ -88,12 +81,6 @@ DEFECTS = [
         lambda request, _: request in _REQUESTS_BY_KEY,
         "a key's id depends on the cluster's id, so a cluster with another id finds neither the "
         "restored document nor its tombstone by key",
-    ),
-    Defect(
-        paths.export_and_load,
-        lambda kind: kind.key and not kind.end and _is_small_plain_text(kind),
-        lambda request, _: request in _REQUESTS_BY_KEY,
-        "the record of a small text does not hold its key, so the export invents another key",
     ),
     Defect(
         paths.export_and_load,

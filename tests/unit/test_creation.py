@@ -1,12 +1,14 @@
-"""Every kind of new document gets the record that released nodes build for it."""
+"""Every kind of new document gets the record that released nodes build, and later its name."""
 
 from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from docservice.creation import NewDocument, new_documents, prepare_document, select_record_builder
-from kvnode.attributes import Attributes
+from kvnode.attributes import Attributes, decode_attributes, encode_attributes
+from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
 
 #: The digests are those of the ids and records that release 0.2.0 builds.
 RELEASED = {
@@ -20,13 +22,50 @@ RELEASED = {
     "media type, no key": (NewDocument("text", None, None, Attributes("a/b")), "09ae7fd3170a031e"),
     "create-only": (NewDocument("text", None, "k", fail_if_key_exists=True), "8e7a93883fa6301a"),
 }
+TENANTS = [None, "", "shop"]
+
+every_builder = pytest.mark.parametrize(
+    "build", [new_documents, select_record_builder()], ids=["python", "best"]
+)
 
 
-@pytest.mark.parametrize("build", [new_documents, select_record_builder()], ids=["python", "best"])
+def built(build, new, cluster_format, tenant):
+    prepared = prepare_document(new, SimpleNamespace(random_bytes=bytes), cluster_format, tenant)
+    return build([prepared], 5, bytes(10), 0, 8, bytes(16), "", bytes(16))
+
+
+@every_builder
 @pytest.mark.parametrize("kind", RELEASED)
-def test_new_record_equals_the_released_one(kind, build):
-    """Otherwise a create that is retried across an upgrade would conflict with itself."""
+@pytest.mark.parametrize("tenant", TENANTS)
+def test_new_record_equals_the_released_one_until_the_upgrade_is_finalized(kind, build, tenant):
     new, digest = RELEASED[kind]
-    prepared = prepare_document(new, SimpleNamespace(random_bytes=bytes))
-    flat, _ = build([prepared], 5, bytes(10), 0, 8, bytes(16), "", bytes(16))
+    flat, _ = built(build, new, KEY_GENERATIONS_FORMAT - 1, tenant)
     assert sha256(b"".join(flat)).hexdigest()[:16] == digest
+
+
+@every_builder
+@pytest.mark.parametrize("tenant", TENANTS)
+def test_new_record_gains_its_key_and_tenant_but_keeps_its_fingerprint(build, tenant):
+    """Otherwise a create that is retried across an upgrade would conflict with itself."""
+    for new in NewDocument("text"), *(new for new, _ in RELEASED.values()):
+        old, named = (
+            built(build, new, KEY_GENERATIONS_FORMAT - age, tenant)[1][0][1] for age in (1, 0)
+        )
+        expected = replace(decode_attributes(old.attributes), key=new.key, tenant=tenant)
+        assert named == replace(old, attributes=encode_attributes(expected))
+
+
+@every_builder
+@pytest.mark.parametrize(
+    ("ttl_s", "requested_ms", "expires_at_ms"),
+    [(60, 900, 900), (60, 99_000, 60_005), (None, 99_000, 99_000), (60, 2, 6)],
+)
+def test_expiry_time_can_shorten_the_ttl_and_keeps_the_fingerprint(
+    build, ttl_s, requested_ms, expires_at_ms
+):
+    original = NewDocument("text", ttl_s, "k")
+    first, copy = (
+        built(build, new, KEY_GENERATIONS_FORMAT, None)[1][0][1]
+        for new in (original, replace(original, expires_at_ms=requested_ms))
+    )
+    assert copy == replace(first, expires_at_ms=expires_at_ms)

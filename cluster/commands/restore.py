@@ -61,6 +61,7 @@ _RESULT_COUNTER_LABELS: Final = {
     "still_deleted": "documents not restored, because they were deleted in this cluster",
     "ended": "documents or deletions have expired since the backup",
     "held_back": "documents held back: this cluster may have deleted them after the backup",
+    "superseded": "documents or deletions not restored: their keys have other documents",
 }
 
 

@@ -298,6 +298,8 @@ class RestoreResult(msgspec.Struct):
     expired: int = msgspec.field(default=0, name="ended")
     #: Documents that were not restored, because this cluster may have deleted and purged them.
     skipped_as_possibly_deleted: int = msgspec.field(default=0, name="held_back")
+    #: Documents and tombstones that were not restored, because their key has another document.
+    superseded: int = 0
     #: Documents that too few replicas accepted. The same batch may be sent again.
     failed: int = msgspec.field(default=0, name="missed")
     #: Why documents failed.
@@ -313,3 +315,4 @@ class RestoreResult(msgspec.Struct):
         self.still_deleted += other.still_deleted
         self.expired += other.expired
         self.skipped_as_possibly_deleted += other.skipped_as_possibly_deleted
+        self.superseded += other.superseded

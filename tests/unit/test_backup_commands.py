@@ -307,4 +307,5 @@ def test_json_output_of_restore_keeps_the_field_names_of_earlier_releases(capsys
         "still_deleted": 4,
         "ended": 5,
         "held_back": 6,
+        "superseded": 0,
     }

@@ -39,6 +39,9 @@ GONE = Record(None, Tombstone(EARLY_MS + 1, LATER_MS))
 GONE_LATER = Record(None, Tombstone(EARLY_MS + 2, LATER_MS + 1))
 #: A tombstone whose retention period is over.
 FORGOTTEN = Record(None, Tombstone(EARLY_MS + 1, EARLY_MS + 2))
+EXPIRED = Record(Create(b"text", EARLY_MS, EARLY_MS + 1, bytes(32)))
+#: The key's next document.
+NEXT = Record(Create(b"next", EARLY_MS + 60_000, 0, b"n" * 32))
 #: The longest duration of a request.
 REQUEST_MS = 2_000
 
@@ -79,11 +82,13 @@ class Cluster:
     ("brought", "here", "there", "outcome"),
     [
         (ALIVE, None, None, "restored"),
-        (ALIVE, None, TWIN, "restored"),
+        (ALIVE, None, TWIN, "superseded"),
         (ALIVE, None, GONE, "still_deleted"),
         (ALIVE, ALIVE, None, "already_present"),
-        (ALIVE, TWIN, None, "already_present"),
-        (ALIVE, ALIVE, TWIN, "already_present"),
+        (ALIVE, TWIN, None, "superseded"),
+        (ALIVE, ALIVE, TWIN, "superseded"),
+        (TWIN, ALIVE, None, "restored"),
+        (EXPIRED, None, None, "expired"),
         (ALIVE, ALIVE, GONE, "still_deleted"),
         (ALIVE, GONE, None, "still_deleted"),
         (GONE, None, ALIVE, "deletions"),
@@ -210,6 +215,31 @@ async def test_restore_skips_a_document_that_may_have_been_deleted_and_purged_si
     expected = brought if outcome in {"restored", "already_present"} else None
     assert [owner.stored(DOCUMENT) for owner in cluster.owners.values()] == [expected] * len(NODES)
     assert cluster.replica.quarantine.state_of(DOCUMENT) is None
+
+
+@pytest.mark.parametrize("is_purged", [True, False])
+@pytest.mark.parametrize("here", [NEXT, merge(NEXT, GONE_LATER)], ids=["live", "deleted"])
+@pytest.mark.parametrize("brought", [ALIVE, GONE, merge(ALIVE, GONE)], ids=["live", "bare", "both"])
+@virtually
+async def test_restore_never_changes_the_later_document_of_a_reused_key(brought, here, is_purged):
+    """The key was free again after a purge, or because the cluster had lost the document."""
+    cluster = Cluster()
+    for owner in cluster.owners.values():
+        owner.join(DOCUMENT, here)
+        if is_purged:
+            owner.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS))
+    assert await cluster.take(brought) == RestoreResult(superseded=1)
+    assert [owner.stored(DOCUMENT) for owner in cluster.owners.values()] == [here] * len(NODES)
+
+
+@virtually
+async def test_restore_adds_no_purged_content_to_the_tombstone_of_a_later_document():
+    """Otherwise ``stele recover`` would return the purged content."""
+    cluster = Cluster()
+    cluster.owners[A1].join(DOCUMENT, GONE_LATER)
+    cluster.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS))
+    assert await cluster.take(ALIVE) == RestoreResult(still_deleted=1)
+    assert cluster.owners[A1].stored(DOCUMENT) == GONE_LATER
 
 
 @virtually

@@ -18,6 +18,10 @@ Rules
    know how far tombstones have been purged. When it forwards a document, it can therefore guarantee
    that the document's tombstone was not purged, so the other replicas need not quarantine the
    document. Anti-entropy repair gives the same guarantee.
+5. A key may have been used again since the backup, after a purge or because the cluster lost the
+   document. ``merge`` prefers the earlier of two creates, so it would replace the key's new
+   document. A record that is older than the stored document is therefore skipped, and counted as
+   ``superseded``.
 """
 
 import asyncio
@@ -29,7 +33,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.codec import DELETED, lifetime_of, verify
+from kvnode.codec import decode, decode_without_verifying, lifetime_of, verify
 from kvnode.errors import (
     AdminRequestRefused,
     CorruptRecord,
@@ -39,6 +43,7 @@ from kvnode.errors import (
     StoreError,
     UpgradeNotFinalized,
 )
+from kvnode.record import Record, Status
 from kvnode.replica.lifecycle import IncomingRecordDecision
 from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backup.lines import line_to_record
@@ -60,6 +65,9 @@ class _RestoredRecord(msgspec.Struct):
 
     document_id: DocumentId
     partition: int
+    #: The record in the backup.
+    backed_up: Record
+    #: The result of merging ``backed_up`` with this node's record, encoded.
     encoded: bytes
     #: The time bucket up to which this node had purged tombstones when it stored the record.
     purged_up_to_time_bucket: int
@@ -67,6 +75,29 @@ class _RestoredRecord(msgspec.Struct):
     outcome_name: str
     #: The replicas that did not store the record, with the error from each.
     failed_replicas: dict[NodeId, RpcFailure]
+
+    @property
+    def is_counted_as_live(self) -> bool:
+        return self.outcome_name in {"restored", "already_present"}
+
+    def correct_outcome(self, held: bytes) -> None:
+        """Change the outcome if a replica's record ``held`` overrides the backup's record."""
+        record = decode_without_verifying(held)
+        if record.tombstone is not None:
+            if self.is_counted_as_live:
+                self.outcome_name = "still_deleted"
+        elif record.create != self.backed_up.create or self.backed_up.tombstone is not None:
+            self.outcome_name = "superseded"
+
+
+def _is_later_document(stored: Record, backed_up: Record, clock_skew_max_ms: int) -> bool:
+    """Return whether ``stored`` was certainly created after all changes in ``backed_up``."""
+    changed_at_ms = max(
+        backed_up.create.created_at_ms if backed_up.create else 0,
+        backed_up.tombstone.deleted_at_ms if backed_up.tombstone else 0,
+    )
+    create = stored.create
+    return create is not None and create.created_at_ms > changed_at_ms + clock_skew_max_ms
 
 
 class Restorer(ServiceBase):
@@ -157,30 +188,35 @@ class Restorer(ServiceBase):
         """
         replica, lifecycle = self._replica, self._replica.lifecycle
         partition = partition_of(document_id, self._rings.partitions)
-        before = None
+        backed_up, before = decode_without_verifying(encoded), None
         # A corrupt record is replaced.
         with suppress(CorruptRecord):
-            stored = replica.records.get_including_uncommitted(document_id)
-            if stored is not None:
-                verify(document_id, stored)
-            before = stored
-        lifetime = lifetime_of(encoded)
-        if before is None and not lifecycle.has_all_tombstones_since(partition, existed_at_ms):
+            if (stored := replica.records.get_including_uncommitted(document_id)) is not None:
+                before = decode(document_id, stored)
+        if before is not None and _is_later_document(
+            before, backed_up, lifecycle.clock_skew_max_ms
+        ):
+            return "superseded"
+        is_missing = before is None or before.create is None
+        if is_missing and not lifecycle.has_all_tombstones_since(partition, existed_at_ms):
+            lifetime = lifetime_of(encoded)
             admission = lifecycle.classify_incoming_record(partition, lifetime, vouched=False)
             if admission is IncomingRecordDecision.MAYBE_PURGED:
-                return "skipped_as_possibly_deleted"
+                return "skipped_as_possibly_deleted" if before is None else "still_deleted"
         replica.merge_verified(document_id, encoded, vouched=before is None)
         held = replica.records.get_including_uncommitted(document_id)
         if held is None:
             return "expired"
-        if lifetime.family is DELETED:
+        if backed_up.tombstone is not None:
             outcome = "deletions"
-        elif lifetime_of(held).family is DELETED:
-            outcome = "still_deleted"
+        elif before is not None and before.create == backed_up.create:
+            outcome = "already_present"
         else:
-            outcome = "restored" if before is None else "already_present"
+            outcome = "restored"
         purged_up_to = lifecycle.purge_state(partition).purged_up_to_bucket
-        return _RestoredRecord(document_id, partition, held, purged_up_to, outcome, {})
+        record = _RestoredRecord(document_id, partition, backed_up, held, purged_up_to, outcome, {})
+        record.correct_outcome(held)
+        return record
 
     async def _forward_to_replicas(
         self, records: Sequence[_RestoredRecord], counts: Counter[str]
@@ -200,8 +236,11 @@ class Restorer(ServiceBase):
                 for purged_up_to, rows in by_purge.items()
             )
         )
-        reason = ""
+        reason, now_ms = "", self._clock.wall_ms()
         for record in records:
+            # An expired record stays on disk until its time bucket ends.
+            if record.is_counted_as_live and record.backed_up.status(now_ms) is Status.DELETED:
+                record.outcome_name = "expired"
             for owner in record.failed_replicas:
                 self._replica.hints.schedule_repair(owner, record.partition)
             region = self._region_without_majority(record)
@@ -252,9 +291,7 @@ class Restorer(ServiceBase):
         with suppress(StoreError):
             verify(record.document_id, held)
             self._replica.merge_verified(record.document_id, held)
-            is_deleted = lifetime_of(held).family is DELETED
-            if is_deleted and record.outcome_name in {"restored", "already_present"}:
-                record.outcome_name = "still_deleted"
+            record.correct_outcome(held)
 
     def _region_without_majority(self, record: _RestoredRecord) -> str:
         """Return a region where the record did not reach a majority of replicas, or ""."""

@@ -88,7 +88,8 @@ def disaster(
                     LocalCluster(Path(second), nodes=2, regions=2, config=_TARGET_CONFIG)
                 ) as cluster,
             ):
-                cluster.up()
+                cluster.stele("up", *cluster.up_options, "--like", str(target))
+                cluster.wait_connected()
                 seconds = cluster.show("restore", str(target))
                 say(f"restored in {seconds:.0f} s into a different topology")
                 cluster.wait_replicated()

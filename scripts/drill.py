@@ -77,8 +77,10 @@ def drill(
             tempfile.TemporaryDirectory(prefix="stele-drill-") as root,
             closing(LocalCluster(Path(root), nodes=nodes, config=config)) as cluster,
         ):
-            cluster.up()
-            seconds = cluster.show("restore", str(backup.resolve()))
+            cluster.stele("up", *cluster.up_options, "--like", str(backup.resolve()))
+            cluster.wait_connected()
+            # The comparison uses stored ids, so it needs no tenants, and thus no secret.
+            seconds = cluster.show("restore", str(backup.resolve()), "--new-identity")
             cluster.show("backup", "again")
             found = open_backup(Path(root) / "again")
             mismatches = list(differences(expected, found, time.time_ns() // 1_000_000))

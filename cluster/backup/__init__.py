@@ -15,7 +15,7 @@ all layers and their files.
     comparing.py   finds what the backup lacks     nodes.py       queries the nodes over HTTP
     writing.py     writes and merges layers        erasing.py     removes erased content
 
-    restoring.py   sends documents to a cluster
+    restoring.py   sends documents to a cluster    identity.py    counts lost keys and tenants
     exporting.py   writes documents as files that ``stele load`` reads
 
 Invariant: no file changes once it is written, except the manifest. The manifest names only durable

@@ -99,6 +99,8 @@ class Manifest(msgspec.Struct, frozen=True):
     #: Token revocations and tenant quotas (``kvnode.views.backup``). None in backups from releases
     #: that did not save them.
     access: list[AccessEntry] | None = None
+    #: Whether the cluster was secure in any run, and so may have had tenants. None if unknown.
+    secure: bool | None = None
 
     @property
     def complete_to_ms(self) -> int:

@@ -110,6 +110,7 @@ async def take_backup(
             access=merge_token_and_quota_entries(
                 before.access, nodes.cluster_info.token_and_quota_entries
             ),
+            secure=before.secure or nodes.cluster_info.secure,
         )
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)

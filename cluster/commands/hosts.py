@@ -11,6 +11,7 @@ import typer
 
 from cluster.admin import api, fanout
 from cluster.admin.api import NoResponse, RequestRejected
+from cluster.commands.like import is_backup, read_identity
 from cluster.commands.options import (
     Invocation,
     OptionalNodesArgument,
@@ -29,7 +30,6 @@ from cluster.hosts.files import (
     CA_KEY_FILE,
     ClusterFiles,
     create_cluster_directory,
-    read_cluster_id_and_secret,
 )
 from cluster.hosts.plan import (
     PORT_BASE_DEFAULT,
@@ -122,12 +122,13 @@ def new(
     names, settings and documents. They stay on this host unless you pass --node.
     """
     specs = [parse_host_spec(spec) for spec in node or ()]
-    if same_ca and like is None:
+    old_cluster = None if like is None or is_backup(like) else ClusterDirectory(Path(like))
+    if same_ca and old_cluster is None:
         raise UsageError(
-            "--same-ca works only together with --like. Add --like OLD, where OLD is the "
+            "--same-ca works only together with --like. Use --like OLD, where OLD is the "
             "directory of the cluster whose CA you want to reuse."
         )
-    signing = ClusterFiles(ClusterDirectory(like)).read_ca_key_file() if same_ca and like else None
+    signing = ClusterFiles(old_cluster).read_ca_key_file() if same_ca and old_cluster else None
     if source is not None:
         if per_host != 1 or config is not None or like is not None:
             raise UsageError(
@@ -138,11 +139,7 @@ def new(
         settings, hosts = plan_secure_cluster_from_local(old.settings(), specs, port_base=port_base)
         secret = read_secret(old.secret_file).hex()
     elif specs:
-        identity = (
-            ClusterIdentity()
-            if like is None
-            else read_cluster_id_and_secret(ClusterDirectory(like))
-        )
+        identity = ClusterIdentity() if like is None else read_identity(like)
         settings, hosts = plan_secure_cluster(
             identity.cluster_id, specs, per_host=per_host, port_base=port_base, config=config
         )
@@ -158,12 +155,23 @@ def new(
     ]
     lines = _describe_new_cluster(directory, files, hosts, None if specs else source)
     if like is not None:
-        restore = ClusterDirectory(directory).rewrite_command("stele restore BACKUP").strip("`")
-        lines.append(
+        lines.append(_describe_restore(ClusterDirectory(directory), old_cluster is not None))
+    call.print_final_result({"directory": str(directory), "files": entries}, *lines)
+
+
+def _describe_restore(cluster: ClusterDirectory, has_old_secret: bool) -> str:
+    """Describe how to fill a cluster that was created with ``--like``."""
+    restore = cluster.rewrite_command("stele restore BACKUP").strip("`")
+    if has_old_secret:
+        return (
             "\nThe old cluster's tokens are valid here too, even revoked ones until its backup "
             f"is restored.\nRestore that backup before you let clients in:\n\n  {restore}"
         )
-    call.print_final_result({"directory": str(directory), "files": entries}, *lines)
+    return (
+        "\nA backup does not contain the cluster's secret, so old tokens are not valid here, and "
+        "only the default tenant will find its documents.\nRestore the backup before you let "
+        f"clients in:\n\n  {restore} --new-identity"
+    )
 
 
 def _describe_new_cluster(

@@ -7,6 +7,7 @@ import typer
 
 from cluster import directory
 from cluster.admin import api
+from cluster.commands.like import read_identity
 from cluster.commands.options import (
     Invocation,
     ProcessNamesArgument,
@@ -15,9 +16,7 @@ from cluster.commands.options import (
 )
 from cluster.commands.status import print_start_or_stop_result
 from cluster.commands.tables import AutoFitTable, Printable, http_api_url
-from cluster.directory import ClusterDirectory
 from cluster.errors import translate_keyboard_interrupt
-from cluster.hosts.files import read_cluster_id_and_secret
 from cluster.local import balancer, launch, survey
 from cluster.local.startup import StartingProcess
 from kvnode.topology.settings import ClusterSettings, host_and_port
@@ -50,7 +49,7 @@ def up(
     Returns when the cluster is ready, or fails after 30 s without progress.
     """
     given = {"nodes": nodes, "regions": regions, "port_base": port_base}
-    identity = read_cluster_id_and_secret(ClusterDirectory(like)) if like is not None else None
+    identity = read_identity(like) if like is not None else None
     settings = launch.up(call.var, given, config, identity, call.console)
     core = describe_native_core_use(survey.query_nodes(call.var, settings.node))
     print_start_or_stop_result(

@@ -266,14 +266,15 @@ SettingsFileOption = Annotated[
     typer.Option(help="TOML file with settings that override the defaults.", metavar="FILE"),
 ]
 WatchOption = Annotated[bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")]
-#: The directory of an old cluster, whose cluster id and secret the new cluster reuses.
+#: An old cluster or its backup, whose identity the new cluster reuses (``cluster.commands.like``).
 ReuseClusterIdentityOption = Annotated[
-    Path | None,
+    str | None,
     typer.Option(
         metavar="OLD",
         help=(
-            "Give the new cluster the same id and secret as the cluster in directory OLD. Use "
-            "this if you will restore a backup of that cluster."
+            "Prepare the new cluster for restoring a backup. If OLD is the old cluster's "
+            "directory, reuse its id and secret. If OLD is the backup, reuse only the id, which "
+            "keeps keys but not tenants."
         ),
     ),
 ]

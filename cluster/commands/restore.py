@@ -5,7 +5,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -17,8 +17,8 @@ from cluster.admin import routes
 from cluster.admin.api import RequestRejected
 from cluster.admin.fanout import ClusterUnreachable, first_response
 from cluster.backup.exporting import read_exported_lines
+from cluster.backup.identity import IdentityLosses, count_identity_losses, loses_tenants
 from cluster.backup.locations import is_url
-from cluster.backup.manifest import Manifest
 from cluster.backup.nodes import NodeConnectionPool, fetch_backup_info
 from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
 from cluster.backup.restoring import (
@@ -61,7 +61,14 @@ _RESULT_COUNTER_LABELS: Final = {
     "still_deleted": "documents not restored, because they were deleted in this cluster",
     "ended": "documents or deletions have expired since the backup",
     "held_back": "documents held back: this cluster may have deleted them after the backup",
-    "superseded": "documents or deletions not restored: their keys have other documents",
+    "superseded": "documents or deletions skipped: their keys have other documents",
+}
+#: The labels for the counts in ``IdentityLosses``.
+_IDENTITY_LOSS_LABELS: Final = {
+    "keys_lost": "documents cannot be found by key in this cluster",
+    "deleted_keys_lost": "deleted keys accept new documents in this cluster",
+    "tenant_documents_lost": "documents cannot be found by their tenants in this cluster",
+    "documents_of_unknown_tenant": "older documents cannot be found if they belong to a tenant",
 }
 
 
@@ -91,8 +98,9 @@ def restore(
         bool,
         typer.Option(
             "--new-identity",
-            help="Restore even if this cluster's secret differs from that of the backed-up "
-            "cluster. Tenants will then be unable to read their restored documents.",
+            help="Restore even if this cluster's id or secret differs from that of the backed-up "
+            "cluster. With another id, documents lose their keys. With another secret, tenants "
+            "cannot read their documents.",
         ),
     ] = False,
     retry_for_s: Annotated[
@@ -106,19 +114,19 @@ def restore(
 ) -> None:
     """Restore a backup into a cluster of any size.
 
-    Safe to repeat. Documents keep their ids and remaining TTL. Documents that were deleted in the
-    cluster stay deleted.
+    Safe to repeat. Documents keep their ids, keys and expiry times. Documents that were deleted in
+    the cluster stay deleted.
     """
     settings = call.settings
     cluster_info = first_response(settings.node, fetch_backup_info)
     started_s = time.monotonic()
     with open_backup_source(source) as backup:
         manifest = backup.manifest
-        _check_cluster_identity(
-            cluster_info, manifest, secure=settings.secure, accepted=new_identity
-        )
         _check_record_version_supported(cluster_info, manifest.version)
         check_backup_intact(backup)
+        losses = count_identity_losses(backup, cluster_info)
+        if not new_identity:
+            _reject_other_identity(backup, cluster_info, losses, secure=settings.secure)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _restore_revocations_and_quotas(settings, manifest.access)
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
@@ -129,6 +137,8 @@ def restore(
         total,
         started_s,
         describe_completeness(manifest),
+        *_describe_identity_losses(losses),
+        **msgspec.structs.asdict(losses),
         **backup_completeness_json(manifest),
     )
     if warn_if_incomplete(manifest.newest_layer_of_each_kind, call.console) or not has_access:
@@ -199,30 +209,36 @@ def _check_record_version_supported(cluster_info: BackupClusterInfo, record_vers
         )
 
 
-def _check_cluster_identity(
-    cluster_info: BackupClusterInfo, manifest: Manifest, *, secure: bool, accepted: bool
+def _reject_other_identity(
+    backup: Backup,
+    cluster_info: BackupClusterInfo,
+    losses: IdentityLosses,
+    *,
+    secure: bool,
 ) -> None:
-    """Warn if this cluster has a different id or secret than the backed-up cluster.
+    """Raise UsageError if a restore would lose keys or tenants' documents."""
+    if losses.keys_lost or losses.deleted_keys_lost:
+        differs, like = "id", "the old cluster's directory or the backup"
+    # A cluster that is not secure has no tenants, so documents of unknown tenant are only counted.
+    elif losses.tenant_documents_lost or (secure and loses_tenants(backup, cluster_info)):
+        differs, like, secure = "secret", "the old cluster's directory", True
+    else:
+        return
+    command = "stele cluster new NEW" if secure else "stele up --var NEW"
+    problem = f"nothing was restored, because this cluster's {differs} differs from the backup's."
+    advice = (
+        f"Restore into a cluster that you create with `{command} --like OLD`, where OLD is {like}. "
+        "To restore here anyway, pass --new-identity."
+    )
+    raise UsageError("\n".join([problem, *_describe_identity_losses(losses), advice]))
 
-    In a secure cluster, a different secret raises UsageError instead, unless the user has
-    ``accepted`` the difference with ``--new-identity``.
-    """
-    if cluster_info.secret_id != manifest.secret_id:
-        identity_mismatch = (
-            "the cluster's secret differs from the backup's, so clients cannot find tenants' "
-            "documents"
-        )
-        if secure and not accepted:
-            raise UsageError(
-                f"{identity_mismatch}. Create a cluster with the same secret "
-                "(`stele cluster new --like OLD`), or pass --new-identity to restore anyway."
-            )
-        print_stderr(f"{identity_mismatch}, if the backup has any.")
-    if cluster_info.cluster_id != manifest.cluster_id:
-        print_stderr(
-            "the cluster's id differs from the backup's, so it will not recognise the "
-            "idempotency keys of restored documents."
-        )
+
+def _describe_identity_losses(losses: IdentityLosses) -> list[str]:
+    return _describe_counts(msgspec.structs.asdict(losses), _IDENTITY_LOSS_LABELS)
+
+
+def _describe_counts(counts: Mapping[str, int], labels: Mapping[str, str]) -> list[str]:
+    return [f"{counts[name]:>11,}  {label}" for name, label in labels.items() if counts[name]]
 
 
 def _restore_revocations_and_quotas(
@@ -290,19 +306,17 @@ def send_documents(
 
 
 def _print_result(
-    call: Invocation, total: RestoreResult, started_s: float, *more: str, **completeness: object
+    call: Invocation, total: RestoreResult, started_s: float, *more: str, **fields: object
 ) -> None:
     """Print how many documents were restored or skipped.
 
     Args:
         more: Extra lines for the text output.
-        completeness: Extra fields for the JSON output.
+        fields: Extra fields for the JSON output.
     """
     seconds = time.monotonic() - started_s
     by_json_key = msgspec.to_builtins(total)
     counts = {key: by_json_key[key] for key in _RESULT_COUNTER_LABELS}
-    lines = [
-        f"{count:>11,}  {_RESULT_COUNTER_LABELS[name]}" for name, count in counts.items() if count
-    ]
-    value = {**counts, **completeness, "seconds": round(seconds, 3)}
+    lines = _describe_counts(counts, _RESULT_COUNTER_LABELS)
+    value = {**counts, **fields, "seconds": round(seconds, 3)}
     call.print_final_result(value, *lines, f"in {seconds:.1f} s", *more)

@@ -230,6 +230,7 @@ def report_backup_info(node: Node) -> BackupClusterInfo:
         token_and_quota_entries=node.access.token_and_quota_entries(),
         record_version=newest_version_in_format(node.state.format.number),
         content_bytes_max=node.settings.documents.content_bytes_max,
+        secure=node.settings.secure,
     )
 
 

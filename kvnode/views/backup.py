@@ -119,6 +119,8 @@ class BackupClusterInfo(msgspec.Struct, frozen=True):
     record_version: int = 1
     #: The setting ``documents.content_bytes_max``.
     content_bytes_max: int = DocumentSettings().content_bytes_max
+    #: Whether the cluster is secure, and so may have tenants; None from older releases.
+    secure: bool | None = None
 
 
 def merge_token_and_quota_entries(

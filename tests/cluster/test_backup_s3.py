@@ -126,12 +126,13 @@ def test_s3_backup_restores_and_exports_all_but_erased_documents(bucket, shared,
     source.stele("backup", "verify", URL, "--live")
 
     target = shared(nodes=1, config=config + "# another cluster\n")
-    restored = json.loads(target.stele("restore", URL, "-o", "json").stdout)
+    restored = json.loads(target.stele("restore", URL, "--new-identity", "-o", "json").stdout)
     assert (restored["restored"], restored["deletions"]) == (2, 2)
+    assert (restored["keys_lost"], restored["deleted_keys_lost"]) == (2, 2)
     assert piped(target, "get", blob_id) == blob
     target.stele("export", "all.jsonl", "--from", URL)
     assert json.loads(target.stele("load", "all.jsonl", "-o", "json").stdout)["read_back"] == 2
     loaded = json.loads(target.stele("get", "--key", "blob", "-o", "json").stdout)
     assert loaded["attributes"] == {"media_type": "image/png"}
     assert piped(target, "get", "--key", "escaped") == escaped
-    piped(target, "restore", "-", content=piped(source, "backup", "-"))
+    piped(target, "restore", "-", "--new-identity", content=piped(source, "backup", "-"))

@@ -5,13 +5,14 @@ import json
 import subprocess
 import tarfile
 import time
+from contextlib import closing
 from random import Random
 
 import pytest
 
 from kvnode.topology.ids import format_document_id, uuid7
 from kvnode.views.backup import BackupLine
-from scripts.stage.cluster import call
+from scripts.stage.cluster import LocalCluster, call
 from tests.support.backups import write_backup
 
 pytestmark = pytest.mark.cluster
@@ -50,7 +51,7 @@ def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path
         check=True,
     )
     assert b"1  documents not restored, because they were deleted in this cluster" in piped.stdout
-    assert b"secret differs from the backup's" in piped.stderr
+    assert b"199  older documents cannot be found if they belong to a tenant" in piped.stdout
 
     new = cluster.stele("recover", ids[7]).stdout.strip()
     assert new != ids[7]
@@ -70,3 +71,18 @@ def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path
     assert json.loads(loaded.stdout)["known"] == len(ours)
     table = cluster.stele("export", "-", "--format", "csv", "--since", "2999-01-01").stdout
     assert table == '"content","idempotency_key","ttl_seconds"\n'
+
+
+def test_a_backup_alone_restores_a_local_cluster_with_its_keys(single, tmp_path):
+    old, backup = single, str(tmp_path / "backup")
+    for key in ("restored-greeting", "restored-gone"):
+        assert call("PUT", f"{old.http_url('a1')}/objects/{key}", "Hello").status == 201
+    old.stele("rm", "--key", "restored-gone")
+    old.stele("backup", backup)
+
+    with closing(LocalCluster(tmp_path, nodes=1)) as new:
+        new.stele("up", *new.up_options, "--like", backup)
+        restored = new.stele("restore", backup)
+        assert "cannot be found" not in restored.stdout
+        assert new.stele("get", "--key", "restored-greeting").stdout == '"Hello"'
+        assert call("PUT", f"{new.http_url('a1')}/objects/restored-gone", "again").status == 409

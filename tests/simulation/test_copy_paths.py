@@ -58,6 +58,7 @@ def _with_new_identity(response):
 #: ``unchanged``. The differences are documented in docs/backup.md and docs/import-export.md.
 INTENDED = [
     ((paths.restore_like, paths.restore_fresh), lambda kind: kind.end == "expired", not_copied),
+    ((paths.restore_fresh,), lambda kind: kind.tenant, not_copied),
     ((paths.export_and_load, paths.export_and_load_with_ids), lambda kind: kind.end, not_copied),
     ((paths.export_and_load,), lambda _: True, moved_to_new_id),
     ((paths.recover,), lambda kind: kind.end in ("", "deleted"), recovered_under_new_id),
@@ -75,13 +76,6 @@ class Defect(NamedTuple):
 
 
 DEFECTS = [
-    Defect(
-        paths.restore_fresh,
-        lambda kind: kind.key and kind.end != "expired",
-        lambda request, _: request in _REQUESTS_BY_KEY,
-        "a key's id depends on the cluster's id, so a cluster with another id finds neither the "
-        "restored document nor its tombstone by key",
-    ),
     Defect(
         paths.export_and_load,
         lambda kind: kind.tenant and not kind.end,

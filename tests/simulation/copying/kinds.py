@@ -9,7 +9,7 @@ from random import Random
 import aiohttp
 
 from kvnode.security.tokens import Grant, Scope, TokenSigner
-from tests.simulation.machine import SECRET
+from tests.simulation import machine
 from tests.simulation.ports import START_MS
 from tests.simulation.programs import _Connector
 
@@ -70,7 +70,7 @@ KINDS = [
 def token(cluster, tenant):
     issued_s = START_MS // 1000 - 60
     grant = Grant("test", tenant, frozenset(Scope), issued_s, issued_s + _DAY_S)
-    return TokenSigner(SECRET, cluster.settings.cluster_id).sign(grant)
+    return TokenSigner(machine.SECRET, cluster.settings.cluster_id).sign(grant)
 
 
 class Client:

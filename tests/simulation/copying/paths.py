@@ -136,10 +136,11 @@ async def _repaired_records(cluster):
 # Through files, into another cluster.
 
 
-def _through_backup(copies, directory, bring_in, **target):
+def _through_backup(copies, directory, bring_in, secret=machine.SECRET, **target):
     """Back up one cluster, and call ``bring_in`` with an empty cluster of another shape.
 
     Args:
+        secret: The secret of the empty cluster.
         target: The settings in which the empty cluster differs, besides its shape.
     """
 
@@ -158,7 +159,8 @@ def _through_backup(copies, directory, bring_in, **target):
         await copies.inspect(cluster, *cluster.nodes)
 
     source = _simulate(back_up, settings_of())
-    _simulate(fill_another, replace(settings_of(4, partitions=8), **target))
+    with patch.object(machine, "SECRET", secret):
+        _simulate(fill_another, replace(settings_of(4, partitions=8), **target))
 
 
 async def _restore(cluster, backup, _):
@@ -166,16 +168,16 @@ async def _restore(cluster, backup, _):
 
 
 def restore_like(copies, directory):
-    """Restore into a cluster that was created with ``--like``."""
+    """Restore into a cluster that was created with ``--like`` and the old cluster's directory."""
     _through_backup(copies, directory, _restore)
 
 
 def restore_fresh(copies, directory):
-    """Restore into a cluster with another id.
+    """Restore into a cluster that was created with ``--like BACKUP``, and so has another secret.
 
-    The secret is the same, because ``stele restore`` rejects a secure cluster with another one.
+    ``stele restore`` rejects a cluster with another id (``tests/unit/test_restore_identity.py``).
     """
-    _through_backup(copies, directory, _restore, cluster_id=_OTHER_CLUSTER_ID)
+    _through_backup(copies, directory, _restore, secret=bytes(32))
 
 
 def _export(backup, file, now_ms, *, with_ids):

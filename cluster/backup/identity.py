@@ -1,0 +1,51 @@
+"""Counts what clients could not find after a restore into a cluster with another id or secret.
+
+A restore keeps the id under which each document is stored. A key's id is derived from the cluster's
+id, and a tenant's ids are masked with the cluster's secret (``kvnode.topology.ids``). The documents
+cannot be moved to the new cluster's ids instead: clients hold the old ids, and the tombstone of an
+erased document has neither a key nor a tenant.
+"""
+
+import msgspec
+
+from cluster.backup.exporting import is_live_document
+from cluster.backup.reading import Backup, document_id_of
+from kvnode.attributes import decode_attributes
+from kvnode.topology.ids import is_derived_from_key
+from kvnode.views.backup import BackupClusterInfo
+
+
+class IdentityLosses(msgspec.Struct):
+    """What a restore loses because the cluster's id or secret differs from the backup's."""
+
+    #: Live documents that can be read by id, but not by key.
+    keys_lost: int = 0
+    #: Deleted keys that accept a new document.
+    deleted_keys_lost: int = 0
+    #: Live documents that their tenants cannot find.
+    tenant_documents_lost: int = 0
+    #: Live documents that do not record their tenant. They are lost unless it is the default one.
+    documents_of_unknown_tenant: int = 0
+
+
+def loses_tenants(backup: Backup, cluster_info: BackupClusterInfo) -> bool:
+    """Return whether the backup may have tenants that the cluster's secret does not match."""
+    manifest = backup.manifest
+    return manifest.secure is not False and manifest.secret_id != cluster_info.secret_id
+
+
+def count_identity_losses(backup: Backup, cluster_info: BackupClusterInfo) -> IdentityLosses:
+    """Count what a restore into a cluster would lose. Reads the backup only if it has to."""
+    losses, now_ms = IdentityLosses(), cluster_info.now_ms
+    has_other_id = backup.manifest.cluster_id != cluster_info.cluster_id
+    has_other_secret = loses_tenants(backup, cluster_info)
+    for line in backup.newest_records() if has_other_id or has_other_secret else ():
+        is_live = is_live_document(line, now_ms)
+        if has_other_id and is_derived_from_key(document_id_of(line)):
+            losses.keys_lost += is_live
+            losses.deleted_keys_lost += line.delete_at_ms > now_ms
+        if has_other_secret and is_live:
+            tenant = decode_attributes(line.attributes).tenant
+            losses.tenant_documents_lost += bool(tenant)
+            losses.documents_of_unknown_tenant += tenant is None
+    return losses

@@ -91,6 +91,10 @@ _IdempotencyKey = Annotated[
 _EraseFlag = Annotated[
     bool, Meta(description="Drop the content at once, so it cannot be recovered.")
 ]
+_Generation = Annotated[
+    int,
+    Meta(ge=0, description="How many documents its key had before. Responses omit a 0."),
+]
 _DocumentIdString = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
 _LookupKey = Annotated[
     str,
@@ -142,6 +146,7 @@ class DeleteOperation(_IdOrKeyOperation, frozen=True, tag="delete"):
     """Delete a document, by its id or by the key that it was created with."""
 
     erase: _EraseFlag | UnsetType | None = UNSET
+    generation: _Generation | UnsetType | None = UNSET
 
 
 Operation = CreateOperation | GetOperation | DeleteOperation
@@ -191,6 +196,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     created_at: _UtcTimestampString
     delete_at: _ExpiryTime
     checksum: _Checksum
+    generation: _Generation | UnsetType = UNSET
 
 
 class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -204,6 +210,7 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
     created_at: _UtcTimestampString
     delete_at: _ExpiryTime
     checksum: _Checksum
+    generation: _Generation | UnsetType = UNSET
 
 
 class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,6 +224,7 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     created_at: _UtcTimestampString | UnsetType = UNSET
     delete_at: _ExpiryTime | UnsetType = UNSET
     checksum: _Checksum | UnsetType = UNSET
+    generation: _Generation | UnsetType = UNSET
     #: True if an earlier request with the same key had created the document.
     replayed: Literal[True] | UnsetType = UNSET
     #: Set for a successful get (status 200).
@@ -306,13 +314,14 @@ def _decode_base64(content: str) -> bytes:
 
 
 def metadata_fields(document_id: bytes, create: Create) -> dict[str, Any]:
-    """Return a document's id, timestamps and checksum, as the fields of a JSON response."""
+    """Return a document's id, timestamps, checksum and generation, as JSON fields."""
     expires_at_ms = create.expires_at_ms
     return {
         "id": format_document_id(document_id),
         "created_at": _format_time(create.created_at_ms),
         "delete_at": None if expires_at_ms == NEVER_EXPIRES_MS else _format_time(expires_at_ms),
         "checksum": create.checksum.hex(),
+        "generation": create.generation or UNSET,
     }
 
 

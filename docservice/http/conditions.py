@@ -6,7 +6,8 @@ Rules
    If-Unmodified-Since is checked instead. If-None-Match is checked next; if it is absent, a read
    checks If-Modified-Since instead.
 2. A document never changes. So its entity tag is its checksum, and it was last modified when it was
-   created, rounded down to the whole seconds of HTTP dates.
+   created, rounded down to the whole seconds of HTTP dates. A key's generations may have the same
+   content, so the tag of any but the first also has the generation.
 3. A delete is rejected if its If-Match or If-None-Match can't be parsed, because ignoring the
    header could delete the wrong document. A read ignores such a header. An invalid date is always
    ignored, as the RFC requires.
@@ -55,7 +56,9 @@ _HTTP_DATE_PATTERN = re.compile(
 
 
 def etag_of(create: Create) -> str:
-    """Return a document's entity tag: its quoted checksum."""
+    """Return a document's entity tag: its checksum and any later generation, in quotes."""
+    if create.generation:
+        return f'"{create.checksum.hex()}-{create.generation}"'
     return f'"{create.checksum.hex()}"'
 
 

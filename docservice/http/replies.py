@@ -17,6 +17,7 @@ from typing import Final
 from docservice.client.errors import PROBLEM_TYPE_PREFIX
 from docservice.documents import CreateSuccess, FoundDocument
 from docservice.http.bodies import JsonBodyEncoder, created_document_json, encode_json
+from docservice.http.conditions import etag_of
 from docservice.http.cors import Cors
 from docservice.http.credentials import www_authenticate_header
 from docservice.http.headers import trace_id
@@ -162,7 +163,7 @@ class ReplyWriter:
         head = (
             f"{self._head_prefix_by_status[200]}{self.new_request_id()}\r\n"
             f"{_JSON_TYPE_HEADER}{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
-            f'ETag: "{create.checksum.hex()}"\r\n'
+            f"ETag: {etag_of(create)}\r\n"
             f"{_acks_header_for_read(fetched)}"
             f"Stele-Session: {self._session_token_codec.write(session)}\r\n"
             f"Content-Length: {len(body)}\r\n"
@@ -182,7 +183,7 @@ class ReplyWriter:
             _DEFAULT_BINARY_MEDIA_TYPE if stored.binary else _DEFAULT_TEXT_MEDIA_TYPE
         )
         lines = (
-            f'{_NO_STORE_HEADER}{_CSP_SANDBOX_HEADERS}ETag: "{create.checksum.hex()}"\r\n'
+            f"{_NO_STORE_HEADER}{_CSP_SANDBOX_HEADERS}ETag: {etag_of(create)}\r\n"
             f"Accept-Ranges: bytes\r\n{_acks_header_for_read(fetched)}"
             f"{self._session_header(session)}"
         )
@@ -194,7 +195,7 @@ class ReplyWriter:
     def duplicate_put_response(self, document_id: bytes, create: Create, session: Session) -> Reply:
         """Build the 200 response to a PUT whose key already holds the same content."""
         lines = (
-            f'ETag: "{create.checksum.hex()}"\r\n'
+            f"ETag: {etag_of(create)}\r\n"
             f"{_IDEMPOTENCY_REPLAYED_HEADER}{self._session_header(session)}"
         )
         return self.ok(created_document_json(document_id, create), "application/json", lines)
@@ -220,7 +221,7 @@ class ReplyWriter:
         head = (
             f"{self._status_and_common_headers(304)}"
             f"{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
-            f'ETag: "{found.stored_document.checksum.hex()}"\r\n'
+            f"ETag: {etag_of(found.stored_document)}\r\n"
             f"{_acks_header_for_read(fetched)}{self._session_header(session)}"
         )
         return Reply(304, head.encode())
@@ -251,7 +252,7 @@ class ReplyWriter:
         head = (
             f"{self._head_prefix_by_status[201]}{request_id}\r\n"
             f"{_JSON_TYPE_HEADER}Location: /documents/{format_document_id(created.document_id)}\r\n"
-            f'ETag: "{create.checksum.hex()}"\r\n'
+            f"ETag: {etag_of(create)}\r\n"
             f"{_IDEMPOTENCY_REPLAYED_HEADER if created.replayed else ''}"
             f"{_PREFERENCE_APPLIED_HEADER if representation else ''}"
             f"{replicas}{self._session_header(session)}Content-Length: {len(body)}\r\n"

@@ -126,7 +126,11 @@ bool AppendTimesAndChecksum(std::string* to, const Create& create) {
   }
   to->append(",\"checksum\":\"");
   AppendHex(to, create.checksum);
-  to->append("\"}");
+  to->push_back('"');
+  if (create.generation != 0) {
+    to->append(",\"generation\":").append(std::to_string(create.generation));
+  }
+  to->push_back('}');
   return true;
 }
 

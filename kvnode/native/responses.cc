@@ -71,6 +71,7 @@ void HeadWriter::AppendNextId(std::string* to) {
 void HeadWriter::AppendTail(std::string* to, const Create& create, const Slice& acks,
                             const Session& session, size_t body_bytes) {
   AppendHex(&to->append("ETag: \""), create.checksum);
+  if (create.generation != 0) AppendInteger(&to->append("-"), create.generation, 10);
   Append(&to->append("\"\r\n"), acks);
   tokens_.Write(session, &to->append("Stele-Session: "));
   AppendInteger(&to->append("\r\nContent-Length: "), body_bytes, 10);

@@ -4,6 +4,7 @@
     authentication.py  checks tokens                   quotas.py   per-tenant rate limits
     documents.py       creates, reads, deletes and takes documents
     keys.py            the rules for write-once keys, for /objects and Redis
+    generations.py     limits a delete to one generation of a key
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs
     session.py         read-your-writes session tokens

@@ -10,8 +10,8 @@
 //
 // It follows the rules of the Python client. A wrong type or an unknown option throws a TypeError,
 // and nothing is sent. Every other failure throws a SteleError. Retries are safe, because every
-// create has an idempotency key, and they stop at the deadline. A take is retried only if nothing
-// was taken.
+// create has an idempotency key, and every delete is limited to one generation of its key. They
+// stop at the deadline. A take is retried only if nothing was taken.
 //
 // With a secure cluster, Node needs the cluster's CA certificate: NODE_EXTRA_CA_CERTS=ca.crt. A web
 // page from another origin needs the server setting http.cors_origins.
@@ -33,8 +33,12 @@ const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
 // These fields are allowed so that a returned document can be passed to get, delete and take.
 const DOCUMENT_FIELDS = [
   ...["content", "encoding", "attributes", "status"],
-  ...["created_at", "delete_at", "checksum", "replayed"],
+  ...["created_at", "delete_at", "checksum", "generation", "replayed"],
 ];
+// A server rejects a delete with "generation-required" if it needs the number.
+const UNKNOWN_GENERATION = "unknown";
+// A write can get these errors because its own earlier attempt has succeeded.
+const LOST_RACE_CODES = ["deleted", "key-reused", "precondition-failed"];
 
 const BACKOFF_MS_MIN = 50;
 const BACKOFF_MS_MAX = 2000;
@@ -163,16 +167,24 @@ export class Stele {
   /**
    * Delete a document permanently. Deleting a key that was never used succeeds too, and blocks that
    * key for 30 days. With `ifMatch`, a checksum or "*", only an existing document is deleted.
-   * With `erase`, the content is dropped too, so that it cannot be recovered.
+   * With `erase`, the content is dropped too, so that it cannot be recovered. With `generation`, a
+   * later document of the key stays. A call deletes at most one document, even if it is retried.
    */
   async delete(name, options = {}) {
-    const allowed = ["ifMatch", "erase", ...CALL_OPTIONS];
-    const { ifMatch, erase } = checkFields(options, "options", allowed);
+    const allowed = ["ifMatch", "erase", "generation", ...CALL_OPTIONS];
+    const { ifMatch, erase, generation } = checkFields(options, "options", allowed);
     const call = this.#newCall(options);
-    const headers = ifMatch == null ? {} : { "If-Match": entityTag(ifMatch) };
     const operation = { ...checkErase(erase), ...namedOperation("delete", name, "invalid-query") };
     const accepts = (_, reply) => reply.status === 204 || reply.headers.has("Stele-Acks");
-    const response = await this.#request(call, { ...requestFor(operation), headers, accepts });
+    const send = (limit) => {
+      const headers = { "Stele-Generation": `${limit ?? UNKNOWN_GENERATION}` };
+      if (ifMatch != null) headers["If-Match"] = entityTag(ifMatch, limit);
+      return this.#request(call, { ...requestFor(operation), headers, accepts });
+    };
+    const response = await send(checkGeneration(generation).generation).catch((error) => {
+      if (error?.code !== "generation-required") throw error;
+      return send(error.generation);
+    });
     const id = response.headers.get("Content-Location")?.split("/").pop();
     this.#session.record([[operation, id]], response);
   }
@@ -225,13 +237,21 @@ export class Stele {
       this.#session.record(known, response);
       for (const { document } of received) if (document) withAccessors(document);
       pending.forEach((index, at) => (results[index] = received[at]));
-      pending = pending.filter(
-        (index) => results[index].problem && isTransient(results[index].problem),
-      );
+      const limited = new Set();
       for (const index of pending) {
-        if (response.maybeApplied || results[index].problem.outcome === "unknown")
+        const { problem } = results[index];
+        if (problem && (response.maybeApplied || problem.outcome === "unknown"))
           maybeApplied.add(index);
+        if (problem?.code === "generation-required" && checked[index].generation == null) {
+          checked[index].generation = problem.generation;
+          limited.add(index);
+        }
       }
+      pending = pending.filter(
+        (index) =>
+          limited.has(index) || (results[index].problem && isTransient(results[index].problem)),
+      );
+      if (limited.size === pending.length) continue;
       // The rest of a full response has not failed, so it needs neither a pause nor a retry.
       const isFull = pending.every((index) => results[index].problem.code === "response-full");
       if (isFull && pending.length < sent.length) continue;
@@ -239,7 +259,8 @@ export class Stele {
     }
     for (const index of maybeApplied) {
       const { problem } = results[index];
-      if (problem && !isConclusive(problem)) problem.outcome = "unknown";
+      if (problem && !isConclusive(problem, checked[index].op !== "get"))
+        problem.outcome = "unknown";
     }
     return results;
   }
@@ -285,7 +306,8 @@ export class Stele {
         // If the deadline cut this attempt short, the previous error is more informative.
         const isCutShort = failure.code === "no-response" && performance.now() >= call.deadline;
         const error = (previous = isCutShort && previous ? previous : failure);
-        if (maybeApplied && !isConclusive(error)) error.outcome = "unknown";
+        if (maybeApplied && !isConclusive(error, request.method !== "GET"))
+          error.outcome = "unknown";
         if (isFinal) throw error;
         server.failedAt = performance.now();
         this.#servers = [...this.#servers.filter((other) => other !== server), server];
@@ -651,10 +673,16 @@ function bearer(token, name) {
   throw new TypeError(`${name} is not a valid token; pass it as \`stele token new\` printed it`);
 }
 
-function entityTag(ifMatch) {
+function checkGeneration(generation) {
+  if (generation == null) return {};
+  if (Number.isSafeInteger(generation) && generation >= 0) return { generation };
+  throw new TypeError("generation must be a whole number, as in document.generation");
+}
+
+function entityTag(ifMatch, generation) {
   const checksum = checkText(ifMatch, "ifMatch").replace(/^"|"$/g, "").toLowerCase();
   if (ifMatch === "*") return ifMatch;
-  if (/^[0-9a-f]{64}$/.test(checksum)) return `"${checksum}"`;
+  if (/^[0-9a-f]{64}$/.test(checksum)) return `"${checksum}${generation ? `-${generation}` : ""}"`;
   throw new TypeError('ifMatch must be "*" or a checksum, as in document.checksum');
 }
 
@@ -787,9 +815,10 @@ function bulkOperation(given, index) {
     }
     if (given?.op !== "get" && given?.op !== "delete")
       throw new TypeError('op must be "create", "get" or "delete"');
-    const fields = ["op", "id", "key", ...(given.op === "delete" ? ["erase"] : [])];
-    const { op, erase, ...name } = checkFields(given, `a ${given.op}`, fields);
-    return { ...checkErase(erase), ...namedOperation(op, name, "invalid-document") };
+    const fields = ["op", "id", "key", ...(given.op === "delete" ? ["erase", "generation"] : [])];
+    const { op, erase, generation, ...name } = checkFields(given, `a ${given.op}`, fields);
+    const options = { ...checkErase(erase), ...checkGeneration(generation) };
+    return { ...options, ...namedOperation(op, name, "invalid-document") };
   } catch (error) {
     if (error instanceof SteleError) return error;
     throw new TypeError(`operations[${index}]: ${error.message}`);
@@ -816,7 +845,9 @@ function bulkRequest(operations) {
     Array.isArray(value?.results) &&
     value.results.length === operations.length &&
     value.results.every((result) => Number.isInteger(result?.status));
-  return { method: "POST", path: "/_bulk", body: { operations }, operations, accepts };
+  const hasDelete = operations.some(({ op }) => op === "delete");
+  const headers = hasDelete ? { "Stele-Generation": UNKNOWN_GENERATION } : {};
+  return { method: "POST", path: "/_bulk", body: { operations }, headers, operations, accepts };
 }
 
 function isCreated(value) {
@@ -927,7 +958,8 @@ function isTransient(problem) {
 }
 
 /** Whether a server examined the document, so that the error also holds for earlier attempts. */
-function isConclusive(problem) {
+function isConclusive(problem, isWrite) {
+  if (isWrite && LOST_RACE_CODES.includes(problem.code)) return false;
   return (
     !isTransient(problem) && !["unauthorized", "scope-missing", "not-stele"].includes(problem.code)
   );

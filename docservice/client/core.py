@@ -31,10 +31,13 @@ from docservice.client import arguments, sockets, wire
 from docservice.client.bearer import Token, TokenSource
 from docservice.client.errors import (
     BodyTooLarge,
+    Deleted,
     InvalidHeader,
     InvalidSession,
+    KeyReused,
     NoAnswer,
     NotFound,
+    PreconditionFailed,
     ResponseFull,
     SessionUnreachable,
     SteleError,
@@ -250,12 +253,15 @@ class ClientCore(ABC):
         how: How | None = None,
         if_match: str | None = None,
         erase: bool = False,
+        generation: int | None = None,
     ) -> None:
         """Delete a document. This succeeds even if it is unknown or deleted already.
 
         Deleting a key that was never used still writes a tombstone, in case a delayed create is in
         flight. Creates with that key then fail for 30 days. Pass ``if_match="*"`` to delete only an
         existing document.
+
+        A call deletes at most one document, even if its key is set again between its attempts.
 
         Args:
             document_id: The id of the document.
@@ -265,12 +271,16 @@ class ClientCore(ABC):
                 document. This reads a majority of the replicas first.
             erase: Drop the content too, so that it cannot be recovered. This also works on a
                 document that is already deleted.
+            generation: The ``generation`` of a document that was read. If its key has a later
+                document by now, that document stays.
 
         Raises:
             PreconditionFailed: ``if_match`` did not match, and nothing was deleted.
             SteleError: Any other error of ``docservice.client.errors``.
         """
         operation = wire.with_erase_flag(wire.about("delete", document_id, key), erase)
+        if generation is not None:
+            operation["generation"] = arguments.whole(generation, "generation", low=0)
         await self._run_single_operation(operation, how, wire.etag_in(if_match))
 
     async def take(
@@ -293,7 +303,7 @@ class ClientCore(ABC):
     async def _run_single_operation(
         self, operation: Operation, how: How | None, if_match: str | None = None
     ) -> Result:
-        response = await self._send_with_retries(
+        response = await self._send_single(
             wire.single_request(
                 operation, _consistency_or_default(how, self._default_how), if_match
             )
@@ -413,8 +423,8 @@ class ClientCore(ABC):
         """
         results: list[Result] = [item if isinstance(item, SteleError) else None for item in batch]
         pending = {i: item for i, item in enumerate(batch) if not isinstance(item, SteleError)}
-        # Operations that a failed attempt may have applied.
-        maybe_applied: dict[int, None] = {}
+        # Operations that a failed attempt may have applied, and whether each is a write.
+        maybe_applied: dict[int, bool] = {}
         retries = 0
         while pending:
             sent = list(pending.values())
@@ -429,12 +439,21 @@ class ClientCore(ABC):
                     results[index] = error
                 break
             self._update_session_from_bulk(sent, found, response)
-            for index, (result, _) in zip(tuple(pending), found, strict=True):
+            limited_count = 0
+            for (index, operation), (result, _) in zip(tuple(pending.items()), found, strict=True):
                 results[index] = result
-                if not isinstance(result, SteleError) or not result.is_transient:
+                if isinstance(result, SteleError) and (
+                    response.maybe_applied or result.outcome == "unknown"
+                ):
+                    maybe_applied[index] = operation["op"] != "get"
+                generation = wire.requested_generation(result)
+                if generation is not None and "generation" not in operation:
+                    pending[index] = operation | {"generation": generation}
+                    limited_count += 1
+                elif not isinstance(result, SteleError) or not result.is_transient:
                     del pending[index]
-                elif response.maybe_applied or result.outcome == "unknown":
-                    maybe_applied[index] = None
+            if pending and limited_count == len(pending):
+                continue
             if 0 < len(pending) < len(sent) and all(
                 type(results[i]) is ResponseFull for i in pending
             ):
@@ -447,20 +466,23 @@ class ClientCore(ABC):
             ):
                 break
             retries += 1
-        for index in maybe_applied:
-            result = results[index]
-            if isinstance(result, SteleError) and (result.is_transient or not result.is_judged):
-                # The error object may be shared with operations that have a different outcome.
-                results[index] = result = copy(result)
-                result.outcome = "unknown"
+        _mark_unknown_outcomes(results, maybe_applied)
         return results
 
     # Sending one request.
 
-    async def _send_with_retries(self, request: Request, deadline_s: float | None = None) -> Answer:
+    async def _send_single(self, request: Request) -> Answer:
+        """Send a non-bulk request, and again if it needs a generation. Raises SteleError."""
+        deadline_s = self._now() + self._deadline_s
+        try:
+            return await self._send_with_retries(request, deadline_s)
+        except SteleError as error:
+            if (generation := wire.requested_generation(error)) is None:
+                raise
+        return await self._send_with_retries(wire.for_generation(request, generation), deadline_s)
+
+    async def _send_with_retries(self, request: Request, deadline_s: float) -> Answer:
         """Send a request, with retries and failover. Raises SteleError."""
-        if deadline_s is None:
-            deadline_s = self._now() + self._deadline_s
         transport = await self._open_transport()
         headers = self._build_headers(request)
         if self._token_source is not None:
@@ -486,7 +508,8 @@ class ClientCore(ABC):
                 maybe_applied = maybe_applied or failure.outcome == "unknown"
                 untrusted += isinstance(failure, Untrusted)
                 if not failure.is_transient or untrusted == len(self._endpoints):
-                    if maybe_applied and not failure.is_judged:
+                    is_write = request.method != "GET"
+                    if maybe_applied and _leaves_outcome_open(failure, is_write=is_write):
                         # Only an earlier attempt may have taken effect.
                         failure.outcome = "unknown"
                     raise
@@ -637,15 +660,17 @@ class ClientCore(ABC):
             return
         exists_by_id: dict[str, bool] = {}
         ids: dict[str, str] = {}
+        generations: dict[str, int] = {}
         for operation, (result, document_id) in zip(operations, found, strict=True):
             if document_id and wire.shows(result):
                 exists_by_id[document_id] = isinstance(result, CreatedDocument | Document)
+                generations[document_id] = operation.get("generation", 0)
                 if key := wire.key_of(operation):
                     ids[key] = document_id
         session.note_ids(ids)
         latest = list(exists_by_id)[-BULK_KNOWN:]
         if len(exists_by_id) > BULK_KNOWN:
-            session.note_recent(exists_by_id, self._now())
+            session.note_recent(exists_by_id, self._now(), generations)
         self._update_session(latest, response)
 
     def _reject_stale_read(self, result: R, document_id: str) -> R | SteleError:
@@ -656,9 +681,28 @@ class ClientCore(ABC):
         session = self._session.get()
         if session is None or not isinstance(result, (Document, NotFound)):
             return result
-        if not session.is_older(document_id, self._now(), exists=isinstance(result, Document)):
+        exists = isinstance(result, Document)
+        generation = result.generation if isinstance(result, Document) else 0
+        if not session.is_older(document_id, self._now(), exists=exists, generation=generation):
             return result
         return wire.newer_than(result)
+
+
+def _mark_unknown_outcomes(results: list[Result], maybe_applied: Mapping[int, bool]) -> None:
+    """Correct the outcomes of bulk results, given whether each doubtful operation is a write."""
+    for index, is_write in maybe_applied.items():
+        result = results[index]
+        if isinstance(result, SteleError) and _leaves_outcome_open(result, is_write=is_write):
+            # The error object may be shared with operations that have a different outcome.
+            results[index] = result = copy(result)
+            result.outcome = "unknown"
+
+
+def _leaves_outcome_open(error: SteleError, *, is_write: bool) -> bool:
+    """Whether an earlier attempt may have taken effect, although the last one got this error."""
+    # A write that loses may have lost to itself: its document was taken, or its delete succeeded.
+    has_lost = is_write and isinstance(error, Deleted | KeyReused | PreconditionFailed)
+    return has_lost or error.is_transient or not error.is_judged
 
 
 def _encoded_size(batch: Iterable[Operation | SteleError]) -> int:

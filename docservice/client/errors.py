@@ -28,6 +28,7 @@ __all__ = [
     "DigestMismatch",
     "DiskLow",
     "ExpectationFailed",
+    "GenerationRequired",
     "HeadersTooLarge",
     "HostNotAllowed",
     "HttpVersionNotSupported",
@@ -96,6 +97,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     #: How many replicas had to respond for the request's consistency level.
     required: int | None = None
     trace_id: str = ""
+    #: The generation to send, in the error ``generation-required``.
+    generation: int | None = None
 
 
 #: Each entry has the status, the code, flags and the title of a problem. "retryable" means that the
@@ -192,6 +195,10 @@ _ERROR_CATALOGUE_TEXT: Final = """
 422 key-reused: The idempotency key is already in use
     A document with different content, TTL or attributes was already created with this key. Use a
     new key for a new document.
+428 generation-required: The delete must name a generation
+    The delete has Stele-Generation: unknown, and its key can be reused. Nothing was done. Send it
+    again with the number in this error's field generation: in Stele-Generation, or in the field
+    generation of a bulk operation.
 429 too-many-requests (retryable): Too many requests are in flight
     This server limits the number of concurrent requests. Nothing was done; send the request
     again after a moment.
@@ -438,6 +445,10 @@ class InvalidDocument(ProblemError, code="invalid-document"): ...
 
 #: The idempotency key belongs to a document with different content, TTL or attributes.
 class KeyReused(ProblemError, code="key-reused"): ...
+
+
+#: The client handles this error itself, by sending the delete again.
+class GenerationRequired(ProblemError, code="generation-required"): ...
 
 
 class TooManyRequests(ProblemError, code="too-many-requests"): ...

@@ -72,6 +72,11 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
         """The media type that the document was created with, or None."""
         return self.attributes.get("media_type")
 
+    @property
+    def generation(self) -> int:
+        """How many documents the key had before this one. It is 0 unless the key was reused."""
+        return 0
+
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
 class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[misc]
@@ -93,6 +98,13 @@ class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[mis
     def __hash__(self) -> int:
         """Hash the id and the checksum only, because attributes are not hashable."""
         return hash((self.id, self.checksum))
+
+
+@dataclass(init=False, repr=False, eq=False, match_args=False)
+class ReusedKeyDocument(ExtendedDocument, frozen=True, kw_only=True):  # type: ignore[misc]
+    """A document whose key had others before it. Only this class has the field ``generation``."""
+
+    generation: int = 0
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)

@@ -90,8 +90,9 @@ class Session:
         self._tokens: dict[str, tuple[str, ...]] = {}
         #: The ids of documents that were created or requested by key.
         self._ids_by_key: dict[str, str] = {}
-        #: Maps a document id from a bulk response to (expiry time, whether the document exists).
-        self._existence_cache: dict[str, tuple[float, bool]] = {}
+        #: Maps a document id from a bulk response to (expiry time, whether the document exists,
+        #: the generation that is deleted if it does not).
+        self._existence_cache: dict[str, tuple[float, bool, int]] = {}
 
     @property
     def token(self) -> str:
@@ -169,19 +170,22 @@ class Session:
                 )
             _evict_oldest(entries, DOCUMENTS_MAX)
 
-    def note_recent(self, states: Mapping[str, bool], now_s: float) -> None:
+    def note_recent(
+        self, states: Mapping[str, bool], now_s: float, generations: Mapping[str, int] | None = None
+    ) -> None:
         """Remember for RECENT_S seconds whether documents exist, to detect stale responses.
 
         ``states`` maps each document id to True if the document exists, or False if it is deleted.
+        ``generations`` has the generation that was deleted, which is 0 by default.
         """
-        existing, deleted = (now_s + RECENT_S, True), (now_s + RECENT_S, False)
+        until_s, deleted = now_s + RECENT_S, generations or {}
         with STATE_LOCK:
             self._existence_cache |= {
-                name: existing if exists else deleted for name, exists in states.items()
+                name: (until_s, exists, deleted.get(name, 0)) for name, exists in states.items()
             }
             _evict_oldest(self._existence_cache, RECENT_MAX)
 
-    def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
+    def is_older(self, name: str, now_s: float, *, exists: bool, generation: int = 0) -> bool:
         """Return True if a read is stale, because it contradicts a recent bulk response.
 
         A read is stale if it found a document that the response reported as deleted, or missed a
@@ -190,9 +194,13 @@ class Session:
         Args:
             name: The document's id or, if the id is not known yet, ``name_of(idempotency_key)``.
             exists: Whether the read found the document.
+            generation: The generation that the read found.
         """
         known = self._existence_cache.get(self._ids_by_key.get(name, name))
-        return known is not None and known[0] > now_s and known[1] != exists
+        if known is None:
+            return False
+        until_s, existed, deleted_generation = known
+        return until_s > now_s and existed != exists and generation <= deleted_generation
 
     def note_ids(self, ids: Mapping[str, str]) -> None:
         """Record the document id of each idempotency key in ``ids``.

@@ -62,7 +62,7 @@ class BlockingCore(ClientCore):
 
     def send(self, request: Request) -> Answer:
         """Send a request with retries, and return the raw response. Raises SteleError."""
-        return _run_to_completion(self._send_with_retries(request))
+        return _run_to_completion(self._send_single(request))
 
     def close(self) -> None:
         """Close all connections, and abort the calls that other threads have in flight."""

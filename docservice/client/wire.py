@@ -29,6 +29,7 @@ from docservice.client.errors import (
     BodyTooLarge,
     ContentTooLarge,
     Deleted,
+    GenerationRequired,
     InvalidDocument,
     InvalidId,
     InvalidQuery,
@@ -46,7 +47,14 @@ from docservice.client.errors import (
     error_of,
     refusal,
 )
-from docservice.client.model import CreatedDocument, Document, ExtendedDocument, How, NewDocument
+from docservice.client.model import (
+    CreatedDocument,
+    Document,
+    ExtendedDocument,
+    How,
+    NewDocument,
+    ReusedKeyDocument,
+)
 from docservice.client.session import Session, name_of
 
 T = TypeVar("T")
@@ -72,6 +80,10 @@ _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IG
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
 _JSON_HEADERS: Final = {"Content-Type": "application/json"}
+#: Every delete is limited to one generation of its key, so that no attempt can remove the next
+#: one. A server requests the number if it needs it (``docservice.generations``).
+_GENERATION_HEADER: Final = "Stele-Generation"
+_UNKNOWN_GENERATION: Final = "unknown"
 _PROXY_REJECTION_MESSAGE: Final = "a proxy in front of the server rejected the request"
 #: The errors for statuses from a proxy, which come without a problem body.
 _PROXY_ERRORS_BY_HTTP_STATUS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
@@ -132,6 +144,7 @@ class _DocumentBody(msgspec.Struct):
     content: str
     encoding: Literal["base64"] | None = None
     attributes: dict[str, Any] | None = None
+    generation: int = 0
     #: The decoded ``content`` if it is base64, otherwise empty.
     data: bytes = b""
 
@@ -141,7 +154,7 @@ class _DocumentBody(msgspec.Struct):
             self.data = b64decode(self.content, validate=True)
 
     def to_document(self) -> Document:
-        if self.encoding is None and not self.attributes:
+        if self.encoding is None and not self.attributes and not self.generation:
             return Document(
                 id=self.id,
                 content=self.content,
@@ -149,7 +162,7 @@ class _DocumentBody(msgspec.Struct):
                 delete_at=self.delete_at,
                 checksum=self.checksum,
             )
-        return ExtendedDocument(
+        document = ExtendedDocument(
             id=self.id,
             content=self.content if self.encoding is None else self.data,
             created_at=self.created_at,
@@ -157,6 +170,9 @@ class _DocumentBody(msgspec.Struct):
             checksum=self.checksum,
             attributes=self.attributes or {},
         )
+        if self.generation:
+            return ReusedKeyDocument(**msgspec.structs.asdict(document), generation=self.generation)
+        return document
 
 
 class _BulkResult(msgspec.Struct, frozen=True):
@@ -399,10 +415,12 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     if "erase" in operation:
         parameters.append("erase=true")
     headers = {"If-Match": if_match} if if_match is not None else {}
+    if name == "delete":
+        headers[_GENERATION_HEADER] = _UNKNOWN_GENERATION
     if name == "take":
         # A take has no consistency level: it always needs a majority.
         path, how, headers = f"{path}/take", How(), _JSON_HEADERS
-    return Request(
+    request = Request(
         method="POST" if name == "take" else name.upper(),
         target=path + _query_string(how, *parameters),
         document_ids=(_session_lookup_key(operation),),
@@ -411,16 +429,35 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
         key=key,
         is_idempotent=name != "take",
     )
+    return (
+        for_generation(request, operation["generation"]) if "generation" in operation else request
+    )
+
+
+def for_generation(delete: Request, generation: int) -> Request:
+    """Return a single delete request that is limited to one generation of its key."""
+    headers = delete.headers | {_GENERATION_HEADER: str(generation)}
+    if generation and (etag := headers.get("If-Match", "*")) != "*":
+        headers["If-Match"] = f'{etag[:-1]}-{generation}"'
+    return msgspec.structs.replace(delete, headers=headers)
+
+
+def requested_generation(result: Result) -> int | None:
+    """Return the generation with which a delete must be sent again, or else None."""
+    return result.problem.generation if isinstance(result, GenerationRequired) else None
 
 
 def bulk_request(operations: Sequence[Operation], how: How) -> Request:
     """Encode operations as one bulk request."""
+    headers = _JSON_HEADERS
+    if any(operation["op"] == "delete" for operation in operations):
+        headers = {**headers, _GENERATION_HEADER: _UNKNOWN_GENERATION}
     return Request(
         method="POST",
         target=f"/documents/_bulk{_query_string(how)}",
         body=msgspec.json.encode({"operations": operations}),
         document_ids=ids_of(operations),
-        headers=_JSON_HEADERS,
+        headers=headers,
     )
 
 

@@ -28,6 +28,7 @@ from urllib.parse import unquote_plus, unquote_to_bytes
 
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_header, is_key
 from docservice.client.model import Consistency
+from docservice.generations import UNKNOWN_GENERATION, WantedGeneration
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, RequestRefused
 from docservice.session import TOKENS_PER_REQUEST_MAX, InvalidToken, Session, SessionTokenCodec
@@ -54,6 +55,7 @@ REFERER: Final = "referer"
 REPR_DIGEST: Final = "repr-digest"
 CORS_REQUEST_METHOD: Final = "access-control-request-method"
 SESSION_HEADER: Final = "stele-session"
+GENERATION_HEADER: Final = "stele-generation"
 TIMEOUT_HEADER: Final = "stele-timeout-ms"
 TRACEPARENT: Final = "traceparent"
 TTL_HEADER: Final = "stele-ttl"
@@ -63,9 +65,10 @@ HEADER_NAMES: Final = (
     *(ACCEPT, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, FORWARDED_FOR, IDEMPOTENCY_KEY),
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
     *(CORS_REQUEST_METHOD, SESSION_HEADER, TIMEOUT_HEADER, TRACEPARENT, CONTENT_RANGE, TTL_HEADER),
-    *(CONTENT_DIGEST, CONTENT_MD5, REPR_DIGEST, RANGE, IF_RANGE, REFERER),
+    *(CONTENT_DIGEST, CONTENT_MD5, REPR_DIGEST, RANGE, IF_RANGE, REFERER, GENERATION_HEADER),
 )
 
+_GENERATION_DIGITS_MAX: Final = 20
 _JSON_MEDIA_TYPE: Final = "application/json"
 _COMMON_ACCEPT_VALUES: Final = ("*/*", _JSON_MEDIA_TYPE)
 #: Media ranges that include JSON. A larger number means a more specific range.
@@ -180,6 +183,22 @@ def parse_ttl_s(headers: Headers, default_s: int) -> int | None:
             f"{TTL_SECONDS_MAX}, or 0 for no expiry",
         )
     return int(value) or None
+
+
+def parse_generation(headers: Headers) -> WantedGeneration:
+    """Return the generation in the Stele-Generation header, if any. Raises RequestRefused."""
+    if GENERATION_HEADER not in headers:
+        return None
+    value = _require_single_header_value(headers, GENERATION_HEADER)
+    if value == UNKNOWN_GENERATION:
+        return UNKNOWN_GENERATION
+    if not _DIGITS_PATTERN.fullmatch(value) or len(value) > _GENERATION_DIGITS_MAX:
+        raise RequestRefused(
+            "invalid-header",
+            f"Stele-Generation is {quote_safely(value)}; it must be a whole number, or "
+            f"{UNKNOWN_GENERATION}",
+        )
+    return int(value)
 
 
 def parse_session(headers: Headers, tokens: SessionTokenCodec) -> Session:

@@ -26,6 +26,7 @@ from docservice.http.headers import (
     CONTENT_ENCODING,
     CONTENT_RANGE,
     CONTENT_TYPE,
+    GENERATION_HEADER,
     IF_NONE_MATCH,
     content_coding,
     drop_foreign_parameters,
@@ -166,6 +167,9 @@ class ObjectApi:
         quorums: KeyQuorums,
         erase: bool,
     ) -> Reply:
+        if GENERATION_HEADER in headers:
+            detail = "Stele-Generation applies only to /documents; send the ETag in If-Match"
+            raise RequestRefused("invalid-header", detail)
         request_id, condition = self._replies.new_request_id(), parse_delete_condition(headers)
         deadline_s = self._now_s() + self._request_timeout_s(headers)
         get_log_fields = partial(request_log_fields, headers, request_id)

@@ -167,18 +167,23 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
             _header_parameter("If-Unmodified-Since", _IF_UNMODIFIED_DESCRIPTION),
             _header_parameter("If-None-Match", "The document must have none of these ETags."),
             _ERASE_PARAMETER,
+            _GENERATION_PARAMETER,
         ],
         {"204": _build_response("Deleted.", _DOCUMENT_RESPONSE_HEADERS)},
-        [*common_codes, *_READ_ERROR_CODES, "write-timeout", "disk-low", "upgrade-not-finalized"],
-        description="Succeeds even if the document is unknown or already deleted, so it is safe to "
-        "retry. With a condition, a majority of replicas is read first; if it fails, nothing is "
-        "deleted. Without a condition, deleting a key that was never used blocks that key for the "
-        "tombstone retention, 30 days by default.",
+        [
+            *(*common_codes, *_READ_ERROR_CODES, "write-timeout", "disk-low"),
+            *("upgrade-not-finalized", "generation-required"),
+        ],
+        description="Succeeds even if the document is unknown or already deleted. It is safe to "
+        "retry, but if its key may be set again, only with Stele-Generation or If-Match. With a "
+        "condition, a majority of replicas is read first; if it fails, nothing is deleted. Without "
+        "a condition, deleting a key that was never used blocks that key for the tombstone "
+        "retention, 30 days by default.",
     )
     bulk = _build_operation(
         "bulk",
         "Create, read and delete many documents",
-        _DIGEST_PARAMETERS,
+        [*_DIGEST_PARAMETERS, _GENERATION_PARAMETER],
         {
             "200": _build_response(
                 "One result per operation.", _COMMON_RESPONSE_HEADERS, BulkResponse
@@ -411,7 +416,10 @@ _RESPONSE_HEADERS: Final[Mapping[str, _JsonObject]] = {
         "The document's path by id, when the request selected it by key.",
         "/documents/01890a5d-ac96-874b-bcce-b302099a8057",
     ),
-    "ETag": _response_header("The document's checksum, in quotation marks.", f'"{"0" * 64}"'),
+    "ETag": _response_header(
+        "The checksum in quotation marks, with `-GENERATION` added if the key was reused.",
+        f'"{"0" * 64}"',
+    ),
     "Cache-Control": _response_header(
         "Tells caches to check with the server before they reuse the response.", "private, no-cache"
     ),
@@ -500,6 +508,11 @@ _KEY_PARAMETER: Final = _query_parameter(
     "quotation marks.",
     {"type": "string", "minLength": 1, "maxLength": KEY_LENGTH_MAX},
 ) | {"required": True}
+_GENERATION_PARAMETER: Final = _header_parameter(
+    "Stele-Generation",
+    "Limits a delete to this generation of its key, so that a retry cannot delete the next one. "
+    "With `unknown`, the error `generation-required` supplies the number if one is needed.",
+)
 _ERASE_PARAMETER: Final = _query_parameter(
     "erase",
     "Also erase the content, so that it cannot be recovered. Works even if the document is "

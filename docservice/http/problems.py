@@ -14,6 +14,7 @@ Rules
 from typing import Final
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from docservice.authentication import TokenMissing
 from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
@@ -52,6 +53,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     acks: int | None
     required: int | None
     trace_id: str
+    #: The generation to send, in the error ``generation-required``.
+    generation: int | UnsetType = UNSET
 
 
 def quote_safely(text: str, length_max: int = _QUOTED_INPUT_LENGTH_MAX) -> str:
@@ -101,4 +104,5 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
         acks=getattr(store_error, "acked", None),
         required=getattr(store_error, "required", None),
         trace_id=trace_id,
+        generation=getattr(store_error, "generation", UNSET),
     )

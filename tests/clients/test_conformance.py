@@ -338,10 +338,13 @@ def test_a_transient_error_of_a_proxy_is_retried(client, proxy, reply):
         (problem("unauthorized"), ("unauthorized", "unknown")),
         (page(404), ("not-stele", "unknown")),
         (page(200), ("not-stele", "unknown")),
-        # Only a server that has looked at the document knows about earlier tries.
-        (problem("key-reused"), ("key-reused", "not_applied")),
+        # The first attempt's document may have been taken, and its key set again.
+        (problem("deleted"), ("deleted", "unknown")),
+        (problem("key-reused"), ("key-reused", "unknown")),
+        # The first attempt must have failed in the same way.
+        (problem("content-too-large"), ("content-too-large", "not_applied")),
     ],
-    ids=["429", "401", "404 page", "200 page", "422"],
+    ids=["429", "401", "404 page", "200 page", "410", "422", "413"],
 )
 def test_write_outcome_stays_unknown_when_a_later_attempt_fails(
     client, proxy, first, last, expected

@@ -420,7 +420,9 @@ def deadline_reset_by_each_retry(patch):
     """Each request of a bulk call gets the full timeout instead of the remaining time."""
     original = AsyncClient._send_with_retries
     patch.setattr(
-        AsyncClient, "_send_with_retries", lambda self, request, _=None: original(self, request)
+        AsyncClient,
+        "_send_with_retries",
+        lambda self, request, _: original(self, request, self._now() + self._deadline_s),
     )
 
 

@@ -1,0 +1,47 @@
+"""Limits a delete to one generation of a key, so that the delete is safe to repeat.
+
+All generations of a key share an id. An unlimited delete that is retried, or that waited on a
+paused node, would remove whichever document the key has by then.
+
+Rules
+-----
+1. A delete of generation N succeeds without writing if the key has a later generation.
+2. A caller that does not know the generation sends ``unknown``. That means generation 0, provided
+   that the key still has it, and that no generation can follow as a result of the delete. So the
+   delete usually takes one request.
+3. Otherwise the delete changes nothing, and its error has the generation to send. If the delete
+   could free the key, a retry could not tell whether its first attempt had led to the generation
+   that it finds.
+"""
+
+from typing import Final, Literal
+
+from kvnode.errors import StoreError, Unavailable
+
+UNKNOWN_GENERATION: Final = "unknown"
+#: The generation that a delete is limited to. None deletes whichever the key has.
+WantedGeneration = int | Literal["unknown"] | None
+
+
+class GenerationRequired(StoreError):
+    """The delete must be sent again with the key's generation (rule 3)."""
+
+    code = "generation-required"
+
+    def __init__(self, generation: int) -> None:
+        super().__init__(f"keys can be reused, so send the delete with generation {generation}")
+        self.generation = generation
+
+
+def require_generation(wanted: WantedGeneration, found: int, *, reuse_deleted_keys: bool) -> None:
+    """Check that a delete can proceed, given the generation that it has read.
+
+    Raises GenerationRequired, or Unavailable if the wanted generation has not arrived.
+    """
+    if wanted == UNKNOWN_GENERATION and (found or reuse_deleted_keys):
+        raise GenerationRequired(found)
+    if isinstance(wanted, int) and wanted > found:
+        raise Unavailable(
+            f"the delete is for generation {wanted}, but the replicas that responded have only "
+            f"generation {found}; retry, or check the number",
+        )

@@ -226,7 +226,7 @@ def _http_connection_manager(
             policy.response_timeout_s(settings) + http.body_timeout_s
         ),
         "common_http_protocol_options": {"idle_timeout": _format_duration(http.idle_timeout_s)},
-        "local_reply_config": {"mappers": error_response_rewrite_rules(settings.http.cors_origins)},
+        "local_reply_config": {"mappers": error_response_rewrite_rules(settings)},
         "route_config": {
             "virtual_hosts": [
                 {
@@ -270,7 +270,7 @@ def _routes(settings: ClusterSettings, listener: LoadBalancerListener) -> Iterat
     others = [region for region in settings.region_names if region != listener.region]
     for region, named in [*((other, True) for other in others), (listener.region, False)]:
         region_header = [header_matcher(policy.REGION_HEADER, region)] if named else []
-        for headers, retries in _retry_settings_by_request():
+        for headers, retries in _retry_settings_by_request(settings):
             route = {
                 "cluster": policy.backend_name(region),
                 "timeout": _format_duration(policy.response_timeout_s(settings)),
@@ -279,7 +279,9 @@ def _routes(settings: ClusterSettings, listener: LoadBalancerListener) -> Iterat
             yield {"match": match, "route": route | retries}
 
 
-def _retry_settings_by_request() -> Iterator[tuple[list[JsonObject], JsonObject]]:
+def _retry_settings_by_request(
+    settings: ClusterSettings,
+) -> Iterator[tuple[list[JsonObject], JsonObject]]:
     """Yield (header matchers, a route's retry settings) for each kind of request, in order."""
     on_503 = {"retriable_status_codes": [policy.UNAVAILABLE_ERROR["status"]]}
     repeatable = {
@@ -291,13 +293,14 @@ def _retry_settings_by_request() -> Iterator[tuple[list[JsonObject], JsonObject]
         "hedge_policy": {"hedge_on_per_try_timeout": True},
     }
     yield [regex_matcher(":method", "|".join(policy.READ_METHODS))], repeatable
-    for write in policy.REPEATABLE_WRITES:
+    for write in policy.repeatable_writes(settings):
         yield request_matchers(write), repeatable
     unsent = "connect-failure,reset-before-request"
-    # A delete that got 503 has changed nothing. A conditional PUT may have left a vote for its key,
-    # to which a second attempt would lose.
+    # A write that got 503 has stored no document. Until the upgrade is finalized, a conditional PUT
+    # may have left a vote for its key, to which a second attempt would lose.
     rejected = _retry_policy(f"{unsent},retriable-status-codes", **on_503)
     yield [header_matcher(":method", "DELETE")], {"retry_policy": rejected}
+    yield request_matchers(policy.UNCONDITIONAL_PUT), {"retry_policy": rejected}
     yield [], {"retry_policy": _retry_policy(unsent)}
 
 

@@ -1,24 +1,29 @@
 """Configures the error responses that Envoy generates itself when no node responds."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from cluster.edge import policy
 from docservice.http.problems import MEDIA_TYPE
+from kvnode.topology.settings import ClusterSettings
 
 JsonObject = dict[str, Any]
 
 
-def error_response_rewrite_rules(cors_origins: Sequence[str]) -> list[JsonObject]:
+def error_response_rewrite_rules(settings: ClusterSettings) -> list[JsonObject]:
     """Return the rules that turn Envoy's own error responses into JSON errors.
 
     They are the ``mappers`` of ``local_reply_config``. Envoy applies the first rule that matches.
     """
     problems = [
         _error_response_rewrite_rule(when, problem, {})
-        for when, problem in _failure_filters_with_error_bodies()
+        for when, problem in _failure_filters_with_error_bodies(settings)
     ]
-    return [*_cors_error_response_rules(cors_origins), *problems] if cors_origins else problems
+    return (
+        [*_cors_error_response_rules(settings), *problems]
+        if settings.http.cors_origins
+        else problems
+    )
 
 
 def header_matcher(name: str, value: str | None) -> JsonObject:
@@ -46,7 +51,9 @@ def regex_matcher(name: str, regex: str) -> JsonObject:
     return {"name": name, "string_match": {"safe_regex": {"regex": regex}}}
 
 
-def _failure_filters_with_error_bodies() -> Iterator[tuple[JsonObject, policy.ErrorBody]]:
+def _failure_filters_with_error_bodies(
+    settings: ClusterSettings,
+) -> Iterator[tuple[JsonObject, policy.ErrorBody]]:
     """Yield (Envoy filter, error response body) for each kind of failure."""
     # Envoy sends 507 if a body outgrows the buffer while the request waits for a retry.
     unreachable = _any_of(_response_flag_filter("UH", "UF", "URX"), _status_filter("EQ", 507))
@@ -54,7 +61,7 @@ def _failure_filters_with_error_bodies() -> Iterator[tuple[JsonObject, policy.Er
     is_retried_write = _any_of(
         *(
             _all_of(*({"header_filter": {"header": header}} for header in request_matchers(write)))
-            for write in policy.REPEATABLE_WRITES
+            for write in policy.repeatable_writes(settings)
         )
     )
     # These come first, because Envoy also sets "UO" if the retry budget prevents a retry.
@@ -72,8 +79,9 @@ def _failure_filters_with_error_bodies() -> Iterator[tuple[JsonObject, policy.Er
         yield _status_filter("EQ", problem["status"]), problem
 
 
-def _cors_error_response_rules(origins: Sequence[str]) -> Iterator[JsonObject]:
-    """Yield the Envoy rules that let web pages from these origins read Envoy's own errors."""
+def _cors_error_response_rules(settings: ClusterSettings) -> Iterator[JsonObject]:
+    """Yield the Envoy rules that let web pages from allowed origins read Envoy's own errors."""
+    origins = settings.http.cors_origins
     if policy.ANY_ORIGIN in origins:
         allowed, cors = [], {policy.ALLOW_ORIGIN_HEADER: policy.ANY_ORIGIN}
     else:
@@ -89,7 +97,7 @@ def _cors_error_response_rules(origins: Sequence[str]) -> Iterator[JsonObject]:
         "headers_to_add": _headers_to_add(cors | policy.PREFLIGHT_RESPONSE_HEADERS),
         "body": {"inline_string": ""},
     }
-    for when, problem in _failure_filters_with_error_bodies():
+    for when, problem in _failure_filters_with_error_bodies(settings):
         yield _error_response_rewrite_rule(_all_of(*allowed, when), problem, cors)
     # Any other error keeps Envoy's own text.
     yield {

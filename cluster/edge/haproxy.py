@@ -186,7 +186,10 @@ def _frontend_section(
         f" {_all_servers_down_acl(_fallback_backend_name(listener.region))}",
         *(
             f"http-request set-var({_REPEATABLE_VARIABLE_NAME}) bool(true) if {condition}"
-            for condition in (_IS_READ_ACL, *map(_request_condition, policy.REPEATABLE_WRITES))
+            for condition in (
+                _IS_READ_ACL,
+                *map(_request_condition, policy.repeatable_writes(settings)),
+            )
         ),
         # The outcome for a 503 response, which `http-error status 503` in the defaults reads.
         f"http-request set-var({_WRITE_OUTCOME_VARIABLE_NAME})"

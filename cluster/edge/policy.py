@@ -14,11 +14,12 @@ Rules for routing
 
 Rules for retries and timeouts
 ------------------------------
-3. A request is *repeatable* if a second attempt succeeds whenever the first one did: a read, or one
-   of ``REPEATABLE_WRITES``. It is retried on another node if the connection breaks, the node
-   returns 503, or the node is slow to respond. Any other request is retried only if no node can
-   have applied it, and has no timeout per attempt. A second attempt would store a duplicate, or
-   would get 404, 410 or 412 because of the first attempt.
+3. A request is *repeatable* if a second attempt succeeds whenever the first one did, and has no
+   further effect, however late it is: a read, or one of ``repeatable_writes``. It is retried on
+   another node if the connection breaks, the node returns 503, or the node is slow to respond. Any
+   other request is retried only if no node can have applied it, and has no timeout per attempt. A
+   second attempt would store a duplicate, act on a key's next generation, or get 404, 410 or 412
+   because of the first attempt.
 4. Retries are limited to a share of the traffic, so that they don't overload a struggling cluster.
 5. Nodes enforce deadlines. The load balancer times out later than any node does.
 
@@ -43,6 +44,7 @@ import msgspec
 
 from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
 from docservice.http.conditions import CONDITIONAL_HEADERS
+from docservice.http.headers import GENERATION_HEADER, TTL_HEADER
 from kvnode.errors import FailedWriteOutcome
 from kvnode.topology.settings import ClusterSettings, NodeSettings, is_ip_address, is_loopback
 
@@ -132,15 +134,27 @@ class RequestPattern(msgspec.Struct, frozen=True):
 
 READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _PRECONDITIONS: Final = tuple(sorted(CONDITIONAL_HEADERS))
-#: The writes that may be sent twice (rule 3). A request that matches no pattern is sent once, so a
-#: new route or an unusual spelling of a path is safe by default.
-REPEATABLE_WRITES: Final = (
-    RequestPattern("POST", "^/documents([?].*)?$", required_headers=(IDEMPOTENCY_KEY_HEADER,)),
-    RequestPattern("PUT", forbidden_headers=_PRECONDITIONS),
+UNCONDITIONAL_PUT: Final = RequestPattern("PUT", forbidden_headers=_PRECONDITIONS)
+#: An attempt that waited on a paused node is assumed not to outlast a TTL of this length.
+_LONG_TTL_S: Final = 3600
+
+
+def repeatable_writes(settings: ClusterSettings) -> Iterator[RequestPattern]:
+    """Yield the writes that may be sent twice (rule 3).
+
+    A request that matches no pattern is sent once, so a new route or an unusual spelling of a path
+    is safe by default.
+    """
+    yield RequestPattern("POST", "^/documents([?].*)?$", required_headers=(IDEMPOTENCY_KEY_HEADER,))
+    # A PUT would store its value again if the key had become free since its first attempt.
+    documents = settings.documents
+    if not documents.reuse_deleted_keys and not 0 < documents.object_ttl_s < _LONG_TTL_S:
+        yield RequestPattern("PUT", forbidden_headers=(*_PRECONDITIONS, TTL_HEADER))
     # A node accepts a repeated conditional delete only if it finds the deleted document. A node of
     # another region may not have received that document yet.
-    RequestPattern("DELETE", "^/documents([/?].*)?$", forbidden_headers=_PRECONDITIONS),
-)
+    yield RequestPattern("DELETE", "^/documents([/?].*)?$", (GENERATION_HEADER,), _PRECONDITIONS)
+    # Only ids of UUID version 8 belong to keys, and so have generations.
+    yield RequestPattern("DELETE", "^/documents/[^?]{14}[^8].*$", forbidden_headers=_PRECONDITIONS)
 
 
 def _build_error_body(
@@ -165,7 +179,8 @@ def _build_error_body(
 
 _UNKNOWN_WRITE_OUTCOME_MESSAGE: Final = (
     "A write may or may not have been applied. Retry a create with its idempotency key. A repeated "
-    "take, conditional write or delete of an object may fail because this attempt succeeded."
+    "take, conditional write or delete of a key may fail because this attempt succeeded, or act on "
+    "the next document of its key."
 )
 UNAVAILABLE_ERROR: Final = _build_error_body(
     "unavailable", "No node could be reached. Nothing was written. Send it again after a moment."

@@ -41,7 +41,7 @@ MANY = 32
 #: For a busy machine.
 LENIENCE_S = 5.0
 #: The method and headers of requests that may be retried.
-REPEATABLE = [("GET", {}), ("DELETE", {}), ("PUT", {}), ("POST", KEY)]
+REPEATABLE = [("GET", {}), ("DELETE", {"Stele-Generation": "0"}), ("PUT", {}), ("POST", KEY)]
 
 
 @pytest.fixture(scope="module")
@@ -121,7 +121,7 @@ def problem(answer):
     headers = {name.lower(): value for name, value in answer.headers.items()}
     assert (headers["content-type"], headers["cache-control"]) == (MEDIA_TYPE, "no-store")
     raw = msgspec.json.decode(answer.body)
-    assert set(raw) == set(Problem.__struct_fields__) | {"detail"}
+    assert set(raw) == set(Problem.__struct_fields__) - {"generation"}
     kind = CATALOGUE[raw["code"]]
     known = (raw["type"], raw["title"], raw["status"], raw["retryable"])
     assert known == (f"/problems/{kind.code}", kind.title, answer.status, kind.retryable)

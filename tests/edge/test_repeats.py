@@ -14,6 +14,7 @@ from cluster.edge import envoy
 from cluster.edge.haproxy import RETRIED_BODY_BYTES_MAX, haproxy_configuration
 from cluster.edge.policy import READY_PATH, RETRIES_MAX
 from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.topology.settings import DocumentSettings
 from scripts.stage.balancers import ENVOY, Balancer, running_balancer
 from scripts.stage.balancers import running as running_program
 from scripts.stage.cluster import call, wait_until
@@ -22,6 +23,10 @@ from tests.edge.fakes import fake_cluster
 pytestmark = pytest.mark.cluster
 
 KEY = {"Idempotency-Key": "k"}
+GENERATION = {"Stele-Generation": "unknown"}
+UNKEYED = "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
+KEYED = "/documents/01890a5d-ac96-874b-bcce-b302099a8057"
+EXPIRING_PUT = ("PUT", "/objects/k", {"Stele-TTL": "1"})
 CREATE_ONLY = ("PUT", "/objects/k", {"If-None-Match": "*"})
 DELETE_OBJECT = ("DELETE", "/objects/k", {})
 #: The method, target and headers of each request.
@@ -29,16 +34,21 @@ SENT_ONCE = [
     CREATE_ONLY,
     ("PUT", "/objects/k?consistency=all", {"iF-nOnE-mAtCh": "*", **KEY}),
     ("PUT", "http://localhost/objects/k", {"If-None-Match": "*"}),
+    EXPIRING_PUT,
     DELETE_OBJECT,
+    ("DELETE", "/objects/k", GENERATION),
+    ("DELETE", KEYED, {}),
+    ("DELETE", "/documents?key=01890a5d-ac96-774b", {}),
+    ("DELETE", KEYED, {"If-Match": "*", **GENERATION}),
     ("DELETE", "/objects/k?erase=true", KEY),
     ("DELETE", "/objects/../documents/k", {}),
     ("DELETE", "/objects//documents/k", {}),
     ("DELETE", "/objects/%2e%2e/documents?key=k", {}),
     ("DELETE", "http://localhost/objects/k", {}),
     ("DELETE", "http://documents/objects/k", {}),
-    ("DELETE", "/documents/x", {"If-Match": "*"}),
+    ("DELETE", UNKEYED, {"If-Match": "*"}),
     ("DELETE", "/documents?key=k", {"If-None-Match": '"a", "b"'}),
-    ("DELETE", "/documents/x", {"If-Unmodified-Since": "Sun, 06 Nov 1994 08:49:37 GMT"}),
+    ("DELETE", UNKEYED, {"If-Unmodified-Since": "Sun, 06 Nov 1994 08:49:37 GMT"}),
     ("POST", "/documents", {}),
     *(
         ("POST", f"/documents/{rest}", headers)
@@ -49,9 +59,10 @@ SENT_ONCE = [
 REPEATED = [
     ("GET", "/objects/k", {"If-None-Match": "*"}),
     ("PUT", "/objects/k", {}),
-    ("DELETE", "/documents/x?erase=true", {}),
-    ("DELETE", "/documents?key=%2Fobjects%2Fk", {}),
-    ("DELETE", "http://localhost/documents/x", {}),
+    ("DELETE", f"{UNKEYED}?erase=true", {}),
+    ("DELETE", KEYED, GENERATION),
+    ("DELETE", "/documents?key=%2Fobjects%2Fk", GENERATION),
+    ("DELETE", f"http://localhost{UNKEYED}", {}),
     ("POST", "/documents", KEY),
     ("POST", "/documents?consistency=all", KEY),
 ]
@@ -188,11 +199,24 @@ def test_create_only_put_is_not_resent_after_a_503(balancer, node):
     assert (send(balancer, *CREATE_ONLY)[0], node.received.total()) == (503, 1)
 
 
-def test_envoy_resends_any_delete_after_a_503(balancer, node):
+@pytest.mark.parametrize("sent", [DELETE_OBJECT, EXPIRING_PUT], ids=str)
+def test_envoy_resends_any_delete_or_unconditional_put_after_a_503(balancer, node, sent):
     if balancer.name != ENVOY:
         pytest.skip("HAProxy can't choose the reasons for a retry per request")
     node.behaviour = "refuses"
-    assert (send(balancer, *DELETE_OBJECT)[0], node.received.total()) == (503, 1 + RETRIES_MAX)
+    assert (send(balancer, *sent)[0], node.received.total()) == (503, 1 + RETRIES_MAX)
+
+
+@pytest.mark.parametrize("documents", [{"reuse_deleted_keys": True}, {"object_ttl_s": 60}], ids=str)
+def test_put_is_sent_once_if_its_key_can_soon_be_free_again(program, tmp_path, documents):
+    """A second attempt would store a value again that has been taken or has expired."""
+    with fake_cluster("a1") as (settings, nodes):
+        changed = msgspec.structs.replace(settings, documents=DocumentSettings(**documents))
+        with running_balancer(program, changed, tmp_path) as balancer:
+            balancer.wait_for(["a1"])
+            nodes["a1"].behaviour = "breaks"
+            assert send(balancer, "PUT", "/objects/k", {}) == (502, "unknown")
+    assert nodes["a1"].received.total() == 1
 
 
 def test_outcome_is_not_applied_unless_an_earlier_attempt_may_have_written(balancer, node):

@@ -222,6 +222,7 @@ class Node:
         await self._fence_if_database_replaced()
         self.replaced_node_shutdown.check_if_node_was_replaced()
         self._started_at_s = self.clock.monotonic_s()
+        self.background.catch_up.start()
         await self.transport.listen(self.listen_host, self.own_settings.rpc_port)
         self.transport.dial_all()
         services: list[Service] = [
@@ -539,6 +540,7 @@ class Node:
         elif region is not None and not self._service_runner.is_stopping:
             self.log.warning("region.cut_off", region=region)
         self.placement.on_peer_status_changed(peer)
+        self.background.catch_up.peer_connection_changed(peer, connected=connected)
 
     def _log_key_conflict(self, conflict: IdempotencyConflict) -> None:
         unlogged = self._conflict_log_sampler.try_admit_event(self.clock.monotonic_s())
@@ -597,6 +599,7 @@ class Node:
         lost = [partition for partition in owned_before if partition not in owned_now]
         suspect = [partition for partition in lost if not self.replica.is_readable(partition)]
         self.placement.switch_to_ring(self.rings.by_region[self.region], layout.zones)
+        self.replica.freshness.invalidate()
         for partition in suspect:
             self.replica.set_fenced(partition, True)
         self.lease_manager.layout_changed()

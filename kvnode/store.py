@@ -283,6 +283,9 @@ class LocalReplica(Protocol):
     def database(self) -> object | None:
         """Return the database handle for the C++ extension, or None if it is unavailable."""
 
+    def serves_partition(self, partition: int) -> bool:
+        """Return whether reads of a partition use this node's disk, if need be with a peer."""
+
     def can_read_locally(self, partition: int) -> bool:
         """Return whether this node may serve reads of a partition without consulting others."""
 

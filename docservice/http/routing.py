@@ -47,7 +47,7 @@ class RoutingHints:
     def routing_header_line(self, document_id: bytes, tenant: str) -> bytes:
         """Return the Stele-Routing header line, or b"" if this node stores the document itself."""
         local_replica, partitions = self._local_replica, self._partitions
-        if local_replica is None or local_replica.can_read_locally(
+        if local_replica is None or local_replica.serves_partition(
             partition_of(document_id, partitions)
         ):
             return b""
@@ -56,7 +56,7 @@ class RoutingHints:
             # Bits are repeated to fill one digit, which leaves each id with the same bit.
             repeat = max(1, _BITS_PER_HEX_DIGIT // partitions)
             bits = "".join(
-                "01"[local_replica.can_read_locally(number)] * repeat
+                "01"[local_replica.serves_partition(number)] * repeat
                 for number in range(partitions)
             )
             # A node that serves nothing is starting or being rebuilt, which may end at any moment.

@@ -9,7 +9,9 @@ and ``Replica.get``. It needs no task, future or network hop.
 import asyncio
 from collections.abc import Awaitable, Hashable, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
 
 from kvnode.codec import required_format, verify
 from kvnode.coordinator.batching import WriteBatcher
@@ -26,6 +28,7 @@ from kvnode.errors import (
     CorruptRecord,
     DiskLow,
     StoreError,
+    Unavailable,
     UnsupportedFormat,
     UpgradeNotFinalized,
 )
@@ -53,6 +56,9 @@ from kvnode.work import await_callback_result
 T = TypeVar("T")
 R = TypeVar("R")
 
+#: How often a read tries again while this node reconnects to its peers after a pause.
+_RECONNECT_POLL_S: Final = 0.1
+
 
 class Coordinator:
     """The implementation of ``kvnode.store.DocumentStore`` inside a node.
@@ -77,6 +83,8 @@ class Coordinator:
         #: Serves requests at the consistency level ``each_quorum``.
         self.each_region = EachQuorumCoordinator(context)
         self._entropy = entropy
+        self._freshness = context.replica.freshness
+        self._now_with_suspend_s = context.clock.monotonic_with_suspend_s
         self.writes = WriteStarter(context, self.each_region)
         self._keyed_creates = IdempotentCreates(
             context, self.writes, self.each_region, self.read, self._look_up_locally
@@ -101,7 +109,19 @@ class Coordinator:
         return here[int.from_bytes(self._entropy.random_bytes(2), "big") % len(here)]
 
     def can_read_locally(self, partition: int) -> bool:
-        """Return whether this node may serve reads of a partition from its own disk."""
+        """Return whether this node may answer reads of a partition without consulting a peer."""
+        # Every read gets here, so the usual case calls no Python function.
+        freshness, now_s = self._freshness, self._now_with_suspend_s
+        if freshness.answers_alone_until_s[partition] > now_s() < freshness.awake_until_s:
+            return True
+        replica = self.context.replica
+        if not self.serves_partition(partition) or replica.read_caveat(partition):
+            return False
+        freshness.allow_answering_alone(partition, replica.leased_until_s[partition])
+        return True
+
+    def serves_partition(self, partition: int) -> bool:
+        """Return whether reads of a partition use this node's disk, if need be with a peer."""
         context = self.context
         return (
             context.placement.serves_reads_by_partition[partition]
@@ -237,23 +257,37 @@ class Coordinator:
         partition = partition_of(document_id, self._partition_count)
         is_authoritative, held = self._look_up_locally(document_id)
         memory = None if held is None else context.capacity.reserve_for_record(len(held[1]))
-        if held is not None and required == 1 and (seen is None or seen.is_satisfied_by(held[0])):
+        caveat = (
+            None if self.can_read_locally(partition) else context.replica.read_caveat(partition)
+        )
+        is_enough = required == 1 and not caveat
+        if held is not None and is_enough and (seen is None or seen.is_satisfied_by(held[0])):
             return ReadResult(held[0], 1, required, context.copies, memory)
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
         read = Read(
             context, document_id, targets, required=required, seen=seen, deadline_s=deadline_s
         )
         if is_authoritative:
-            read.add_local_response(targets[0], held, memory)
+            read.add_local_response(targets[0], held, memory, caveat)
         if isinstance(options.peer_request_to_reuse, PeerRecordCheck):
             read.start_reusing_peer_request(options.peer_request_to_reuse)
         else:
             read.start()
         try:
             fetched = await read.result
+        except Unavailable:
+            retry_at_s = self.clock.monotonic_s() + _RECONNECT_POLL_S
+            if retry_at_s >= deadline_s or not self._freshness.is_reconnecting():
+                raise
+            fetched = None
         finally:
             # The read holds its error, whose traceback holds this frame.
             del read
+        if fetched is None:
+            del held, memory
+            await asyncio.sleep(_RECONNECT_POLL_S)
+            options = replace(options, peer_request_to_reuse=None)
+            return await self.read_in_this_region(document_id, options, deadline_s)
         if required > 1 and context.placement.ring.extra_write_acks_during_move(partition):
             await self._write_read_result_to_quorum(
                 document_id, fetched.record, required, deadline_s
@@ -266,7 +300,8 @@ class Coordinator:
         ``is_authoritative`` is False if this node may not serve the partition, or can't decode its
         record. ``found`` is the record in decoded and encoded form, or None.
         """
-        if self.can_read_locally(partition_of(document_id, self._partition_count)):
+        partition = partition_of(document_id, self._partition_count)
+        if self.can_read_locally(partition) or self.serves_partition(partition):
             try:
                 return True, self.context.replica.get(document_id)
             except (CorruptRecord, UnsupportedFormat):

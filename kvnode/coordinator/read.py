@@ -15,12 +15,20 @@ Rules
    afterwards (read repair).
 4. With R > 1, the read returns only once R of the responding replicas have the merged record on
    disk. Otherwise a later quorum read could miss that record. Usually the replicas already have it.
-   For a deleted document, it is enough that R replicas have any tombstone, even if the tombstones
-   differ.
+   For a deleted document, it is enough that R replicas have any tombstone of that document, even if
+   the tombstones differ. The tombstone of a key's earlier generation does not count.
 5. If the client's session has seen a newer state than the merged record, the read queries further
    replicas. It returns the older state only if all replicas have responded.
 6. A large record counts towards the memory limit from the moment it arrives. If it does not fit,
    the read fails. Ignoring that one response could turn the result into "absent".
+7. A replica that is *behind* may have missed a delete (``kvnode.replica.freshness``). The read
+   returns its document only once an up-to-date replica has responded too, or all other replicas
+   have responded, failed, or used up one attempt's share of the deadline. While this node
+   reconnects after a pause, a failure does not show that a replica is down, so the read fails too.
+8. A replica on probation may have lost writes (``kvnode.replica.probation``). Its record is merged
+   like any other, but its response does not count toward a quorum above 1, or toward "absent". The
+   exception is a read to which all replicas have responded, because it can learn nothing more. At
+   R=1, the replica counts as behind.
 
 Source of rule 4: Attiya, Bar-Noy and Dolev, "Sharing memory robustly in message-passing systems",
 JACM 1995: a reader writes back what it read.
@@ -38,13 +46,14 @@ from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.quorum import QuorumState, ReadTally
 from kvnode.errors import CorruptRecord, ReadTimeout, ShortOfMemory, Unavailable, UnsupportedFormat
-from kvnode.record import Record, VersionSeenByClient, merge
+from kvnode.record import Record, VersionSeenByClient, merge, supersedes
+from kvnode.replica.probation import describe_probation
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
-from kvnode.rpc.operations import FetchResult, Op
-from kvnode.rpc.requests import request_with_tracing
+from kvnode.rpc.operations import FetchCaveat, FetchResult, Op
+from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
 from kvnode.store import ReadResult
-from kvnode.topology.ids import NodeId
+from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
 from kvnode.views.formatting import format_count
@@ -56,6 +65,13 @@ _size_of: Final = attrgetter("size")
 
 class Read:
     """One read in flight. The caller starts it, and awaits ``result``."""
+
+    # Few reads change these, and every assignment in the constructor would slow down all reads.
+    #: How many of the responding replicas are behind or on probation (rule 7).
+    _caveat_count = 0
+    #: The responding replicas that are on probation (rule 8).
+    _nodes_on_probation: tuple[NodeId, ...] = ()
+    _has_confirmation_wait_expired = False
 
     def __init__(
         self,
@@ -143,6 +159,10 @@ class Read:
             self._tally.straggler_wait_expired = True
             self._query_repair_or_finish()
             return
+        elif self._awaits_confirmation():
+            self._has_confirmation_wait_expired = True
+            self._query_repair_or_finish()
+            return
         self._start_timer()
 
     def _query_repair_or_finish(self) -> None:
@@ -173,18 +193,44 @@ class Read:
         self._repair_after_last_response()
 
     def _quorum_state(self) -> QuorumState:
-        """Return the state of the read quorum, taking the client's session into account.
-
-        If the client has seen a newer state than the merged record, every replica must respond. If
-        any replica fails to respond, the verdict is LOST and the read fails.
-        """
+        """Return the state of the read quorum, which rules 5, 7 and 8 make harder to reach."""
         verdict = self._tally.verdict
-        if verdict is not QuorumState.REACHED or not self._is_older_than_client_has_seen():
-            return verdict
-        if self._replica_response_count >= self._context.copies:
+        if (
+            verdict is not QuorumState.REACHED
+            or self._replica_response_count >= self._context.copies
+        ):
             return verdict
         more = self._requests_in_flight or self._queried_count < len(self._targets)
-        return QuorumState.PENDING if more else QuorumState.LOST
+        if self._is_older_than_client_has_seen() or (
+            self._nodes_on_probation and self._depends_on_probation()
+        ):
+            return QuorumState.PENDING if more else QuorumState.LOST
+        if self._replica_response_count > self._caveat_count or not self._is_unconfirmed():
+            return verdict
+        if more and self._awaits_confirmation():
+            return QuorumState.PENDING
+        return QuorumState.LOST if self._context.replica.freshness.is_reconnecting() else verdict
+
+    def _depends_on_probation(self) -> bool:
+        """Whether the read lacks its quorum without the replicas on probation (rule 8)."""
+        tally = self._tally
+        required = tally.required if tally.found_count else tally.absent_responses_required
+        counted = tally.found_count + tally.absent_count - len(self._nodes_on_probation)
+        return counted < required and required > 1
+
+    def _is_unconfirmed(self) -> bool:
+        """Whether the result is a document, and no up-to-date replica has responded (rule 7)."""
+        record = self._merged_record
+        is_document = record is not None and record.tombstone is None
+        return is_document and self._replica_response_count == self._caveat_count
+
+    def _awaits_confirmation(self) -> bool:
+        """Whether the read still waits for a peer of a replica that is behind (rule 7)."""
+        return (
+            self._caveat_count > 0
+            and self._is_unconfirmed()
+            and not self._has_confirmation_wait_expired
+        )
 
     def _is_older_than_client_has_seen(self) -> bool:
         """Whether the client has seen a newer state than the replicas have returned so far."""
@@ -213,10 +259,13 @@ class Read:
     # Read repair --------------------------------------------------------------------------------
 
     def _is_record_on_quorum(self, merged: Record) -> bool:
-        """Whether a quorum of nodes returned ``merged``, or a quorum returned a tombstone."""
+        """Whether a quorum of nodes returned ``merged``, or a tombstone of its document."""
         held = [record for _, record in self._replica_records] + self._fallback_records
         self._up_to_date_replica_count = held.count(merged)
-        deleted = sum(record is not None and record.tombstone is not None for record in held)
+        deleted = sum(
+            record is not None and record.tombstone is not None and not supersedes(merged, record)
+            for record in held
+        )
         return max(self._up_to_date_replica_count, deleted) >= self._tally.required
 
     def _repair_stale_replicas(self, merged: Record, deadline_s: float, *, awaited: int) -> None:
@@ -287,13 +336,13 @@ class Read:
 
         Normally that is the number of responses that the quorum still needs. All replicas are
         queried if no response so far has the document, or if the client has already seen a newer
-        state.
+        state. If the responses are enough in number but not reliable, one more replica is queried.
         """
         tally = self._tally
         responses = tally.found_count + tally.absent_count
         if responses and (not tally.found_count or self._is_older_than_client_has_seen()):
             return len(self._targets)
-        return tally.required - tally.found_count - tally.absent_count
+        return tally.required - responses if responses < tally.required else 1
 
     def _query_next_replica(self) -> None:
         target = self._targets[self._queried_count]
@@ -304,7 +353,9 @@ class Read:
             self._stop_timer()
         context = self._context
         if target.node == context.node:
-            outcome = list(context.replica.fetch(self._document_id, None))
+            replica, partitions = context.replica, context.placement.ring.partitions
+            caveat = replica.read_caveat(partition_of(self._document_id, partitions))
+            outcome = [*replica.fetch(self._document_id, None), caveat]
             context.loop.call_soon(self._on_fetch_response, target, 0.0, outcome)
             return
         request_with_tracing(
@@ -323,6 +374,7 @@ class Read:
         target: ReplicaTarget,
         held: tuple[Record, bytes] | None,
         memory: MemoryReservation | None,
+        caveat: FetchCaveat | None,
     ) -> None:
         """Count this node's own record, for which the caller has already reserved ``memory``."""
         assert self._queried_count == 0
@@ -331,6 +383,14 @@ class Read:
         if memory is not None:
             self._record_memory = (memory,)
         self._add_response(target, *(held or (None, None)))
+        if caveat:
+            self._add_caveat(target.node, caveat)
+
+    def _add_caveat(self, node: NodeId, caveat: int | None) -> None:
+        """Record why the read may not rely on the response that a replica has just sent."""
+        self._caveat_count += bool(caveat)
+        if caveat == FetchCaveat.ON_PROBATION:
+            self._nodes_on_probation += (node,)
 
     def _on_fetch_response(
         self, target: ReplicaTarget, sent_s: float, outcome: ResponseOrFailure
@@ -344,7 +404,8 @@ class Read:
             self._tally.fail()
             self._query_repair_or_finish()
             return
-        result, encoded = outcome[0], outcome[1]
+        result, encoded, *caveat = outcome
+        earlier_responses = self._replica_response_count
         if result == FetchResult.SAME:
             self._add_response(target, self._first_record, None)
         elif result == FetchResult.ABSENT:
@@ -353,6 +414,8 @@ class Read:
             self._add_encoded_record(target, encoded)
         else:
             self._tally.fail()
+        if caveat and self._replica_response_count > earlier_responses:
+            self._add_caveat(target.node, caveat[0])
         self._query_repair_or_finish()
 
     def _add_encoded_record(self, target: ReplicaTarget, encoded: bytes) -> None:
@@ -410,23 +473,29 @@ class Read:
             until_s = min(until_s, hedge_s)
         elif self._has_only_absent_responses and not self._tally.straggler_wait_expired:
             until_s = context.straggler_deadline_s(self._deadline_s)
+        elif self._awaits_confirmation():
+            until_s = attempt_deadline_s(context.clock.monotonic_s(), self._deadline_s)
         if until_s < inf:
             self.deadline_s = until_s
             self._hedge_timer_handle = context.hedge_timers.add(self)
 
     def _fail(self) -> None:
         tally = self._tally
-        responses = tally.found_count + tally.absent_count
+        responses = tally.found_count + tally.absent_count - len(self._nodes_on_probation)
         required = tally.required if tally.found_count else tally.absent_responses_required
         if self._is_older_than_client_has_seen():
             required = self._context.copies
             replicas = format_count(responses, "replica")
             detail = f"{replicas} responded, but none is as new as the session"
+        elif tally.verdict is QuorumState.REACHED and not self._depends_on_probation():
+            detail = "this node was paused, and has not reconnected to the other replicas: retry"
         elif tally.found_count:
             detail = f"{responses} of {format_count(required, 'required replica')} responded"
         else:
             replicas = format_count(required, "replica")
-            detail = f"'not found' needs {replicas} to confirm it, but got {tally.absent_count}"
+            detail = f"'not found' needs {replicas} to confirm it, but got {responses}"
+        if self._nodes_on_probation:
+            detail += f"; {describe_probation(self._nodes_on_probation)}"
         kind = ReadTimeout if self._has_request_timed_out else Unavailable
         self.result.set_exception(kind(detail, acked=responses, required=required))
 

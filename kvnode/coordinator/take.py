@@ -55,6 +55,7 @@ from kvnode.errors import (
 )
 from kvnode.ports import Entropy
 from kvnode.record import Create, Record, Status, merge
+from kvnode.replica.probation import describe_probation
 from kvnode.replica.reservations import RESERVATION_TOKEN_BYTES, TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, ReserveResult
@@ -160,6 +161,8 @@ class _TakeAttempt:
         self._nodes_yet_to_respond: list[NodeId] = []
         self._nodes_that_granted_reservation: list[NodeId] = []
         self._nodes_that_voted: list[NodeId] = []
+        #: A replica refuses only if it has a tombstone, or is on probation.
+        self._nodes_that_refused: list[NodeId] = []
         #: Whether a replica has reported that the document is reserved for another take.
         self._is_reserved_by_other_take = False
         self._is_erasing = False
@@ -275,6 +278,8 @@ class _TakeAttempt:
             state, encoded = outcome
             self._is_reserved_by_other_take |= state == ReserveResult.BUSY
             is_readable = encoded is None or self._merge_replica_record(encoded)
+            if state == ReserveResult.REFUSED:
+                self._nodes_that_refused.append(node)
             if state != ReserveResult.GRANTED:
                 self._possible_reservation_holders.remove(node)
             elif is_readable:
@@ -449,5 +454,7 @@ class _TakeAttempt:
             for group in self._voters_by_region
             if (count := group.count_voters_among(counted)) < group.required_votes
         ]
+        if self._nodes_that_refused:
+            shortfalls.append(describe_probation(self._nodes_that_refused))
         required = sum(group.required_votes for group in self._voters_by_region)
         return kind("; ".join([why, *shortfalls]), acked=len(counted), required=required)

@@ -18,7 +18,8 @@ from kvnode.replica.cluster_state import ClusterFormat
 from kvnode.replica.replica import LocalMergeDiscrepancies, MergeDoneCallback, Replica
 from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
+from kvnode.rpc.handshake import FETCH_CAVEAT_FEATURE
+from kvnode.rpc.operations import MERGE_RECORDS_MAX, FetchCaveat, FetchResult, Fields, Op
 from kvnode.topology.ids import NodeId, partition_of
 
 
@@ -27,6 +28,7 @@ class ReplicaHandlers:
 
     def __init__(self, replica: Replica, cluster_format: ClusterFormat, capacity: Capacity) -> None:
         self._replica, self._cluster_format, self._capacity = replica, cluster_format, capacity
+        self._partitions = replica.records.forest.partitions
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -92,14 +94,22 @@ class ReplicaHandlers:
         document_id, known_header = fields
         check_raw_document_id(document_id)
         result, encoded = self._replica.fetch(document_id, known_header)
-        connection.reply(request_id, [result, encoded], len(encoded) if encoded else 0)
+        response: Fields = [result, encoded]
+        if caveat := self._replica.read_caveat(partition_of(document_id, self._partitions)):
+            if connection.peer_supports_feature(FETCH_CAVEAT_FEATURE):
+                response.append(caveat)
+            elif caveat is FetchCaveat.ON_PROBATION and encoded is None:
+                # An older coordinator would count the response toward its quorum. A record must
+                # still be sent, because older nodes also use FETCH for repairs.
+                response[0] = FetchResult.UNKNOWN
+        connection.reply(request_id, response, len(encoded) if encoded else 0)
 
     def _handle_inspect(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (document_id,) = fields
         check_raw_document_id(document_id)
-        partition = partition_of(document_id, self._replica.records.forest.partitions)
+        partition = partition_of(document_id, self._partitions)
         connection.reply(
             request_id,
             encode_inspect_response(inspect_document(self._replica, document_id, partition)),

@@ -66,6 +66,7 @@ from kvnode.replica.conflicts import (
     without_fingerprints,
 )
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.replica.freshness import Freshness
 from kvnode.replica.hints import Hints
 from kvnode.replica.lifecycle import (
     ExpiryAndPurgePolicy,
@@ -75,12 +76,12 @@ from kvnode.replica.lifecycle import (
 )
 from kvnode.replica.node_state import NodeState
 from kvnode.replica.outbox import Outbox
-from kvnode.replica.probation import TakeVotingProbation
+from kvnode.replica.probation import Probation
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
 from kvnode.replica.votes import IdempotencyKeyVotes
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_time_bucket_number, check_timestamp_ms
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.operations import FetchCaveat, FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     PURGE_STATE_PREFIX,
@@ -166,7 +167,8 @@ class Replica:
         self.votes = IdempotencyKeyVotes(engine, erasure_marks, clock_guard)
         self.quarantine = Quarantine(engine, erasure_marks, clock)
         self.conflicts = IdempotencyConflictLog(engine, erasure_marks, clock)
-        self.probation = TakeVotingProbation(engine, clock)
+        self.freshness = Freshness(clock, partitions)
+        self.probation = Probation(engine, clock, self.freshness.invalidate)
         self._on_conflict = on_conflict
         outbox_bytes_max = settings.regions.outbox_bytes_max
         self.outbox = Outbox(engine, erasure_marks, clock, regions, partitions, outbox_bytes_max)
@@ -195,6 +197,15 @@ class Replica:
         """
         now_s = self._clock.monotonic_with_suspend_s
         return now_s() < self.leased_until_s[partition] and not self.fenced[partition]
+
+    def read_caveat(self, partition: int) -> FetchCaveat | None:
+        """Return why a read may not rely on this replica's records of a partition, or None."""
+        freshness = self.freshness
+        if self._clock.monotonic_with_suspend_s() >= freshness.awake_until_s:
+            freshness.check_for_pause()
+        if partition in self.probation.excluded_from_reads:
+            return FetchCaveat.ON_PROBATION
+        return FetchCaveat.BEHIND if partition in freshness.behind else None
 
     def get(self, document_id: bytes) -> tuple[Record, bytes] | None:
         """Return a durable record and its encoding, or None. Raises CorruptRecord."""

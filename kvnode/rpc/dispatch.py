@@ -169,6 +169,9 @@ class _TracedResponder:
         self._end_trace_spans("aborted")
         self._connection.abort(reason)
 
+    def peer_supports_feature(self, feature: str) -> bool:
+        return self._connection.peer_supports_feature(feature)
+
     def _end_trace_spans(self, error: str) -> None:
         for span in self._spans:
             span.end(error)

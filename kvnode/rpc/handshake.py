@@ -45,12 +45,15 @@ _CLUSTER_FORMAT_BY_FEATURE: Final = {
 }
 #: The feature of nodes that accept the operation VOTE_MERGE.
 VOTE_AND_MERGE_RPC_FEATURE: Final = "vote-merge"
+#: The feature of nodes that accept a third field in the response to FETCH.
+FETCH_CAVEAT_FEATURE: Final = "fetch-caveat"
 #: The optional protocol features that this release supports.
 SUPPORTED_PROTOCOL_FEATURES: Final = (
     "access",
     *NODE_ONLY_PROTOCOL_FEATURES,
     *_CLUSTER_FORMAT_BY_FEATURE,
     VOTE_AND_MERGE_RPC_FEATURE,
+    FETCH_CAVEAT_FEATURE,
 )
 NONCE_BYTES: Final = 16
 #: The prefix of every document service's name. It is not valid in a node id.
@@ -63,7 +66,13 @@ NONCE_WITH_FEATURES_PREFIX: Final = b"stele+"
 _FEATURE_BITS: Final = {
     feature: 1 << index
     for index, feature in enumerate(
-        (*NODE_ONLY_PROTOCOL_FEATURES, "format5", VOTE_AND_MERGE_RPC_FEATURE, "format6")
+        (
+            *NODE_ONLY_PROTOCOL_FEATURES,
+            "format5",
+            VOTE_AND_MERGE_RPC_FEATURE,
+            "format6",
+            FETCH_CAVEAT_FEATURE,
+        )
     )
 }
 _NAME_BYTES_MAX: Final = 64

@@ -167,6 +167,16 @@ class FetchResult(IntEnum):
 
 
 @unique
+class FetchCaveat(IntEnum):
+    """The optional third field of a response to FETCH: why a read may not rely on the response."""
+
+    #: The replica may have missed recent writes (``kvnode.replica.freshness``).
+    BEHIND = 1
+    #: The replica may have lost writes that it acknowledged (``kvnode.replica.probation``).
+    ON_PROBATION = 2
+
+
+@unique
 class ReserveResult(IntEnum):
     """The status in a replica's response to RESERVE, the first step of a read-once request."""
 
@@ -196,6 +206,12 @@ def _define_response_struct(**types: object) -> type[msgspec.Struct]:
     )
 
 
+class _FetchResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    result: int
+    record: bytes | None
+    caveat: int = 0
+
+
 _WRITE_RESPONSE_TYPE: Final = _define_response_struct(
     record=bytes, acked=int, required=int, copies=int, hints=int
 )
@@ -205,7 +221,7 @@ _READ_RESPONSE_TYPE: Final = _define_response_struct(
 #: The response type of each operation. Omitted are those whose responses are ignored, and those
 #: whose callers validate them: MERGE, INSPECT, TRACES, ERASE, gossip and anti-entropy.
 RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
-    Op.FETCH: _define_response_struct(result=int, record=bytes | None),
+    Op.FETCH: _FetchResponse,
     Op.VOTE: _define_response_struct(fingerprint=bytes, record=bytes | None),
     Op.RESERVE: _define_response_struct(state=int, record=bytes | None),
     Op.CONSUME: _define_response_struct(vote=bool),

@@ -38,9 +38,10 @@ from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.removal.verification import RemovalVerifier
 from kvnode.services.repair.antientropy import AntiEntropy
+from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.repair.probation import TakeVotingProbationReview
+from kvnode.services.repair.probation import ProbationReview
 from kvnode.services.repair.scrub import Scrub
 from kvnode.services.service import Service
 from kvnode.topology.ids import NodeId
@@ -97,6 +98,8 @@ class BackgroundServices(ServiceBase):
             context, self.ledger, lambda: self.transfer.peers_to_repair_with
         )
         self.scrub = Scrub(context)
+        self.probation_review = ProbationReview(context, self.ledger)
+        self.catch_up = CatchUp(context, self.ledger)
         # Cross-region replication.
         self.shipping_by_region = {
             region: CrossRegionShipper(context, region)
@@ -174,7 +177,7 @@ class BackgroundServices(ServiceBase):
             self.stale_copy_resolver,
         ]
         local += [IdFilterBuilder(self._context), self.drain]
-        local += [TakeVotingProbationReview(self._context, self.ledger)]
+        local += [self.probation_review, self.catch_up]
         cross_region: list[Service] = [
             *self.shipping_by_region.values(),
             self.region_repair,

@@ -681,7 +681,7 @@ CLUSTER_ID = bytes(range(16))
 
 def node_that_owns(half, tenant, misses, partitions=8):
     """A node that owns half of the partitions, and records the requests for the other half."""
-    own = SimpleNamespace(can_read_locally=lambda partition: partition % 2 == half)
+    own = SimpleNamespace(serves_partition=lambda partition: partition % 2 == half)
     replication = SimpleNamespace(partitions=partitions)
     settings = SimpleNamespace(cluster_id=CLUSTER_ID.hex(), replication=replication)
     hints = RoutingHints(own, settings, time.monotonic)

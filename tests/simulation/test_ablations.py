@@ -12,13 +12,14 @@ from tests.simulation.ablations import (
     regions,
     requests,
     sessions,
+    stale_reads,
     takes,
 )
 
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(test_backup, test_crash_points, test_leveldb),
+    *(stale_reads, test_backup, test_crash_points, test_leveldb),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

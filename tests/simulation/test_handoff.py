@@ -15,6 +15,7 @@ from kvnode.topology.settings import HintSettings
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import hints, settle
 from tests.simulation.run import simulated
+from tests.simulation.test_stale_reads import staying_behind
 from tests.support.owners import Fate, virtually
 from tests.unit.test_hinted_handoff import A2, A4, SHARES, Region
 
@@ -131,6 +132,7 @@ async def test_document_stored_only_as_hints_is_not_lost_when_the_hints_expire(c
 
 @pytest.mark.long  # the ablations need it
 @patch.object(handoff, "HINTS_PER_BATCH", 2)
+@staying_behind
 @simulated(seeds=2)
 async def test_rejected_hints_do_not_block_other_hints(cluster):
     """The target rejects a whole batch, which is skipped and retried in the next round."""

@@ -355,6 +355,8 @@ class LocalReplica:
         assert 0 <= partition < self.partitions
         return self.answers
 
+    serves_partition = can_read_locally
+
     def confirm_with_peer(self, partition, document_id, header, options, deadline_s, done):
         assert (options.quorum, options.quorum_in_each_region) == (2, False)
         assert partition == partition_of(document_id, self.partitions)

@@ -167,6 +167,9 @@ class _Answer:
     def reply_with_error(self, _request_id, code, detail, *_extra):
         self._on_outcome(RpcFailure(code, detail, may_have_executed=False))
 
+    def peer_supports_feature(self, _feature):
+        return True
+
     def abort(self, reason):
         raise AssertionError(reason)
 

@@ -852,6 +852,37 @@ async def test_read_is_hedged_when_a_replica_is_slow():
     assert type(failed) is ReadTimeout, "whatever those say that are asked then"
 
 
+@heres
+@pytest.mark.parametrize("is_deleted", [False, True])
+@virtually
+async def test_tombstones_of_an_earlier_generation_do_not_spare_a_read_its_repair(here, is_deleted):
+    """Otherwise a later quorum read could return the earlier generation."""
+    region = Region(here)
+    earlier = Record(tombstone=GONE.tombstone.naming(LIVE))
+    later = Record(Create(b"z", 8, 0, b"e" * 32, b"h" * 16, generation=1))
+    if is_deleted:
+        later = Record(tombstone=Tombstone(9, 10**12).naming(later))
+    region.nodes[A2].commit_s = region.nodes[A3].commit_s = 0.05
+    await region.hold(later, earlier, earlier)
+    found, _, _ = await region.read(3, sloppy=False)
+    assert found.record == later
+    assert region.having(later) == {*OWNERS}
+
+
+@heres
+@pytest.mark.parametrize("held", [None, LIVE])
+@pytest.mark.parametrize("quorum", [1, 2, 3])
+@virtually
+async def test_replicas_on_probation_count_once_all_replicas_have_responded(here, held, quorum):
+    """No replica is left that could know better, as with a single copy."""
+    region = Region(here)
+    for owner in OWNERS:
+        region.nodes[owner].replica.probation.start(0)
+    await region.hold(held, held, held)
+    found, _, _ = await region.read(quorum, sloppy=False)
+    assert (found.record, found.response_count) == (held, 3)
+
+
 @virtually
 async def test_a_stale_replica_is_repaired_once():
     """The read counts one stale replica, and no other replica is sent the document again."""
@@ -1064,6 +1095,7 @@ async def test_node_reads_locally_only_if_it_owns_the_partition_and_holds_its_le
         for partition, owners in enumerate(PARTITIONS):
             assert region.coordinator.can_read_locally(partition) == (here in owners and sure)
         replica.leased_until_s[:] = [-inf] * len(PARTITIONS)
+        replica.freshness.invalidate()
 
 
 @pytest.mark.parametrize("here", [None, LIVE])

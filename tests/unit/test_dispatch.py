@@ -414,7 +414,8 @@ def test_response_with_wrong_fields_fails_validation(op):
     """Otherwise the caller would raise, and an exception in a service stops the node."""
     _, answer = RECORDED[op]
     assert not validate_response(op, answer)
-    wrong = [answer[:-1], [*answer, 0], []]
+    # A response to FETCH may end with a caveat.
+    wrong = [answer[:-1], [*answer, 0, 0] if op is Op.FETCH else [*answer, 0], []]
     for at in range(len(answer)):
         if at not in OPTIONAL.get(op, ()):
             wrong += [[*answer[:at], None, *answer[at + 1 :]]]

@@ -296,6 +296,14 @@ async def test_record_corrupted_in_transit_is_repaired_by_the_next_exchange():
         )
 
 
+async def test_partition_is_not_marked_repaired_if_the_peer_stops_serving_it_meanwhile():
+    two = Two({DocumentId(b"\xff" * 16): (None, ALONE)})
+    two.there._handlers[Op.FETCH] = lambda answer, request_id, *_: answer.reply(
+        request_id, [FetchResult.UNKNOWN, None], 0
+    )
+    assert (await two.compare()).repaired_partitions == [0]
+
+
 @pytest.mark.parametrize("lost", [Op.MERGE, Op.FETCH])
 async def test_partition_is_not_marked_repaired_if_a_message_was_lost(lost, monkeypatch):
     """Otherwise a rebuilding node would wrongly conclude that it has all records."""

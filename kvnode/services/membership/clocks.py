@@ -141,6 +141,7 @@ class ClockSkewMonitor(ServiceBase):
         self._log_skew(peer)
 
     def _on_clock_trust_change(self) -> None:
+        self._replica.freshness.invalidate()
         if self._clock_guard.is_wrong:
             self._log.error("clock.distrusted", reason=self._clock_guard.wrong_clock_message)
             # The peers may have jumped as well, and then this node need not stop serving.

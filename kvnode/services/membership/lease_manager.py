@@ -324,6 +324,8 @@ class LeaseManager(ServiceBase):
         self._replica.leased_until_s[partition] = lease_expiry_s(
             map(self._confirmed_checkin_sent_at_s.get, others), self._lease_duration_s
         )
+        # After a layout change, the new lease may be the shorter one.
+        self._replica.freshness.invalidate()
 
     def _must_wait_for_peer_confirmation(self, peer: NodeId, now_s: float) -> bool:
         """Return whether a new lease must wait until ``peer`` has confirmed this node's disk.

@@ -5,7 +5,8 @@
     exchange.py      one repair session, from Merkle tree roots to merged records
     tree_reader.py   reads the local Merkle trees and records, for both sides of a session
     ledger.py        tracks completed and requested repairs, and rebuilds fenced partitions
-    probation.py     lets a rebuilt replica vote on read-once requests again
+    catchup.py       repairs this node after a start, a pause or a network partition
+    probation.py     lets a rebuilt replica count toward majorities again
     scrub.py         verifies every record's checksum, and replaces corrupt records
 
 Invariant: a hint is deleted only when its target has durably acknowledged it, or when a repair has

@@ -381,7 +381,7 @@ class RepairSession(ServiceBase):
         succeeded, before_bytes = True, self.stats.size_bytes
         for document_id, future in pending:
             response = await future
-            if isinstance(response, RpcFailure):
+            if isinstance(response, RpcFailure) or response[0] == FetchResult.UNKNOWN:
                 succeeded = False
             elif response[0] == FetchResult.FOUND:
                 succeeded &= self._merge_from_peer(document_id, response[1])

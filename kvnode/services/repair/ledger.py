@@ -1,9 +1,10 @@
 """``RepairLedger`` tracks completed and requested repairs, and unfences rebuilt partitions.
 
-Anti-entropy eventually repairs every partition with every replica. Four events require a repair
+Anti-entropy eventually repairs every partition with every replica. These events require a repair
 sooner. In each case, a repair counts only if it starts after the event:
 
 - A hint was lost (``kvnode.replica.hints``).
+- This node may have missed or lost writes (``kvnode.services.repair.catchup``, ``probation``).
 - A layout change has stopped writes to the former replicas (``kvnode.services.layout.transfer``).
 - Cross-region replication has dropped queued writes (``kvnode.services.regions.repair``).
 - A partition was *fenced*, because its records may be outdated. It serves no reads until repairs

@@ -9,10 +9,10 @@ from kvnode import client
 from kvnode.capacity.capacity import Capacity
 from kvnode.coordinator import take
 from kvnode.coordinator.take import _TakeAttempt
-from kvnode.replica.probation import TakeVotingProbation
+from kvnode.replica.probation import Probation
 from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
-from kvnode.services.repair.probation import TakeVotingProbationReview
+from kvnode.services.repair.probation import ProbationReview
 from tests.simulation import test_memory_shortage, test_takes
 from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_history
@@ -107,20 +107,20 @@ def outdated_layouts_accepted(self, original, document_id, token, _, *rest):
     return original(self, document_id, token, self._get_layout_epoch(), *rest)
 
 
-@instead(TakeVotingProbation, "start", _TWO_WINNERS, _REBUILT)
+@instead(Probation, "start", _TWO_WINNERS, _REBUILT)
 def rebuilt_disks_vote_at_once(self, partition):
     """A replica votes as soon as it is rebuilt from any one co-owner."""
 
 
-@instead(TakeVotingProbation, "load_from_disk", _TWO_WINNERS, _REBUILT)
+@instead(Probation, "load_from_disk", _TWO_WINNERS, _REBUILT)
 def probation_ends_with_a_restart(self):
     """Probation is kept in memory only."""
 
 
-@instead(TakeVotingProbationReview, "_is_repaired_with_enough_replicas", _TWO_WINNERS, _REBUILT)
-def probation_ends_without_repairs(self, partition, after):
+@instead(ProbationReview, "_missing_repairs", _TWO_WINNERS, _REBUILT)
+def probation_ends_without_repairs(self, region, partition, after):
     """Probation ends after a fixed time, even if no repair has completed."""
-    return True
+    return []
 
 
 @ablation(

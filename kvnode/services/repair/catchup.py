@@ -1,0 +1,117 @@
+"""``CatchUp`` repairs a replica that may have missed writes, and tracks where it is still behind.
+
+Reads of a partition that is *behind* are confirmed with a peer (``kvnode.coordinator.read``).
+
+Rules
+-----
+1. A replica may have missed writes if its process has just started, or was paused
+   (``kvnode.replica.freshness``). The same holds once it has lost its connections to half of a
+   partition's replicas. Losing fewer does not count, or one node's restart would slow down the
+   reads of all the others.
+2. The replica has caught up with a peer once a later anti-entropy repair with that peer is
+   complete. Delivered hints prove nothing, because a hint can be lost, or wait on a node that is
+   down. Only peers in this region count, because they receive the writes of the other regions too.
+3. A partition is behind while this node is connected to a replica with which it has not caught up.
+   A replica that is down can confirm no read, so it counts only when it returns. Just after a long
+   pause, all replicas count, because they may be about to reconnect.
+4. A coordinator skips this node until the two are connected. So the repairs start again whenever a
+   peer connects soon after a start or a pause.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvnode.replica.freshness import RECONNECT_WINDOW_S
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.repair.ledger import RepairLedger
+from kvnode.services.service import RunOutcome
+from kvnode.topology.ids import NodeId, PartitionId
+
+#: Short enough that a timer which fires a little late is not mistaken for a pause.
+_INTERVAL_S: Final = 0.25
+
+
+class CatchUp(ServiceBase):
+    """Requests the repairs that this node needs after a start, a pause or a network partition."""
+
+    name = "catch-up"
+    interval_s = _INTERVAL_S
+
+    def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
+        super().__init__(context)
+        self._ledger = ledger
+        self._freshness = self._replica.freshness
+        #: For each peer and partition that awaits a repair, the sequence number of the last repair
+        #: that is too early to count.
+        self._awaited: dict[NodeId, dict[PartitionId, int]] = {}
+        self._rejoining_until_s = 0.0
+
+    def start(self) -> None:
+        """Assume that writes were missed. Call this just before the node connects to its peers."""
+        self._freshness.watch_for_pauses(self._on_pause)
+        self._rejoin()
+
+    def _on_pause(self, paused_s: float) -> None:
+        self._log.info("node.resumed", paused_s=round(paused_s, 3))
+        self._rejoin()
+
+    def _rejoin(self) -> None:
+        self._rejoining_until_s = self._clock.monotonic_with_suspend_s() + RECONNECT_WINDOW_S
+        self._await_repairs(self._rings.partitions_of(self._node))
+
+    def peer_connection_changed(self, peer: NodeId, *, connected: bool) -> None:
+        """Update which partitions are behind, after a peer has connected or disconnected."""
+        if self._rings.region_of[peer] != self._region:
+            return
+        owned = self._rings.partitions_of(self._node)
+        if not connected:
+            self._await_repairs(filter(self._is_cut_off, owned))
+        elif self._clock.monotonic_with_suspend_s() < self._rejoining_until_s:
+            self._await_repairs(owned)
+        else:
+            self._update_behind()
+
+    def _is_cut_off(self, partition: PartitionId) -> bool:
+        peers = self._peers_of(partition)
+        return 2 * sum(not self._transport.connected(peer) for peer in peers) > len(peers)
+
+    def _peers_of(self, partition: PartitionId) -> list[NodeId]:
+        replicas = self._rings.by_region[self._region].replicas_counted_in_quorum(partition)
+        return [replica for replica in replicas if replica != self._node]
+
+    def _await_repairs(self, partitions: Iterable[PartitionId]) -> None:
+        for partition in partitions:
+            for peer in self._peers_of(partition):
+                self._awaited.setdefault(peer, {})[partition] = self._ledger.latest_attempt_number
+        self._update_behind()
+
+    def _update_behind(self) -> None:
+        is_reconnecting = self._freshness.is_reconnecting()
+        self._freshness.set_behind(
+            frozenset(
+                partition
+                for peer, partitions in self._awaited.items()
+                if is_reconnecting or self._transport.connected(peer)
+                for partition in partitions
+            )
+        )
+
+    async def run_once(self) -> RunOutcome:
+        self._freshness.check_for_pause()
+        for peer in filter(self._transport.connected, self._awaited):
+            self._request_missing_repairs(peer)
+        was_behind = bool(self._freshness.behind)
+        self._update_behind()
+        if was_behind and not self._freshness.behind:
+            self._log.info("node.caught_up")
+        return RunOutcome.IDLE
+
+    def _request_missing_repairs(self, peer: NodeId) -> None:
+        """Stop waiting for the repairs with a peer that are done, and request the others."""
+        awaited = self._awaited[peer]
+        for partition, since in list(awaited.items()):
+            is_shared = self._replica.owns(partition) and peer in self._peers_of(partition)
+            if is_shared and not self._ledger.was_repaired_since(partition, peer, since):
+                self._ledger.request_repair(partition, peer)
+            else:
+                del awaited[partition]

@@ -1,0 +1,144 @@
+"""Ablations for the reads of a replica that has missed or lost writes."""
+
+from functools import partial
+from math import inf
+
+from kvnode.coordinator import read
+from kvnode.coordinator.read import Read
+from kvnode.replica import freshness, handlers
+from kvnode.replica.freshness import Freshness
+from kvnode.services.repair import catchup
+from kvnode.services.repair.catchup import CatchUp
+from kvnode.services.repair.ledger import RepairLedger
+from kvnode.services.repair.probation import ProbationReview
+from tests.simulation import test_stale_reads as tests
+from tests.simulation.ablations import ablation, first_failing, instead
+from tests.unit import test_coordinator
+
+_FAST_PATH = "the fast path would serve it"
+_SERVED = "'found' == '(deleted|unavailable)'"
+_QUORUM = partial(
+    tests.test_replica_rebuilt_from_a_stale_peer_does_not_count_toward_a_read_quorum, 0
+)
+_CONFIRMED = partial(tests.test_coordinator_confirms_the_response_of_a_replica_that_is_behind, 0)
+
+
+def _returns(how):
+    test = tests.test_returning_node_confirms_its_reads_until_a_repair_has_caught_it_up
+    return first_failing(partial(test, how=how), 2)
+
+
+@instead(CatchUp, "start", _FAST_PATH, _returns("restarted"))
+def started_node_trusts_its_disk(self):
+    """A node that has started answers alone as soon as it has a lease."""
+
+
+@instead(CatchUp, "_on_pause", _FAST_PATH, _returns("paused briefly"))
+def pauses_ignored(self, paused_s):
+    """A process that resumes answers alone."""
+
+
+@ablation(_FAST_PATH, _returns("paused briefly"))
+def pauses_noticed_only_by_the_timer(patch):
+    """A read that runs before the first timer after a pause is answered alone."""
+    patch.setattr(freshness, "_AWAKE_FOR_S", inf)
+
+
+@instead(Freshness, "__init__", _FAST_PATH, _returns("suspended"))
+def suspension_not_counted_as_a_pause(self, original, clock, partitions):
+    """Pauses are measured with a clock that stops while the machine is suspended."""
+    original(self, clock, partitions)
+    self._now_s = clock.monotonic_s
+
+
+@instead(CatchUp, "_is_cut_off", _FAST_PATH, _returns("cut off"))
+def network_partitions_ignored(self, partition):
+    """A node that was cut off answers alone as soon as the network heals."""
+    return False
+
+
+@instead(Freshness, "is_reconnecting", f"{_FAST_PATH}|{_SERVED}", _returns("paused"))
+def dropped_connections_mean_dead_peers(self):
+    """A resumed node answers alone until its peers have connected again."""
+    return False
+
+
+@instead(RepairLedger, "was_repaired_since", "is not None|is None", _returns("cut off"))
+def caught_up_without_a_repair(self, partition, peer, since):
+    """A node counts as caught up at the next check, although no repair has run."""
+    return True
+
+
+@ablation(
+    _SERVED, partial(tests.test_repairs_do_not_count_before_a_late_coordinator_has_connected, 0)
+)
+def late_peers_do_not_restart_the_repairs(patch):
+    """A repair counts although some coordinators still skipped this node."""
+    patch.setattr(catchup, "RECONNECT_WINDOW_S", 0.0)
+
+
+@instead(Read, "_add_caveat", _SERVED, _CONFIRMED)
+def caveats_ignored(self, node, caveat):
+    """A coordinator relies on a replica that reports that it is behind."""
+
+
+@ablation(
+    "assert False",
+    partial(tests.test_node_that_is_too_busy_for_its_timers_does_not_count_as_paused, 0),
+)
+def busy_node_counts_as_paused(patch):
+    """Reads check for a pause so rarely that the time between two checks looks like a pause."""
+    patch.setattr(freshness, "_AWAKE_FOR_S", freshness.PAUSE_MIN_S)
+
+
+@instead(
+    Freshness,
+    "invalidate",
+    "assert not True",
+    partial(tests.test_node_stops_answering_alone_at_once, 0, cause="fence"),
+)
+def right_to_answer_alone_never_withdrawn(self):
+    """The cached right to answer alone survives a fence."""
+
+
+@instead(Read, "_depends_on_probation", _SERVED, _QUORUM)
+def probation_counts_toward_read_quorums(self):
+    """A rebuilt replica and the stale replica that it was rebuilt from form a read quorum."""
+    return False
+
+
+@ablation(
+    _SERVED,
+    partial(
+        tests.test_coordinator_of_the_previous_release_does_not_count_a_replica_on_probation, 0
+    ),
+)
+def probation_hidden_from_older_coordinators(patch):
+    """A coordinator that accepts no caveat gets the ordinary response."""
+    patch.setattr(handlers, "FetchCaveat", type("Hidden", (), {"ON_PROBATION": None}))
+
+
+@instead(
+    ProbationReview,
+    "_review",
+    "'unavailable' == 'found'",
+    partial(tests.test_rebuilt_replica_counts_for_reads_while_another_region_is_cut_off, 0),
+)
+def reads_wait_for_all_regions(self, original, partition, after):
+    """A replica counts for reads only once it may vote again."""
+    original(self, partition, after)
+    if partition in self._replica.probation:
+        self._replica.probation.excluded_from_reads.add(partition)
+
+
+@ablation(
+    "assert {",
+    partial(
+        test_coordinator.test_tombstones_of_an_earlier_generation_do_not_spare_a_read_its_repair,
+        test_coordinator.A1,
+        is_deleted=True,
+    ),
+)
+def any_generations_tombstone_counts(patch):
+    """A read skips its repair if a quorum has tombstones, even of earlier generations."""
+    patch.setattr(read, "supersedes", lambda *_: False)

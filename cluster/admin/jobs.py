@@ -1,4 +1,4 @@
-"""Follows the nodes' long-running jobs: layout changes, repairs and drains.
+"""Follows the nodes' long-running jobs: layout changes, repairs, drains and probations.
 
 Rules
 -----
@@ -10,17 +10,19 @@ Rules
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from rich.console import Console
 from rich.progress import Progress
 
 from cluster.admin import api, routes
-from cluster.admin.fanout import Responses
+from cluster.admin.fanout import Responses, unreachable_error
 from cluster.errors import translate_keyboard_interrupt
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node
 from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views.findings import Finding, Severity
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list
 from kvnode.views.layout import LayoutView, count_moved_replicas, describe_layout_change_phase
 from kvnode.views.nodes import AdminJobProgress
@@ -107,6 +109,42 @@ def follow_layout_change(
 
     _show_progress(console, "`stele layout --watch` shows the progress", poll_progress)
     return fetch_current_layout(settings, region)
+
+
+def wait_until_probation_ends(
+    nodes: Sequence[NodeSettings], console: Console, no_progress_timeout_s: float
+) -> list[Finding]:
+    """Wait until rebuilt nodes vote again, and return the findings of those that still don't.
+
+    The wait ends early if a probation needs a node that is unreachable, or makes no progress.
+    Raises ClusterUnreachable if one of ``nodes`` stops responding.
+    """
+    findings: list[Finding] = []
+    seen_counts: set[int] = set()
+    give_up_at_s = 0.0
+
+    def poll_progress() -> JobProgress | None:
+        nonlocal give_up_at_s
+        responses = Responses(nodes, partial(routes.fetch_node_status, brief=True))
+        if silent := [node for node in nodes if node.id in responses.errors]:
+            raise unreachable_error(silent, *responses.errors.values())
+        findings[:] = (
+            finding
+            for status in responses.received.values()
+            for finding in status.findings or ()
+            if finding.code == "probation"
+        )
+        left = sum(finding.values["count"] for finding in findings)
+        if left not in seen_counts:
+            seen_counts.add(left)
+            give_up_at_s = time.monotonic() + no_progress_timeout_s
+        can_end = any(finding.severity is Severity.NOTE for finding in findings)
+        if not can_end or time.monotonic() >= give_up_at_s:
+            return None
+        return "rebuilt, and on probation", max(seen_counts) - left, max(seen_counts)
+
+    _show_progress(console, "`stele status` shows who is still on probation", poll_progress)
+    return findings
 
 
 def show_progress_until_jobs_end(

@@ -273,8 +273,11 @@ def add(
     call.print_final_result(view)
 
 
-def replace_remote_hosts(call: Invocation, arguments: Sequence[str], *, wait: bool) -> None:
-    """Run ``stele replace`` for remote hosts. Each argument is NODE or NODE=HOST."""
+def replace_remote_hosts(call: Invocation, arguments: Sequence[str], *, wait: bool) -> list[str]:
+    """Run ``stele replace`` for remote hosts, and return the nodes that are known to be rebuilt.
+
+    Each argument is NODE or NODE=HOST.
+    """
     replaced: list[str] = []
     for argument in arguments:
         spec = parse_host_spec(
@@ -287,11 +290,11 @@ def replace_remote_hosts(call: Invocation, arguments: Sequence[str], *, wait: bo
         replaced += names
         _print_deploy_steps(call, file, spec.host)
     advice = f"`stele status` shows the readiness of {', '.join(replaced)}"
-    if wait:
-        wait_for_remote_nodes(nodes_by_name(call.var, replaced), advice, call.console)
-        call.report(f"{', '.join(replaced)} rebuilt and ready")
-    else:
+    if not wait:
         call.report(advice)
+        return []
+    wait_for_remote_nodes(nodes_by_name(call.var, replaced), advice, call.console)
+    return replaced
 
 
 def renew(

@@ -9,7 +9,7 @@ import typer
 from cluster import directory
 from cluster.admin import api, routes
 from cluster.admin.fanout import Responses, first_response, send_admin_request, unreachable_error
-from cluster.admin.jobs import show_progress_until_jobs_end
+from cluster.admin.jobs import show_progress_until_jobs_end, wait_until_probation_ends
 from cluster.commands import hosts
 from cluster.commands.nodes import report_readiness, stop_for_restart
 from cluster.commands.options import (
@@ -50,8 +50,12 @@ def replace(
 
     If a whole host is lost, pass NODE=HOST, such as a2=10.0.0.9. The command then creates the node
     file for the replacement host, which may have the same address as the old one.
+
+    A rebuilt node is on probation until it has repaired with its peers, and the command waits for
+    that too. It exits with code 1 if a peer that the node needs is unreachable.
     """
     unready: Sequence[StartingProcess] = ()
+    rebuilt, ready = list(nodes), ""
     if in_place:
         for node in directory.nodes_by_name(call.var, nodes):
             job = {node.id: send_admin_request(node, f"nodes/{node.id}/replace", AdminJobProgress)}
@@ -60,12 +64,26 @@ def replace(
             partitions = format_count(job[node.id].total, "partition")
             call.report(f"{node.id} was rebuilt from its peers: {partitions}")
     elif call.var.is_remote:
-        hosts.replace_remote_hosts(call, nodes, wait=wait)
+        rebuilt = hosts.replace_remote_hosts(call, nodes, wait=wait)
+        ready = f"{', '.join(rebuilt)} rebuilt and ready"
     else:
         unready = launch.restart_with_empty_databases(call.var, nodes, call.console)
         was = "was rebuilt and is ready" if len(nodes) == 1 else "were rebuilt and are ready"
-        report_readiness(call, unready, f"{', '.join(nodes)} {was}")
-    print_start_or_stop_result(call, is_unfinished=bool(unready))
+        ready = f"{', '.join(nodes)} {was}"
+    on_probation: list[Finding] = []
+    if unready:
+        report_readiness(call, unready, ready)
+    elif rebuilt:
+        on_probation = wait_until_probation_ends(
+            directory.nodes_by_name(call.var, rebuilt),
+            call.console,
+            launch.NO_PROGRESS_TIMEOUT_S if wait else 0.0,
+        )
+        for finding in group_findings(on_probation):
+            call.report(str(describe_finding(finding, call.var)))
+        if ready and not on_probation:
+            call.report(ready)
+    print_start_or_stop_result(call, is_unfinished=bool(unready or (wait and on_probation)))
 
 
 def repair(

@@ -222,7 +222,10 @@ def format_status(
     output.append(f"\n{snapshot.state.name.lower()}: {ready:,} of {total} ready{doctor}")
     output += sorted({view.status.native_core_problem for view in views if view.status} - {""})
     problems = group_findings(
-        finding for finding in snapshot.findings if finding.severity is not Severity.NOTE
+        finding
+        for finding in snapshot.findings
+        # A node on probation is listed as ready, but it is not yet safe to stop another node.
+        if finding.severity is not Severity.NOTE or finding.code == "probation"
     )
     output += [str(describe_finding(finding, var)) for finding in problems[:_SHOWN_FINDINGS_MAX]]
     if len(problems) > _SHOWN_FINDINGS_MAX:

@@ -50,9 +50,19 @@ INSECURE_MODE_WARNING: Final = describe_finding(make_finding("openness", "")).sy
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
 _NON_FATAL_READINESS_CHECKS: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
-#: These checks have the severity NOTE, because they indicate no loss of redundancy or headroom.
+#: These checks have the severity NOTE, because they indicate no loss of redundancy or headroom
+#: that lasts while all nodes are up.
 _INFORMATIONAL_CHECKS: Final = frozenset(
-    {"commits", "conflicts", "damage", "orphans", "comparisons", "downtime", "any-host"}
+    {
+        "commits",
+        "conflicts",
+        "damage",
+        "orphans",
+        "comparisons",
+        "downtime",
+        "any-host",
+        "probation",
+    }
 )
 _UNREADY_REASON_BY_DRAIN_STATE: Final = {
     DrainState.SERVING: "",
@@ -204,6 +214,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
             *finding_if("quarantine", quarantined, count=quarantined),
         ],
         "comparisons": list(_antientropy_findings(node)),
+        "probation": list(_probation_findings(node)),
     }
 
 
@@ -356,6 +367,20 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
         values = FindingValues(apart_s=apart_s, others=sorted(far), most_s=most_s)
         yield make_finding("clock", node.own_settings.id, severity=severity, **values)
+
+
+def _probation_findings(node: Node) -> Iterator[Finding]:
+    """Report the partitions on probation, except those that are still being rebuilt."""
+    replica, own = node.replica, node.own_settings.id
+    count = sum(not replica.fenced[partition] for partition in replica.probation.started_at_s)
+    if not count:
+        return
+    awaited = node.background.probation_review.awaited_peers
+    if others := sorted(peer for peer in awaited if not node.transport.connected(peer)):
+        values = FindingValues(count=count, kind="unreachable", others=others)
+        yield make_finding("probation", own, severity=Severity.WARNING, **values)
+    else:
+        yield make_finding("probation", own, count=count)
 
 
 def _blocked_purge_findings(node: Node) -> Iterator[Finding]:

@@ -35,7 +35,7 @@ FindingCode = Literal[
     "region-silent", "region-lost", "region-cut-off", "region-behind", "region-log", "region-owed",
     "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
-    "recoverable", "aside", "suspected", "any-host",
+    "recoverable", "aside", "suspected", "any-host", "probation",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -568,6 +568,26 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice="keep its peers up and wait; they serve these partitions meanwhile",
             cause=(
                 "The node's disk was empty, corrupt or out of date, so its partitions are fenced."
+            ),
+            degrades_cluster=False,
+        ),
+        "probation": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"is on probation in {format_counts(v['count'], 'partition')}, where it does not "
+                "vote on takes and new keys, and may not count for quorum reads"
+            ),
+            advice="keep its peers up and wait: a repair with them ends the probation",
+            advice_by_kind={
+                "unreachable": lambda v: (
+                    f"bring back or replace {format_values(v['others'])}, which it cannot reach: "
+                    "the probation ends only after a repair with its peers"
+                ),
+            },
+            cause=(
+                "The node was rebuilt, or has replaced a corrupt record, so it may have lost "
+                "writes that it acknowledged. This is a warning while a peer that it needs is "
+                "unreachable. See [probation](lost-disk.md#probation)."
             ),
             degrades_cluster=False,
         ),

@@ -20,6 +20,7 @@ PROMISED = """
     stele_purge_vetoed_seconds stele_orphans_total stele_idempotent_replays_total
     stele_idempotency_conflicts_total stele_scrub_corrupt_total stele_members
     stele_under_replicated_partitions stele_fenced_partitions stele_clock_skew_seconds
+    stele_probation_partitions stele_catching_up_partitions
     stele_event_readers_dropped_total stele_trace_spans_total stele_trace_spans_held
 """
 

@@ -69,6 +69,7 @@ def node():
             conflicts=[],
             quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0)),
             hints=Fake(pending_repairs=list),
+            probation=Fake(started_at_s={}),
         ),
         background_throttle=Fake(lag_s=0.0),
         background=Fake(

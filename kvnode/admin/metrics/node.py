@@ -112,6 +112,16 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
         "Partitions that this node does not serve until they are rebuilt.",
         len(node.background.ledger.fenced_partitions()),
     )
+    yield gauge(
+        "stele_probation_partitions",
+        "Partitions in which this node does not vote, because it may have lost writes.",
+        len(replica.probation.started_at_s),
+    )
+    yield gauge(
+        "stele_catching_up_partitions",
+        "Partitions whose reads this node confirms with a peer, because it may have missed writes.",
+        len(replica.freshness.behind),
+    )
     yield gauge("stele_disk_free_bytes", "Free space on the data disk.", node.disk.free_bytes)
     yield gauge(
         "stele_disk_commit_seconds",

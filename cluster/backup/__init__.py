@@ -14,6 +14,7 @@ all layers and their files.
     taking.py      performs one backup run         index.py       lists a backup's records
     comparing.py   finds what the backup lacks     nodes.py       queries the nodes over HTTP
     writing.py     writes and merges layers        erasing.py     removes erased content
+    generations.py decides whether the cluster's record of a key is older than the backup's
 
     restoring.py   sends documents to a cluster    identity.py    counts lost keys and tenants
     exporting.py   writes documents as files that ``stele load`` reads

@@ -22,8 +22,8 @@ Rules for reading the cluster
 3. A partition that the backup does not have yet is downloaded from one replica, page by page. For
    other partitions, ids and digests are compared. For each id that differs, one node merges the
    records of all replicas, and the backup stores the result. The result is ignored if it would undo
-   a delete or an erasure that the backup already has, as a stale replica's or region's record
-   could.
+   a delete or an erasure that the backup already has, or bring back an earlier generation of a key
+   (``cluster.backup.generations``), as a stale replica's or region's record could.
 
 Rules for records that have left the cluster
 --------------------------------------------
@@ -34,7 +34,8 @@ Rules for records that have left the cluster
    document stays in the backup. For a purged document, the backup gets a line marked ``purged``.
 5. A bucket that has ended is removed from the backup's index. No line is written for its records,
    because each record states its own expiry or purge time. An expired document is never added to
-   the backup, even if its bucket has not ended yet.
+   the backup, even if its bucket has not ended yet. If its generation is above 0, its tombstone is
+   added instead.
 
 Rules for failures
 ------------------
@@ -54,13 +55,22 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import ERASED_IDS_FAMILY, Index, RecordDigests
+from cluster.backup.generations import (
+    CLOCK_SKEW_ALLOWANCE_MS,
+    is_older,
+    record_from_summary,
+    summarise,
+    tombstone_of_expired,
+)
+from cluster.backup.index import ERASED_IDS_FAMILY, KEY_SUMMARIES_FAMILY, Index, RecordDigests
 from cluster.backup.manifest import describe_cluster_mismatch
 from cluster.backup.nodes import NodeConnectionPool, NodeFailed
 from cluster.backup.reading import Backup, decode_backup_line
 from cluster.backup.storage import BackupError
 from kvnode.codec import NEWEST_RECORD_VERSION
-from kvnode.topology.ids import format_document_id, partition_of
+from kvnode.record import Record
+from kvnode.replica.hashtree import leaf_number_of
+from kvnode.topology.ids import format_document_id, is_derived_from_key, partition_of
 from kvnode.views.backup import (
     DELETED,
     EXPIRING,
@@ -81,8 +91,6 @@ from kvnode.views.backup import (
 _DIGEST_BYTES: Final = 8
 #: The limit on tree ranges per request.
 _RANGES_PER_REQUEST_MAX: Final = 1024
-#: The allowance for clock error in the timestamps of records, which nodes assign.
-CLOCK_SKEW_ALLOWANCE_MS: Final = 10_000
 #: The time at which backed-up documents are assumed to have been live if no run has read their
 #: partition completely. It is one day after the Unix epoch: earlier than any delete, but still
 #: positive after a request timeout is subtracted.
@@ -130,8 +138,8 @@ class BackupComparison:
         self._nodes_lacking_record_counts: defaultdict[MerkleTreeRange, Counter[bytes]] = (
             defaultdict(Counter)
         )
-        #: The ids of expired documents that were not added to the backup (rule 5).
-        self._expired_ids: set[bytes] = set()
+        #: By id, the generations of expired documents that were not added to the backup (rule 5).
+        self._expired_generations: dict[bytes, int] = {}
         #: The tree range of each record that nodes returned in this run.
         self._current_range_by_id: dict[bytes, MerkleTreeRange] = {}
         #: The ids of documents that the cluster has lost (rule 4).
@@ -198,13 +206,17 @@ class BackupComparison:
     def changed_tree_ranges(self) -> dict[MerkleTreeRange, RecordDigests]:
         """Return the Merkle tree ranges that this run changed, sorted, each with its records."""
         return {
-            tree_range: {
-                document_id: digest
-                for document_id, digest in self._load_backup_records(tree_range).items()
-                if tree_range.family != EXPIRING or document_id not in self._expired_ids
-            }
+            tree_range: self._records_for_index(tree_range)
             for tree_range in sorted(self._changed_ranges)
         }
+
+    def _records_for_index(self, tree_range: MerkleTreeRange) -> RecordDigests:
+        """Return a tree range's records, without expired documents and obsolete summaries."""
+        records = self._load_backup_records(tree_range)
+        if tree_range.family == KEY_SUMMARIES_FAMILY:
+            return {key: value for key, value in records.items() if self._summarised_record(key)}
+        expired = self._expired_generations if tree_range.family == EXPIRING else ()
+        return {key: digest for key, digest in records.items() if key not in expired}
 
     # Querying nodes -------------------------------------------------------------------------------
 
@@ -359,15 +371,17 @@ class BackupComparison:
             differing_ids: list[bytes] = []
             for tree_range, on_node in listed.items():
                 in_backup = self._load_backup_records(tree_range)
-                self._nodes_lacking_record_counts[tree_range].update(
-                    document_id for document_id in in_backup if document_id not in on_node
-                )
+                lacking = [document_id for document_id in in_backup if document_id not in on_node]
+                self._nodes_lacking_record_counts[tree_range].update(lacking)
+                if tree_range.family != DELETED:
+                    # The node may have a later generation in a time bucket that has ended.
+                    differing_ids += filter(is_derived_from_key, lacking)
                 differing_ids += [
                     document_id
                     for document_id, digest in on_node.items()
                     if in_backup.get(document_id) != digest
                 ]
-            await self._back_up_newest_records(node, differing_ids)
+            await self._back_up_newest_records(node, [*dict.fromkeys(differing_ids)])
 
     async def _classify_records_missing_from_nodes(self) -> None:
         """Find out why some backed-up records are on no node, and update the backup's index.
@@ -404,14 +418,14 @@ class BackupComparison:
         for document_id, ranges in old_ranges_by_id.items():
             # A key may have been used again, for a document that has expired and has no line.
             is_replaced = (
-                document_id in self._expired_ids
+                self._expired_generations.get(document_id) == 0
                 and self._current_range_by_id[document_id] not in ranges
             )
             if (is_replaced or document_id in purged) and any(
                 tree_range.family != DELETED for tree_range in ranges
             ):
                 line = BackupLine(format_document_id(document_id), purged=True)
-                self.write_record_json(self._partition_of(document_id), msgspec.json.encode(line))
+                self._write_line(document_id, line, msgspec.json.encode(line))
             current_range = self._current_range_by_id.get(document_id)
             for tree_range in ranges:
                 is_gone = document_id in purged or current_range not in (None, tree_range)
@@ -502,38 +516,81 @@ class BackupComparison:
 
     def _add_record(self, row: BackupRow) -> None:
         """Add a record to the backup, unless the backup has it already or has a newer state."""
-        tree_range = self._tree_range_of_record(row)
-        if tree_range.family != DELETED and row.id in self._deleted_ids:
-            return
-        is_erased = tree_range.family == DELETED and decode_backup_line(row.json_line).erased
+        tree_range, line = self._tree_range_of_record(row), decode_backup_line(row.json_line)
         is_known = self._is_in_backup(row)
-        if row.id in self._erased_ids and not (is_erased or is_known):
+        if self._has_newer_record(row.id, line, is_known=is_known):
             return
+        previous_range = self._current_range_by_id.get(row.id, tree_range)
         self._current_range_by_id[row.id] = tree_range
         if is_known:
             return
-        if tree_range.family == EXPIRING and self._is_expired_and_not_in_backup(row):
+        if previous_range != tree_range and row.id in self._load_backup_records(previous_range):
+            self._set_record_digest(previous_range, row.id, None)
+        if tree_range.family == EXPIRING and self._is_expired_and_not_in_backup(row, line):
             # Keep its digest for this run, because the other replicas have the record too.
-            self._expired_ids.add(row.id)
+            self._expired_generations[row.id] = line.generation
             self._set_record_digest(tree_range, row.id, row.digest, changed=False)
+            if line.generation:
+                tombstone = tombstone_of_expired(line, self._cluster_info.retention_ms)
+                self._write_line(row.id, tombstone, msgspec.json.encode(tombstone))
             return
-        self.write_record_json(tree_range.partition, row.json_line)
+        self._expired_generations.pop(row.id, None)
+        self._write_line(row.id, line, row.json_line)
         if self._is_tree_range_retained(tree_range):
             self._set_record_digest(tree_range, row.id, row.digest)
-            if is_erased:
+            if line.erased:
                 self._erased_ids.add(row.id)
                 self._load_backup_records(_index_range_of_erased_ids(tree_range))[row.id] = 0
                 self._changed_ranges.add(_index_range_of_erased_ids(tree_range))
 
-    def _is_expired_and_not_in_backup(self, row: BackupRow) -> bool:
-        """Return whether a document has expired and is not in the backup yet."""
-        now_ms = self._cluster_info.now_ms
-        if (
-            row.leaf_or_bucket_number > now_ms // self._cluster_info.bucket_ms
-            or row.id in self._load_backup_records(self._tree_range_of_record(row))
-        ):
+    def _has_newer_record(self, document_id: bytes, line: BackupLine, *, is_known: bool) -> bool:
+        """Return whether the backup has a newer record of an id than the cluster's ``line``."""
+        if backed_up := self._summarised_record(document_id):
+            return is_older(record_from_summary(summarise(line)), backed_up)
+        # Without a summary, the backup has at most generation 0.
+        if line.generation:
             return False
-        return decode_backup_line(row.json_line).expires_at_ms <= now_ms
+        if line.deleted_at_ms is None and document_id in self._deleted_ids:
+            return True
+        return document_id in self._erased_ids and not (line.erased or is_known)
+
+    def _write_line(self, document_id: bytes, line: BackupLine, text: bytes) -> None:
+        """Add a line and its JSON ``text`` to the backup, and update the summary of its key."""
+        self.write_record_json(self._partition_of(document_id), text)
+        if not is_derived_from_key(document_id):
+            return
+        tree_range = self._index_range_of_summary(document_id)
+        summaries = self._load_backup_records(tree_range)
+        if line.has_generation or document_id in summaries:
+            self._changed_ranges.add(tree_range)
+            summaries[document_id] = summarise(line)
+            if line.purged:
+                del summaries[document_id]
+
+    def _summarised_record(self, document_id: bytes) -> Record | None:
+        """Return the summary of a key's newest record, unless the cluster has removed that."""
+        if not is_derived_from_key(document_id):
+            return None
+        tree_range = self._index_range_of_summary(document_id)
+        if (summary := self._load_backup_records(tree_range).get(document_id)) is None:
+            return None
+        record = record_from_summary(summary)
+        if record.tombstone is None:
+            return record if record.ends_at_ms > self._cluster_info.now_ms else None
+        number = record.tombstone.purge_at_ms // self._cluster_info.bucket_ms
+        bucket = MerkleTreeRange(tree_range.partition, DELETED, number)
+        return record if self._is_tree_range_retained(bucket) else None
+
+    def _index_range_of_summary(self, document_id: bytes) -> MerkleTreeRange:
+        partition = self._partition_of(document_id)
+        return MerkleTreeRange(partition, KEY_SUMMARIES_FAMILY, leaf_number_of(document_id))
+
+    def _is_expired_and_not_in_backup(self, row: BackupRow, line: BackupLine) -> bool:
+        """Return whether a document has expired, and the backup has no version of it yet."""
+        return line.expires_at_ms <= self._cluster_info.now_ms and (
+            line.generation > 0
+            or row.id not in self._load_backup_records(self._tree_range_of_record(row))
+        )
 
     def _set_record_digest(
         self,
@@ -612,7 +669,11 @@ async def compare_with_cluster(
         line = decode_backup_line(text)
         if line.purged:
             differences.purged += 1
-        elif max(line.created_at_ms, line.deleted_at_ms or 0) >= known_to_ms:
+        # Nodes write the tombstone of an expired document later than its deletion time shows.
+        elif (
+            max(line.created_at_ms, line.deleted_at_ms or 0) >= known_to_ms
+            or line.is_tombstone_of_expired
+        ):
             differences.changed += 1
         else:
             differences.missing += 1

@@ -1,9 +1,10 @@
 """Removes obsolete document content from every file of a backup.
 
 Content is *obsolete* when the cluster no longer stores it: the document was erased, has expired,
-was purged after a delete, or was replaced by a new document with the same key. Hashes of the
-content are removed too, because short content could be brute-forced from them. The hashes are the
-SHA-256 and fingerprint in the data file, and the record's digest in the index.
+was purged after a delete, or was replaced by a new document with the same key. A replaced document
+may have been erased or taken between two runs, which leaves no trace. Hashes of the content are
+removed too, because short content could be brute-forced from them. The hashes are the SHA-256 and
+fingerprint in the data file, and the record's digest in the index.
 
 Rules
 -----
@@ -13,7 +14,8 @@ Rules
 2. A document that has disappeared from the cluster without being deleted is never removed
    (``cluster.backup.comparing``, rule 4).
 3. Tombstones stay, without content. A restore needs them if the cluster's disks are old copies that
-   still have the deleted documents.
+   still have the deleted documents. For the same reason, an expired generation above 0 leaves a
+   tombstone.
 4. Removal is crash-safe. A single write of the manifest switches to the rewritten files, and after
    a crash the next run finds the remaining work in the manifest. A run examines each layer (the
    files of one run) whose ``erasure_applied`` flag is not set. It also examines each part (a data
@@ -33,8 +35,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from cluster.backup.generations import tombstone_of_expired
 from cluster.backup.index import (
     ERASED_IDS_FAMILY,
+    KEY_SUMMARIES_FAMILY,
     Index,
     IndexWriter,
     RecordDigests,
@@ -54,14 +58,14 @@ _KEEP_NO_VERSIONS: Final[frozenset[int]] = frozenset()
 
 
 def remove_obsolete_content(
-    storage: Storage, manifest: Manifest, now_ms: int
+    storage: Storage, manifest: Manifest, now_ms: int, retention_ms: int
 ) -> tuple[list[BackupLayer], int]:
     """Remove the content of erased, expired and purged documents from a backup's files.
 
     Returns the updated layers for the manifest, and the number of records whose content was
-    removed.
+    removed. ``retention_ms`` is the time for which the cluster keeps tombstones.
     """
-    erasure = _ObsoleteContentRemover(storage, manifest, now_ms)
+    erasure = _ObsoleteContentRemover(storage, manifest, now_ms, retention_ms)
     erasure.find_obsolete_content()
     layers = [
         replace(
@@ -83,16 +87,20 @@ class _ObsoleteContentRemover:
     ``rewrite_data_and_index_files`` for each ``LayerPart`` (a data file and its index file).
     """
 
-    def __init__(self, storage: Storage, manifest: Manifest, now_ms: int) -> None:
+    def __init__(
+        self, storage: Storage, manifest: Manifest, now_ms: int, retention_ms: int
+    ) -> None:
         self._storage, self._manifest, self._now_ms = storage, manifest, now_ms
+        self._retention_ms = retention_ms
         self._layers = [layer for layer in manifest.layers if layer.kind == "records"]
         self._index = Index(storage, self._layers)
         self._current_bucket = now_ms // manifest.bucket_ms
         #: The digests of the versions to keep, for each document that also has obsolete versions.
         self._digests_to_keep_by_id: dict[bytes, frozenset[int]] = {}
-        #: The ids of the documents that have expired in the current time bucket. Earlier buckets
-        #: need no such list, because all their documents have expired.
-        self._expired_ids: set[bytes] = set()
+        #: The digests of the documents that have expired in the current time bucket. Earlier
+        #: buckets need no such list, because all their documents have expired. Ids would not do,
+        #: because a key's next document may be in the same bucket.
+        self._expired_digests: set[int] = set()
         #: The index files that list an obsolete version of a document. They are rewritten, and
         #: their data files are searched for that version's content.
         self._outdated_index_files: set[str] = set()
@@ -114,11 +122,11 @@ class _ObsoleteContentRemover:
             for line in lines:
                 if (digests := _version_digests_to_keep(line)) is not None:
                     keep[document_id_of(line)] = digests
-                    is_removal |= line.content is None
+                    is_removal |= line.content is None or line.generation > 0
                 if line.purged:
                     self._digests_to_keep_by_id[document_id_of(line)] = _KEEP_NO_VERSIONS
             # A superseded record has left its tree range, so a new layer changed that range. But a
-            # replica that missed an erasure keeps the live record in its bucket.
+            # replica that missed an erasure or a generation keeps the old record in its bucket.
             buckets = self._index.expiry_and_purge_buckets(
                 partition, None if is_removal else changed
             )
@@ -172,7 +180,7 @@ class _ObsoleteContentRemover:
                 if is_deleted:
                     purged.add(document_id_of(line))
                 elif bucket == self._current_bucket:
-                    self._expired_ids.add(document_id_of(line))
+                    self._expired_digests.add(_record_digest(line))
             if purged:
                 self._mark_purged_versions_obsolete(partition, purged)
         self._next_expiry_check_ms_by_data_file[part.data.name] = review_at_ms
@@ -196,9 +204,9 @@ class _ObsoleteContentRemover:
             for tree_range in self._index.expiry_and_purge_buckets(partition):
                 if self._is_expired_or_purged_bucket(tree_range):
                     self._files_to_rewrite.update(self._index.index_files_with_records(tree_range))
-                elif self._expired_ids and self._is_current_expiry_bucket(tree_range):
+                elif self._expired_digests and self._is_current_expiry_bucket(tree_range):
                     for name, records in self._index.tree_range_versions(tree_range):
-                        if not self._expired_ids.isdisjoint(records):
+                        if not self._expired_digests.isdisjoint(records.values()):
                             self._files_to_rewrite.add(name)
 
     def _is_expired_or_purged(self, partition: int, line: BackupLine) -> bool:
@@ -274,11 +282,27 @@ class _ObsoleteContentRemover:
             compressor = zstd.ZstdCompressor()
             for line, text, is_obsolete in self._lines_with_obsolete_flag(part):
                 self.removed_content_count += is_obsolete
-                kept = _tombstone_json(line) if is_obsolete else text
+                kept = self._tombstone_json(line) if is_obsolete else text
                 count += bool(kept)
                 file.write(compressor.compress(kept))
             file.write(compressor.flush())
             return replace(part, lines=count, data=commit_file(self._storage, name, file))
+
+    def _tombstone_json(self, line: BackupLine) -> bytes:
+        """Return the JSON of the tombstone that stays of a line (rule 3), or b"" if none does."""
+        if line.deleted_at_ms is not None:
+            tombstone = BackupLine(
+                line.id,
+                deleted_at_ms=line.deleted_at_ms,
+                delete_at_ms=line.delete_at_ms,
+                generation=line.generation,
+                deleted_document=line.deleted_document,
+            )
+        elif line.generation and 0 < line.expires_at_ms <= self._now_ms:
+            tombstone = tombstone_of_expired(line, self._retention_ms)
+        else:
+            return b""
+        return msgspec.json.encode(tombstone) + b"\n"
 
     def _rewrite_index(self, index: BackupFile) -> BackupFile:
         self._verify_file_checksum(index)
@@ -291,15 +315,15 @@ class _ObsoleteContentRemover:
     def _records_to_keep(
         self, tree_range: MerkleTreeRange, records: RecordDigests
     ) -> RecordDigests:
-        if tree_range.family == ERASED_IDS_FAMILY:
+        if tree_range.family in (ERASED_IDS_FAMILY, KEY_SUMMARIES_FAMILY):
             return records
         if self._is_expired_or_purged_bucket(tree_range):
             return {}
-        expired = self._expired_ids if self._is_current_expiry_bucket(tree_range) else ()
+        expired = self._expired_digests if self._is_current_expiry_bucket(tree_range) else ()
         return {
             document_id: digest
             for document_id, digest in records.items()
-            if document_id not in expired
+            if digest not in expired
             and digest in self._digests_to_keep_by_id.get(document_id, (digest,))
         }
 
@@ -322,10 +346,11 @@ def _version_digests_to_keep(newest: BackupLine) -> frozenset[int] | None:
     ``newest`` is the document's latest backed-up state. Returns None if all versions may stay. That
     is the case if ``newest`` is a tombstone without content from an ordinary delete (not an
     erasure), because a deleted document must stay recoverable (see rule 1 in the module docstring).
+    A tombstone of a generation above 0 is an exception, because the content may be an earlier one.
     """
     if newest.purged:
         return _KEEP_NO_VERSIONS
-    if newest.content is None and not newest.erased:
+    if newest.content is None and not (newest.erased or newest.generation):
         return None
     if newest.content is None or newest.deleted_at_ms is None:
         return frozenset({_record_digest(newest)})
@@ -339,19 +364,6 @@ def _record_digest(line: BackupLine) -> int:
         raise BackupError(
             f"the backup has an invalid line: {error}. Check it with `stele backup verify`."
         ) from error
-
-
-def _tombstone_json(line: BackupLine) -> bytes:
-    """Return the JSON line of a deleted document's tombstone, which has no content.
-
-    Returns b"" if the document is not deleted.
-    """
-    if line.deleted_at_ms is None:
-        return b""
-    tombstone = BackupLine(
-        line.id, deleted_at_ms=line.deleted_at_ms, delete_at_ms=line.delete_at_ms
-    )
-    return msgspec.json.encode(tombstone) + b"\n"
 
 
 def _next_file_revision_name(name: str, suffix: str) -> str:

@@ -43,7 +43,9 @@ def count_identity_losses(backup: Backup, cluster_info: BackupClusterInfo) -> Id
         is_live = is_live_document(line, now_ms)
         if has_other_id and is_derived_from_key(document_id_of(line)):
             losses.keys_lost += is_live
-            losses.deleted_keys_lost += line.delete_at_ms > now_ms
+            losses.deleted_keys_lost += (
+                line.delete_at_ms > now_ms and not line.is_tombstone_of_expired
+            )
         if has_other_secret and is_live:
             tenant = decode_attributes(line.attributes).tenant
             losses.tenant_documents_lost += bool(tenant)

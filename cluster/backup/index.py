@@ -12,16 +12,19 @@ Rules
    range's newest entry supersedes its older entries.
 2. The digest of a range is the XOR of the digests of its records (``kvnode.replica.hashtree``).
 3. An entry without records means that the range has become empty.
-4. A range's *family* is its kind, such as DELETED for a time bucket of tombstones. Backups have one
+4. A range's *family* is its kind, such as DELETED for a time bucket of tombstones. Backups have an
    extra family, ERASED_IDS_FAMILY. Range N of that family lists which tombstones in DELETED bucket
    N belong to erased documents. A backup run checks this list, so that it never copies erased
    content from a replica that missed the erasure.
+5. In another extra family, KEY_SUMMARIES_FAMILY, range N lists keys in Merkle tree leaf N. Instead
+   of a digest, each has the summary of its newest record (``cluster.backup.generations``).
 
 The format of an index file, with sizes in bytes:
 
     file    := count(4) range*count record*
     range   := family(1) partition(2) number(8) digest(8) records(4)
     record  := id(16) digest(8)             in the order of their ranges
+             | id(16) summary(33)           in KEY_SUMMARIES_FAMILY
 """
 
 import struct
@@ -30,6 +33,7 @@ from functools import reduce
 from operator import xor
 from typing import Final, NamedTuple
 
+from cluster.backup.generations import SUMMARY_BYTES
 from cluster.backup.manifest import BackupFile, BackupLayer, make_delete_cutoff_lookup
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, MerkleTreeRange
@@ -37,9 +41,13 @@ from kvnode.views.backup import DELETED, EXPIRING, LASTING, MerkleTreeRange
 #: The ``MerkleTreeRange.family`` (kind of range) of the index entries that list the ids of erased
 #: documents. It exists only in backups, not in the nodes' Merkle trees (rule 4).
 ERASED_IDS_FAMILY: Final = 3
+#: The family of the index entries that hold summaries (rule 5).
+KEY_SUMMARIES_FAMILY: Final = 4
+_DIGEST_BYTES: Final = 8
 _RANGE_COUNT_STRUCT: Final = struct.Struct(">I")
 _TREE_RANGE_ENTRY_STRUCT: Final = struct.Struct(">BHQQI")
 _ID_AND_DIGEST_STRUCT: Final = struct.Struct(">16sQ")
+_ID_AND_SUMMARY_STRUCT: Final = struct.Struct(f">16s{SUMMARY_BYTES}s")
 
 #: Record digests by document id.
 RecordDigests = dict[bytes, int]
@@ -52,6 +60,7 @@ class _TreeRangeEntry(NamedTuple):
     record_count: int
     index_file_name: str
     records_offset_bytes: int
+    record_struct: struct.Struct
     #: The entry that this one supersedes.
     superseded_entry: "_TreeRangeEntry | None" = None
 
@@ -78,7 +87,7 @@ class Index:
         return {
             tree_range: entry.digest
             for tree_range, entry in self._entries_by_partition.get(partition, {}).items()
-            if entry.record_count and tree_range.family != ERASED_IDS_FAMILY
+            if entry.record_count and tree_range.family <= DELETED
         }
 
     def record_digests_by_tree_range(
@@ -187,8 +196,9 @@ def _read_entries(
     entries, offset = [], _RANGE_COUNT_STRUCT.size + count * _TREE_RANGE_ENTRY_STRUCT.size
     for family, partition, number, digest, records in rows:
         tree_range = MerkleTreeRange(partition, family, number)
-        entries.append((tree_range, _TreeRangeEntry(digest, records, file.name, offset)))
-        offset += records * _ID_AND_DIGEST_STRUCT.size
+        layout = _ID_AND_SUMMARY_STRUCT if family == KEY_SUMMARIES_FAMILY else _ID_AND_DIGEST_STRUCT
+        entries.append((tree_range, _TreeRangeEntry(digest, records, file.name, offset, layout)))
+        offset += records * layout.size
     if not has_size or offset != file.bytes:
         raise _unusable_index_error(storage, file.name, "is corrupt")
     return entries
@@ -200,9 +210,11 @@ def _read_records(storage: Storage, entry: _TreeRangeEntry) -> RecordDigests:
     packed = storage.read_at(
         entry.index_file_name,
         entry.records_offset_bytes,
-        entry.record_count * _ID_AND_DIGEST_STRUCT.size,
+        entry.record_count * entry.record_struct.size,
     )
-    records = dict(_ID_AND_DIGEST_STRUCT.iter_unpack(packed))
+    records = dict(entry.record_struct.iter_unpack(packed))
+    if entry.record_struct is _ID_AND_SUMMARY_STRUCT:
+        records = {key: int.from_bytes(summary, "big") for key, summary in records.items()}
     if len(records) != entry.record_count or tree_range_digest(records) != entry.digest:
         raise _unusable_index_error(storage, entry.index_file_name, "is corrupt")
     return records
@@ -210,7 +222,11 @@ def _read_records(storage: Storage, entry: _TreeRangeEntry) -> RecordDigests:
 
 def tree_range_digest(records: RecordDigests) -> int:
     """Return the digest of a Merkle tree range: the XOR of the digests of its records."""
-    return reduce(xor, records.values(), 0)
+    digest = reduce(xor, records.values(), 0)
+    # Summaries are longer than a digest.
+    while digest >> 64:
+        digest = (digest >> 64) ^ (digest % (1 << 64))
+    return digest
 
 
 class IndexWriter:
@@ -233,8 +249,9 @@ class IndexWriter:
                 digest,
                 len(records),
             )
+            size = SUMMARY_BYTES if tree_range.family == KEY_SUMMARIES_FAMILY else _DIGEST_BYTES
             self._packed_records += b"".join(
-                [_ID_AND_DIGEST_STRUCT.pack(*record) for record in records.items()]
+                [key + value.to_bytes(size, "big") for key, value in records.items()]
             )
 
     def to_bytes(self) -> bytes:

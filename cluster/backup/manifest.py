@@ -18,8 +18,8 @@ from kvnode.views.backup import AccessEntry, BackupClusterInfo
 
 MANIFEST_FILE: Final = "manifest.json"
 #: The newest format version that this release reads. A backup is written with the lowest version
-#: that supports all its records, so older releases can use it until it has a version 2 record.
-MANIFEST_VERSION_MAX: Final = 2
+#: that supports all its records, so older releases can use it until it has a newer record.
+MANIFEST_VERSION_MAX: Final = 3
 
 
 class BackupFile(msgspec.Struct, frozen=True):

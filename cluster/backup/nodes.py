@@ -67,6 +67,7 @@ class NodeConnectionPool(AbstractContextManager["NodeConnectionPool"]):
             token_and_quota_entries=access,
             now_ms=median_low(info.now_ms for info in reports),
             record_version=max(info.record_version for info in reports),
+            retention_ms=max(info.retention_ms for info in reports),
         )
         #: The error of each node that did not respond.
         self.errors_by_node = {name: str(error) for name, error in responses.errors.items()}

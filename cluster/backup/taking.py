@@ -131,7 +131,8 @@ async def take_backup(
         layer = replace(writer.layer, finished_ms=now_ms())
         manifest, erased = _add_layer_to_manifest(storage, before, layer), 0
         if not is_first:
-            layers, erased = remove_obsolete_content(storage, manifest, started_ms)
+            retention_ms = nodes.cluster_info.retention_ms
+            layers, erased = remove_obsolete_content(storage, manifest, started_ms, retention_ms)
             manifest = _write_manifest_and_prune_files(storage, manifest, layers)
         manifest = _merge_small_layers(storage, manifest)
     return BackupRunResult(layer, manifest, writer.record_count, writer.size_bytes, erased)

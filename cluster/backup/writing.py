@@ -32,7 +32,7 @@ from typing import IO, Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import Index, IndexWriter, RecordDigests
+from cluster.backup.index import KEY_SUMMARIES_FAMILY, Index, IndexWriter, RecordDigests
 from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest, checksum_file
 from cluster.backup.reading import Backup, decode_backup_line
 from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, Storage
@@ -48,6 +48,7 @@ UNMERGED_LAYERS_MAX: Final = 16
 _ZSTD_FRAME_INPUT_BYTES: Final = 2 * 1024 * 1024
 #: The number of groups into which a merge divides the partitions, to limit memory use.
 _PARTITION_GROUPS_PER_MERGE: Final = 64
+_FIRST_VERSION_WITH_SUMMARIES: Final = 3
 
 
 @dataclass
@@ -207,6 +208,9 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         self.record_count += group.record_count
         self._index_writer.add(group.changed_tree_ranges)
         self._record_version = max(self._record_version, group.newest_record_version)
+        if any(key.family == KEY_SUMMARIES_FAMILY for key in group.changed_tree_ranges):
+            # A summary can outlive the lines that need this version.
+            self._record_version = max(self._record_version, _FIRST_VERSION_WITH_SUMMARIES)
         self._earliest_expiry_or_purge_ms = earliest_nonzero_time(
             self._earliest_expiry_or_purge_ms, group.earliest_expiry_or_purge_ms
         )

@@ -39,6 +39,7 @@ from cluster.commands.options import Invocation, path
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.loading.files import InputFile
 from cluster.terminal import print_stderr, progress_bars
+from kvnode.codec import OLDEST_RECORD_VERSION
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.services.backup.lines import required_record_version
 from kvnode.topology.settings import ClusterSettings
@@ -201,11 +202,15 @@ def _check_record_version_supported(cluster_info: BackupClusterInfo, record_vers
     record that is too new, but silently drop its unknown fields.
     """
     if record_version > cluster_info.record_version:
+        features = (
+            "erased, binary or large documents, or attributes"
+            if cluster_info.record_version == OLDEST_RECORD_VERSION
+            else "generations of keys"
+        )
         raise CommandError(
             "nothing was restored, because this cluster's storage format is too old for some of "
-            "the documents. That format cannot store documents that are erased, binary or large, "
-            "or that have attributes. Upgrade every node, run `stele upgrade finalize`, and try "
-            "again."
+            f"the documents. That format cannot store {features}. Upgrade every node, run `stele "
+            "upgrade finalize`, and try again."
         )
 
 

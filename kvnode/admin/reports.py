@@ -231,6 +231,7 @@ def report_backup_info(node: Node) -> BackupClusterInfo:
         record_version=newest_version_in_format(node.state.format.number),
         content_bytes_max=node.settings.documents.content_bytes_max,
         secure=node.settings.secure,
+        retention_ms=node.replica.lifecycle.retention_ms,
     )
 
 

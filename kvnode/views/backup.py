@@ -41,6 +41,13 @@ LAST_BACKUP_TIME_KEY: Final = b"b"
 AccessEntry = tuple[bytes, bytes]
 
 
+class DeletedDocument(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The document of a key that a tombstone names."""
+
+    created_at_ms: int
+    expires_at_ms: int = 0
+
+
 class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
     """One document's record, as a line of JSON in a backup file.
 
@@ -69,6 +76,21 @@ class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
     attributes: bytes = b""
     #: Whether the document was erased, that is, deleted with its content removed from disk.
     erased: bool = False
+    #: The position of this document among those that its key has named, from 0.
+    generation: int = 0
+    #: Set if the line has a named tombstone.
+    deleted_document: DeletedDocument | None = None
+
+    @property
+    def has_generation(self) -> bool:
+        """Whether the generation is above 0, or the tombstone is named."""
+        return bool(self.generation or self.deleted_document)
+
+    @property
+    def is_tombstone_of_expired(self) -> bool:
+        """Whether this is a named tombstone whose document had already expired."""
+        named = self.deleted_document
+        return named is not None and 0 < named.expires_at_ms <= (self.deleted_at_ms or 0)
 
     @property
     def content_bytes(self) -> bytes:
@@ -121,6 +143,8 @@ class BackupClusterInfo(msgspec.Struct, frozen=True):
     content_bytes_max: int = DocumentSettings().content_bytes_max
     #: Whether the cluster is secure, and so may have tenants; None from older releases.
     secure: bool | None = None
+    #: How long tombstones are kept; 0 from releases that have no generations.
+    retention_ms: int = 0
 
 
 def merge_token_and_quota_entries(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation import test_backup, test_crash_points, test_leveldb
+from tests.simulation import test_backup, test_backup_generations, test_crash_points, test_leveldb
 from tests.simulation.ablations import (
     ABLATIONS,
     clocks,
@@ -19,7 +19,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(stale_reads, test_backup, test_crash_points, test_leveldb),
+    *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

@@ -67,11 +67,11 @@ async def test_content_is_removed_from_the_backup_once_the_cluster_has_removed_i
         assert contents(tmp_path) - {"<new>"} == {f"<{name}>" for name in leaving}
         return taken.manifest
 
-    assert (await run(leaving={*made})).version == 1
+    await run(leaving={*made})
     for name in ("deleted", "erased later"):
         await cluster.delete("a1", made[name][0], write=3)
     await erase(cluster, made["erased"][0])
-    assert (await run(leaving={*made} - {"erased"})).version == 2
+    await run(leaving={*made} - {"erased"})
     await erase(cluster, made["erased later"][0])
     await asyncio.sleep(6)
     await run(leaving={"kept", "deleted", "purged unseen", "replaced"})
@@ -94,6 +94,8 @@ async def test_delete_without_erase_leaves_the_content_in_the_backup(cluster, tm
     after = (await backed_up(cluster, tmp_path)).manifest
     assert (after.layers[0], after.version) == (before.layers[0], 1)
     assert contents(tmp_path) == {"<deleted by mistake>"}
+    await erase(cluster, document_id)
+    assert (await backed_up(cluster, tmp_path)).manifest.version == 2
 
 
 @simulated()

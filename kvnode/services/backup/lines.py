@@ -13,15 +13,24 @@ from kvnode.record import (
     Tombstone,
 )
 from kvnode.rpc.batches import check_timestamp_ms
-from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
-from kvnode.views.backup import BackupLine
+from kvnode.topology.ids import (
+    DocumentId,
+    format_document_id,
+    is_derived_from_key,
+    parse_document_id,
+)
+from kvnode.views.backup import BackupLine, DeletedDocument
 
 _ALL_ZERO_FINGERPRINT = bytes(FINGERPRINT_BYTES)
+#: What an unnamed tombstone names.
+_NO_DOCUMENT = DeletedDocument(0)
+_GENERATION_LIMIT = 1 << 63
 
 
 def required_record_version(line: BackupLine) -> int:
     """Return the oldest record version that can hold a line. Raises ValueError for bad Base64."""
-    return required_version(len(line.content_bytes), len(line.attributes), erased=line.erased)
+    sizes = len(line.content_bytes), len(line.attributes)
+    return required_version(*sizes, erased=line.erased, has_generation=line.has_generation)
 
 
 def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:
@@ -29,6 +38,9 @@ def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:
     record = decode(document_id, encoded)
     create, tombstone = record.create, record.tombstone
     text = format_document_id(document_id)
+    named = None
+    if tombstone is not None and tombstone.is_named:
+        named = DeletedDocument(tombstone.created_at_ms, tombstone.expires_at_ms)
     if create is None:
         assert tombstone is not None
         return BackupLine(
@@ -36,6 +48,8 @@ def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:
             deleted_at_ms=tombstone.deleted_at_ms,
             delete_at_ms=tombstone.purge_at_ms,
             erased=tombstone.erased,
+            generation=tombstone.generation,
+            deleted_document=named,
         )
     try:
         content = create.content.decode()
@@ -52,6 +66,8 @@ def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:
         tombstone.deleted_at_ms if tombstone else None,
         tombstone.purge_at_ms if tombstone else 0,
         attributes=create.attributes,
+        generation=create.generation,
+        deleted_document=named,
     )
     return line.with_base64_content(create.content) if content is None else line
 
@@ -61,8 +77,12 @@ def line_to_record(line: BackupLine) -> tuple[DocumentId, bytes]:
     document_id = parse_document_id(line.id)
     if document_id is None:
         raise ValueError(f"invalid document id {line.id!r}")
-    for unix_ms in (line.created_at_ms, line.expires_at_ms, line.delete_at_ms):
+    named = line.deleted_document or _NO_DOCUMENT
+    named_times = named.created_at_ms, named.expires_at_ms
+    for unix_ms in (line.created_at_ms, line.expires_at_ms, line.delete_at_ms, *named_times):
         check_timestamp_ms(unix_ms)
+    if line.has_generation:
+        _check_generation(document_id, line)
     create = tombstone = None
     if line.content is not None:
         content = _validated_content(line)
@@ -73,13 +93,27 @@ def line_to_record(line: BackupLine) -> tuple[DocumentId, bytes]:
             _parse_hex(line.checksum, CHECKSUM_BYTES) or hashlib.sha256(content).digest(),
             _parse_hex(line.fingerprint, FINGERPRINT_BYTES) or _ALL_ZERO_FINGERPRINT,
             line.attributes,
+            line.generation,
         )
     if line.deleted_at_ms is not None:
         check_timestamp_ms(line.deleted_at_ms)
-        tombstone = Tombstone(line.deleted_at_ms, line.delete_at_ms, line.erased)
+        tombstone = Tombstone(
+            line.deleted_at_ms, line.delete_at_ms, line.erased, line.generation, *named_times
+        )
     if line.purged or (create is None and tombstone is None):
         raise ValueError(f"the line for {line.id} has no content or tombstone to restore")
     return document_id, encode(document_id, Record(create, tombstone))
+
+
+def _check_generation(document_id: DocumentId, line: BackupLine) -> None:
+    """Raise ValueError unless a record can store a line's generation."""
+    if not is_derived_from_key(document_id):
+        raise ValueError(f"document {line.id} has a generation, but its id is not that of a key")
+    if not 0 <= line.generation < _GENERATION_LIMIT:
+        raise ValueError(f"document {line.id} has the invalid generation {line.generation}")
+    is_named = (line.deleted_document or _NO_DOCUMENT).created_at_ms != 0
+    if line.deleted_at_ms is not None and not is_named:
+        raise ValueError(f"the tombstone of {line.id} lacks deleted_document.created_at_ms")
 
 
 def _validated_content(line: BackupLine) -> bytes:

@@ -363,8 +363,8 @@ class BackupReader(ServiceBase):
 def _reject_outdated_backup_client(response: BackupPage, record_version: int) -> None:
     """Raise AdminRequestRefused if ``stele backup`` is too old for the records in a response.
 
-    An older command would store them in backup format 1. Restoring that backup would silently lose
-    the documents' attributes and erased flags.
+    An older command would label them with an older backup format. Restoring that backup would
+    silently lose the documents' attributes, erased flags or generations.
     """
     if record_version >= NEWEST_RECORD_VERSION:
         return
@@ -375,6 +375,6 @@ def _reject_outdated_backup_client(response: BackupPage, record_version: int) ->
     )
     if any(required_record_version(line) > record_version for line in lines):
         raise AdminRequestRefused(
-            "this cluster has erased, binary or large documents, which this release of `stele "
-            "backup` can't store; upgrade the `stele` command"
+            "this cluster has records in a newer format than this release of `stele backup` can "
+            "store; upgrade the `stele` command"
         )

@@ -19,7 +19,7 @@ Rules
    that the document's tombstone was not purged, so the other replicas need not quarantine the
    document. Anti-entropy repair gives the same guarantee.
 5. A key may have been used again since the backup, after a purge or because the cluster lost the
-   document. ``merge`` prefers the earlier of two creates, so it would replace the key's new
+   document. Its generations have then restarted at 0, so ``merge`` could prefer the backup's
    document. A record that is older than the stored document is therefore skipped, and counted as
    ``superseded``.
 """
@@ -43,7 +43,7 @@ from kvnode.errors import (
     StoreError,
     UpgradeNotFinalized,
 )
-from kvnode.record import Record, Status
+from kvnode.record import Record, supersedes
 from kvnode.replica.lifecycle import IncomingRecordDecision
 from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backup.lines import line_to_record
@@ -76,15 +76,13 @@ class _RestoredRecord(msgspec.Struct):
     #: The replicas that did not store the record, with the error from each.
     failed_replicas: dict[NodeId, RpcFailure]
 
-    @property
-    def is_counted_as_live(self) -> bool:
-        return self.outcome_name in {"restored", "already_present"}
-
     def correct_outcome(self, held: bytes) -> None:
         """Change the outcome if a replica's record ``held`` overrides the backup's record."""
         record = decode_without_verifying(held)
-        if record.tombstone is not None:
-            if self.is_counted_as_live:
+        if supersedes(record, self.backed_up):
+            self.outcome_name = "superseded"
+        elif record.tombstone is not None:
+            if self.backed_up.tombstone is None:
                 self.outcome_name = "still_deleted"
         elif record.create != self.backed_up.create or self.backed_up.tombstone is not None:
             self.outcome_name = "superseded"
@@ -92,12 +90,8 @@ class _RestoredRecord(msgspec.Struct):
 
 def _is_later_document(stored: Record, backed_up: Record, clock_skew_max_ms: int) -> bool:
     """Return whether ``stored`` was certainly created after all changes in ``backed_up``."""
-    changed_at_ms = max(
-        backed_up.create.created_at_ms if backed_up.create else 0,
-        backed_up.tombstone.deleted_at_ms if backed_up.tombstone else 0,
-    )
-    create = stored.create
-    return create is not None and create.created_at_ms > changed_at_ms + clock_skew_max_ms
+    deleted_at_ms = backed_up.tombstone.deleted_at_ms if backed_up.tombstone else 0
+    return stored.created_at_ms > max(backed_up.created_at_ms, deleted_at_ms) + clock_skew_max_ms
 
 
 class Restorer(ServiceBase):
@@ -238,8 +232,8 @@ class Restorer(ServiceBase):
         )
         reason, now_ms = "", self._clock.wall_ms()
         for record in records:
-            # An expired record stays on disk until its time bucket ends.
-            if record.is_counted_as_live and record.backed_up.status(now_ms) is Status.DELETED:
+            # An expired record is still stored, because it may replace an earlier generation.
+            if record.backed_up.has_expired(now_ms):
                 record.outcome_name = "expired"
             for owner in record.failed_replicas:
                 self._replica.hints.schedule_repair(owner, record.partition)

@@ -1,0 +1,66 @@
+"""Keeps a backup from going back to an earlier generation of a key.
+
+The last line for an id wins, so a backup run must not write a record that is older than the one
+that it has. The nodes may well return such a record: the replicas with the newer one may be down,
+or all disks may be old copies. A run reads no data files, and a digest shows no order. So the index
+has a *summary* of each key's newest record: the fields that order generations, and no content.
+"""
+
+import struct
+from typing import Final
+
+from kvnode.record import Create, Record, Tombstone, supersedes
+from kvnode.views.backup import BackupLine, DeletedDocument
+
+#: The allowance for clock error in the timestamps of records, which nodes assign.
+CLOCK_SKEW_ALLOWANCE_MS: Final = 10_000
+#: generation, created_at_ms, expires_at_ms, purge_at_ms (0 if not deleted), erased
+_SUMMARY_STRUCT: Final = struct.Struct(">QQQQ?")
+SUMMARY_BYTES: Final = _SUMMARY_STRUCT.size
+
+
+def summarise(line: BackupLine) -> int:
+    """Return the summary of a line's record, as the number that the index stores."""
+    document = line.deleted_document or line
+    times = document.created_at_ms, document.expires_at_ms, line.delete_at_ms
+    return int.from_bytes(_SUMMARY_STRUCT.pack(line.generation, *times, line.erased), "big")
+
+
+def record_from_summary(summary: int) -> Record:
+    """Return a record without content that is ordered like the summarised one."""
+    generation, created_at_ms, expires_at_ms, purge_at_ms, erased = _SUMMARY_STRUCT.unpack(
+        summary.to_bytes(SUMMARY_BYTES, "big")
+    )
+    if purge_at_ms:
+        return Record(
+            None, Tombstone(0, purge_at_ms, erased, generation, created_at_ms, expires_at_ms)
+        )
+    return Record(Create(b"", created_at_ms, expires_at_ms, b"", generation=generation))
+
+
+def is_older(record: Record, backed_up: Record) -> bool:
+    """Return whether the cluster's record of a key is older than the backup's."""
+    if supersedes(record, backed_up):
+        return False
+    if supersedes(backed_up, record):
+        # Generations restart at 0 after a purge, which the backup may have missed.
+        return record.created_at_ms <= backed_up.created_at_ms + CLOCK_SKEW_ALLOWANCE_MS
+    if backed_up.tombstone is None:
+        return False
+    return record.tombstone is None or (backed_up.tombstone.erased and not record.tombstone.erased)
+
+
+def tombstone_of_expired(line: BackupLine, retention_ms: int) -> BackupLine:
+    """Return the tombstone that a generation above 0 becomes when it expires.
+
+    The nodes write it only when the document's time bucket ends. A backup needs it at once, because
+    it drops expired content, and a restore must still replace the earlier generations.
+    """
+    return BackupLine(
+        line.id,
+        deleted_at_ms=line.expires_at_ms,
+        delete_at_ms=line.expires_at_ms + retention_ms,
+        erased=True,
+        generation=line.generation,
+        deleted_document=DeletedDocument(line.created_at_ms, line.expires_at_ms),
+    )

@@ -1,0 +1,302 @@
+"""A backup has a key's newest generation, and no trace of the content of earlier ones.
+
+The tests put records directly on the replicas, so that they control which replica has which.
+"""
+
+import asyncio
+import hashlib
+import os
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from cluster.backup import comparing, erasing, writing
+from cluster.backup.comparing import compare_with_cluster
+from cluster.backup.reading import open_backup
+from kvnode.codec import decode, encode
+from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.replica.hashtree import digest_of
+from kvnode.services.backup.lines import line_to_record
+from kvnode.topology.ids import format_document_id, id_from_idempotency_key
+from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
+from scripts.stage.search import search, traces_of
+from tests.simulation.ablations import instead
+from tests.simulation.cluster import settings_of
+from tests.simulation.run import each_seed, simulate, simulated
+from tests.simulation.test_backup import SimNodes, backed_up, states
+from tests.simulation.test_restore import restore
+
+_RETENTION_S = 3600.0
+_BUCKET_MS = 30_000
+_REPAIRS_AT_START_S = 10.0
+#: No repair runs after those at the start, so a replica stays as stale as the test made it.
+SETTINGS = settings_of(
+    partitions=1,
+    antientropy=AntiEntropySettings(interval_s=1e6),
+    lifecycle=LifecycleSettings(
+        tombstone_retention_s=_RETENTION_S, purge_bucket_s=_BUCKET_MS / 1000
+    ),
+)
+
+
+@pytest.fixture(autouse=True)
+def _fast_disk(monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+class Key:
+    """One key, with the merge of all records that were stored for it."""
+
+    def __init__(self, cluster, name="key"):
+        self._cluster, self._name = cluster, name
+        self.id = id_from_idempotency_key(bytes.fromhex(cluster.settings.cluster_id), "", name)
+        self.record = None
+        #: For each generation, everything that would give its content away.
+        self.traces = []
+
+    @property
+    def now_ms(self):
+        return self._cluster.nodes["a1"].clock.wall_ms()
+
+    @property
+    def latest_now_ms(self):
+        return max(machine.clock.wall_ms() for machine in self._cluster.alive())
+
+    async def create(self, ttl_s=0, nodes=None):
+        """Store the next generation."""
+        generation, now_ms = len(self.traces), self.now_ms
+        content = f"<{self._name} {generation}>".encode()
+        expires_at_ms = ttl_s and now_ms + 1000 * ttl_s
+        checksum = hashlib.sha256(content).digest()
+        self.traces.append(traces_of(content))
+        create = Create(content, now_ms, expires_at_ms, checksum, generation=generation)
+        await self.store(Record(create), nodes)
+
+    async def delete(self, *, erased=False, nodes=None):
+        tombstone = Tombstone(self.now_ms, self.now_ms + int(1000 * _RETENTION_S), erased)
+        await self.store(Record(None, tombstone.naming(self.record)), nodes)
+
+    async def store(self, record, nodes=None):
+        self.record = merge(self.record or record, record)
+        encoded = encode(self.id, self.record)
+        if self.record.create is not None:
+            digest = digest_of(self.id, encoded).to_bytes(8, "big")
+            self.traces[-1][f"digest {digest.hex()}"] = digest
+
+        async def merge_into(replica):
+            replica.merge_verified(self.id, encoded)
+            await replica.wait_until_durable()
+
+        for name in nodes or self._cluster.nodes:
+            machine = self._cluster.nodes[name]
+            await self._cluster.loop.spawn(machine.process, merge_into(machine.serving.replica))
+
+    def check_backup(self, directory):
+        """Check that a backup has the newest record, and only the content that is still needed."""
+        line = states(directory).get(format_document_id(self.id))
+        backed_up_record = line and decode(*line_to_record(line))
+        has_content = self.record.create is not None and not (
+            self.record.tombstone is None and self.record.has_expired(self.now_ms)
+        )
+        if has_content or self.record.tombstone is not None:
+            assert backed_up_record == self.record, "the backup lacks the newest record"
+        elif self.record.expires_at_ms // _BUCKET_MS < self.latest_now_ms // _BUCKET_MS:
+            # Until the sweep has written its tombstone, the record is in no Merkle tree.
+            assert line is None or line.content is None, "an expired key has content"
+        elif self.record.generation:
+            assert backed_up_record.generation == self.record.generation
+            assert backed_up_record.tombstone.erased
+        else:
+            assert backed_up_record is None
+        found = [n for n, traces in enumerate(self.traces) if search(directory, traces)]
+        assert found == ([self.record.generation] if has_content else []), "wrong traces"
+
+
+def copy_disks(cluster):
+    return {name: dict(machine.disk.values) for name, machine in cluster.nodes.items()}
+
+
+async def replace_disks(cluster, disks):
+    cluster.kill(*cluster.nodes)
+    for name, values in disks.items():
+        cluster.replace_disk(name, values)
+    await cluster.restart(*cluster.nodes)
+
+
+def follow_random_history(seed, directory):
+    chance = Random(seed)
+
+    async def scenario(cluster):
+        keys = [Key(cluster, f"key {number}") for number in range(6)]
+        for _ in range(8):
+            for key in keys:
+                for _ in range(chance.choice([0, 1, 1, 3]) if key.record else 1):
+                    nodes = chance.choice([None, chance.sample(sorted(cluster.nodes), 2)])
+                    # The end of the content of a deleted document with a TTL is tested elsewhere.
+                    if key.record and not key.record.expires_at_ms and chance.random() < 0.5:
+                        await key.delete(erased=chance.random() < 0.5, nodes=nodes)
+                    else:
+                        await key.create(chance.choice([0, 0, 2, 6]), nodes)
+            # A round takes less than half a second, so no document expires during a run.
+            await asyncio.sleep(chance.choice([4.0, 4.0, 9.0]))
+            await backed_up(cluster, directory)
+            for key in keys:
+                key.check_backup(directory)
+            differences = await compare_with_cluster(SimNodes(cluster), open_backup(directory))
+            assert (differences.missing, differences.lost, differences.purged) == (0, 0, 0)
+
+    simulate(scenario, seed, SETTINGS)
+
+
+@each_seed(2)
+def test_backup_follows_any_history_of_generations(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(writing, "UNMERGED_LAYERS_MAX", 2 if seed % 2 else 16)
+    follow_random_history(seed, tmp_path)
+
+
+def back_up_old_disks(ending, directory):
+    """Replace all disks with copies that have generation 1, after generation 2 was backed up."""
+
+    async def scenario(cluster):
+        key = Key(cluster)
+        await key.create()
+        await key.create()
+        await backed_up(cluster, directory)
+        disks = copy_disks(cluster)
+        await key.create(ttl_s=3 if ending.startswith("expired") else 0)
+        if ending != "expired unseen":
+            await backed_up(cluster, directory)
+        if ending in ("deleted", "erased"):
+            await key.delete(erased=ending == "erased")
+        await asyncio.sleep(4.0)
+        await backed_up(cluster, directory)
+
+        await replace_disks(cluster, disks)
+        assert (await backed_up(cluster, directory)).manifest.version == 3
+        key.check_backup(directory)
+        counts = await restore(cluster, open_backup(directory))
+        counter = {"live": "restored", "deleted": "deletions", "erased": "deletions"}
+        assert getattr(counts, counter.get(ending, "expired")) == 1
+        assert {machine.stored(key.id).generation for machine in cluster.alive()} == {2}
+
+    simulate(scenario, 0, SETTINGS)
+
+
+@pytest.mark.parametrize("ending", ["live", "deleted", "erased", "expired", "expired unseen"])
+def test_backup_never_goes_back_to_an_earlier_generation(ending, tmp_path):
+    back_up_old_disks(ending, tmp_path)
+
+
+def back_up_just_after_expiry(directory):
+    """The successor is in no Merkle tree between the end of its time bucket and the next sweep."""
+
+    async def scenario(cluster):
+        await asyncio.sleep(_REPAIRS_AT_START_S)
+        key = Key(cluster)
+        await key.create()
+        await key.create(ttl_s=1, nodes=["a2", "a3"])
+        await asyncio.sleep((_BUCKET_MS - key.record.expires_at_ms % _BUCKET_MS) / 1000 + 2)
+        assert [machine.stored(key.id).generation for machine in cluster.alive()] == [0, 1, 1]
+        assert cluster.nodes["a2"].stored(key.id) == key.record
+        await backed_up(cluster, directory)
+        key.check_backup(directory)
+
+    simulate(scenario, 0, SETTINGS)
+
+
+def test_first_backup_skips_a_stale_generation_whose_successor_has_just_expired(tmp_path):
+    back_up_just_after_expiry(tmp_path)
+
+
+@simulated(SETTINGS)
+async def test_taken_content_is_removed_if_its_predecessor_expired_in_the_same_bucket(
+    cluster, tmp_path
+):
+    key = Key(cluster)
+    await asyncio.sleep((_BUCKET_MS - key.now_ms % _BUCKET_MS) / 1000 + 5)
+    for ttl_s in (1, 15):
+        await key.create(ttl_s)
+        await backed_up(cluster, tmp_path)
+        await asyncio.sleep(2.0)
+    await key.delete(erased=True)
+    await backed_up(cluster, tmp_path)
+    key.check_backup(tmp_path)
+
+
+@simulated(SETTINGS)
+async def test_tombstone_without_content_removes_the_content_of_earlier_generations(
+    cluster, tmp_path
+):
+    key = Key(cluster)
+    await key.create()
+    await backed_up(cluster, tmp_path)
+    await key.store(Record(None, Tombstone(key.now_ms, key.now_ms + 10**6, False, 1, key.now_ms)))
+    await backed_up(cluster, tmp_path)
+    key.check_backup(tmp_path)
+
+
+@simulated(SETTINGS)
+async def test_restore_leaves_a_later_generation_alone(cluster, tmp_path):
+    key = Key(cluster)
+    await key.create()
+    await key.delete()
+    await backed_up(cluster, tmp_path)
+    await key.create()
+    assert (await restore(cluster, open_backup(tmp_path))).superseded == 1
+    assert [machine.stored(key.id) for machine in cluster.alive()] == [key.record] * 3
+
+
+@simulated(SETTINGS)
+async def test_backup_accepts_generation_0_again_if_it_missed_the_purge(cluster, tmp_path):
+    """Disks from before the key's first document look like disks after its purge."""
+    empty = copy_disks(cluster)
+    key = Key(cluster)
+    await key.create()
+    await key.create()
+    await backed_up(cluster, tmp_path)
+    await replace_disks(cluster, empty)
+    await asyncio.sleep(11.0)
+    key = Key(cluster)
+    await key.create()
+    await backed_up(cluster, tmp_path)
+    key.check_backup(tmp_path)
+
+
+def in_temporary_directory(check, *arguments):
+    def run():
+        with TemporaryDirectory() as directory:
+            check(*arguments, Path(directory))
+
+    return run
+
+
+@instead(
+    comparing, "is_older", "lacks the newest", in_temporary_directory(back_up_old_disks, "live")
+)
+def earlier_generations_backed_up(*_):
+    """The backup takes whatever record the cluster has for a key."""
+    return False
+
+
+@instead(
+    comparing,
+    "is_derived_from_key",
+    "an expired key has content",
+    in_temporary_directory(back_up_just_after_expiry),
+)
+def ended_buckets_ignored(_):
+    """The backup trusts a stale replica if no Merkle tree shows the key's next generation."""
+    return False
+
+
+@instead(
+    erasing,
+    "_version_digests_to_keep",
+    "wrong traces",
+    in_temporary_directory(follow_random_history, 0),
+)
+def replaced_content_kept(original, newest):
+    """The backup removes a document's content only if it has seen the erasing tombstone."""
+    return original(newest) if newest.content is None else None

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from kvnode.errors import Unavailable
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.neighbours import NeighbourMonitor, StartupDialDelayPolicy
@@ -131,7 +132,13 @@ class Node:
         self.sent = []
         clock = HandCrankedLoop()
         entropy = SimpleNamespace(random_bytes=Random(name).randbytes)
-        context = context_of(name, rings=RINGS, transport=self, clock=clock, entropy=entropy)
+        self.is_reconnecting = False
+        replica = SimpleNamespace(
+            freshness=SimpleNamespace(is_reconnecting=lambda: self.is_reconnecting)
+        )
+        context = context_of(
+            name, rings=RINGS, transport=self, clock=clock, entropy=entropy, replica=replica
+        )
         self.neighbours = NeighbourMonitor(context)
 
     def has_open_connection(self, node):
@@ -198,6 +205,21 @@ async def test_node_tells_subscribers_in_other_regions_which_local_nodes_are_ali
         (THERE[0], Op.SEEN, [[one for one in HERE[:7] if one not in gone]])
         for gone in (HERE[4:6], HERE[3:6])
     ]
+
+
+@virtually
+async def test_node_reports_no_live_nodes_while_it_reconnects_after_a_pause():
+    """Its subscribers would consider the nodes down that have yet to reconnect."""
+    node = Node(HERE[0])
+    node.hear(Op.FOLLOW, THERE[0])
+    node.is_reconnecting = True
+    node.lose(*HERE[1:])
+    with pytest.raises(Unavailable):
+        node.hear(Op.FOLLOW, THERE[1])
+    await asyncio.sleep(1.0)
+    node.gone, node.is_reconnecting = {HERE[7]}, False
+    await asyncio.sleep(0.1)
+    assert node.sent == [(THERE[0], Op.SEEN, [HERE[:7]])]
 
 
 def test_liveness_of_a_remote_region_is_learned_from_one_of_its_nodes():

@@ -8,7 +8,8 @@ Rules
 1. In a large cluster, a node has open connections to only a few nodes of each other region
    (``kvnode.rpc.links``). It subscribes to one of those remote nodes, which then reports the live
    nodes of the remote region. That report is complete, because all nodes of a region are connected
-   to each other. So subscribers learn of a failure as soon as the remote region detects it.
+   to each other. So subscribers learn of a failure as soon as the remote region detects it. A node
+   that is still reconnecting after a pause sends no report, because it would omit live nodes.
 2. The node keeps a few more connections to that region, in case the reporting node fails. When it
    has no connection to a region at all, it considers the entire region down.
 3. In a large cluster, each remote region is monitored by only a few nodes. When one of them finds a
@@ -28,6 +29,7 @@ from typing import Final
 
 import msgspec
 
+from kvnode.errors import Unavailable
 from kvnode.rpc.connection import (
     Handler,
     Responder,
@@ -203,6 +205,9 @@ class NeighbourMonitor(ServiceBase):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (subscriber,) = fields
+        if self._replica.freshness.is_reconnecting():
+            # The subscriber keeps its last list, and retries.
+            raise Unavailable("this node was paused, and is still reconnecting to its region")
         self._liveness_subscribers[NodeId(subscriber)] = None
         live = self._connected_nodes_in_region()
         connection.reply(request_id, [live], 16 * len(live))
@@ -227,8 +232,18 @@ class NeighbourMonitor(ServiceBase):
             if node == self._node or self._transport.has_open_connection(node)
         ]
 
+    def _schedule_notification(self) -> None:
+        if self._liveness_subscribers and not self._notification_scheduled:
+            self._notification_scheduled = True
+            asyncio.get_running_loop().call_later(
+                _SUBSCRIBER_NOTIFICATION_DELAY_S, self._send_live_nodes_to_subscribers
+            )
+
     def _send_live_nodes_to_subscribers(self) -> None:
         self._notification_scheduled = False
+        if self._replica.freshness.is_reconnecting():
+            self._schedule_notification()
+            return
         live = self._connected_nodes_in_region()
         # A disconnected subscriber has switched to another node.
         self._liveness_subscribers = dict.fromkeys(
@@ -278,11 +293,7 @@ class NeighbourMonitor(ServiceBase):
         self.needs_refresh = True
         region = self._rings.region_of[peer]
         if region == self._region:
-            if self._liveness_subscribers and not self._notification_scheduled:
-                self._notification_scheduled = True
-                asyncio.get_running_loop().call_later(
-                    _SUBSCRIBER_NOTIFICATION_DELAY_S, self._send_live_nodes_to_subscribers
-                )
+            self._schedule_notification()
             return
         if self._liveness_reporter_by_region.get(region) == peer:
             del self._liveness_reporter_by_region[region]

@@ -12,10 +12,10 @@ from kvnode.services.repair import handoff
 from kvnode.storage.keys import PENDING_REPAIR_PREFIX, parse_pending_repair_key, record_key
 from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import HintSettings
+from tests.simulation.catching_up import staying_behind
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import hints, settle
 from tests.simulation.run import simulated
-from tests.simulation.test_stale_reads import staying_behind
 from tests.support.owners import Fate, virtually
 from tests.unit.test_hinted_handoff import A2, A4, SHARES, Region
 

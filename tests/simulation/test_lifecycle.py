@@ -18,6 +18,7 @@ from kvnode.rpc.requests import Requester
 from kvnode.storage.keys import hint_key
 from kvnode.topology.ids import NodeId, partition_of, uuid7
 from kvnode.topology.settings import AntiEntropySettings, HintSettings, LifecycleSettings
+from tests.simulation.catching_up import staying_behind
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import unready_reasons
 from tests.simulation.machine import COMMIT_LATENCY_S
@@ -359,6 +360,7 @@ async def test_stale_copy_pushed_during_a_purge_does_not_resurrect_the_document(
         await _purged_meanwhile(cluster, third, second, document_id)
 
 
+@staying_behind
 @simulated(_SETTINGS)
 async def test_stale_copy_fetched_during_a_purge_does_not_resurrect_the_document(cluster):
     """Regression: a record requested before the purge was accepted after it."""

@@ -11,6 +11,7 @@ from kvnode.coordinator.coordinator import Coordinator
 from kvnode.errors import Unavailable
 from kvnode.replica.replica import Replica
 from kvnode.topology.settings import HintSettings, RegionSettings
+from tests.simulation.catching_up import caught_up
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level
@@ -56,6 +57,7 @@ def replica_reads(monkeypatch):
 @simulated(settings_of(5), seeds=2)
 async def test_session_read_uses_one_replica_if_it_is_up_to_date(cluster, monkeypatch):
     """A token costs no further read: an owner reads its own copy, other nodes ask one owner."""
+    await caught_up(cluster)
     reads = replica_reads(monkeypatch)
     session = SimSession()
     ids = []
@@ -197,6 +199,7 @@ def asked_elsewhere(cluster, region):
 @simulated(TWO, seeds=2)
 async def test_session_read_stays_local_in_an_up_to_date_region(cluster, monkeypatch):
     """A token costs nothing there: one replica is read, and no other region is asked."""
+    await caught_up(cluster)
     reads = replica_reads(monkeypatch)
     session = SimSession()
     created = [await cluster.create(A[n % 3], f"{n}", session=session) for n in range(9)]

@@ -15,14 +15,13 @@ from kvnode.rpc.handshake import FETCH_CAVEAT_FEATURE
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.topology.ids import partition_of
 from kvnode.views.findings import Severity, describe_finding
+from tests.simulation.catching_up import caught_up, staying_behind
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import fenced
 from tests.simulation.run import simulated
 from tests.simulation.test_takes import UNREPAIRED, is_on_probation, secret, take
 
-#: A node that is behind stays behind, so that no test depends on winning a race with the repair.
-staying_behind = patch.object(CatchUp, "_request_missing_repairs", lambda *_: None)
 _DISCONNECTED_AFTER_S = 5.0
 _OUTCOMES = {DocumentDeleted: "deleted", DocumentNotFound: "absent"}
 
@@ -38,16 +37,6 @@ async def read(cluster, via, document_id, level=1):
 def answers_alone(cluster, name, document_id):
     partition = partition_of(document_id, cluster.ring.partitions)
     return cluster.nodes[name].serving.coordinator.can_read_locally(partition)
-
-
-async def caught_up(cluster):
-    """Wait until the start of the cluster has no more effect on reads."""
-
-    def behind():
-        return [node.name for node in cluster.alive() if node.serving.replica.freshness.behind]
-
-    await asyncio.sleep(RECONNECT_WINDOW_S)
-    await cluster.until_none(behind, 30.0)
 
 
 async def absence(cluster, name, how, meanwhile):

@@ -35,6 +35,7 @@ from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import DocumentSettings
 from kvnode.views.backup import RestoreResult
 from tests.simulation import machine
+from tests.simulation.catching_up import staying_behind
 from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import fenced, hints, unlevel, unshipped
@@ -306,6 +307,7 @@ async def _fill_while_a3_is_down(copies, cluster):
     await cluster.until_none(lambda: hints(cluster) + unlevel(cluster), _COPIED_WITHIN_S)
 
 
+@staying_behind
 def hinted_handoff(copies, _):
     async def scenario(cluster):
         await _fill_while_a3_is_down(copies, cluster)

@@ -5,6 +5,7 @@ killed and region b is frozen, and more documents are created through a node tha
 replica, so that it holds their content as a hint and in its outbox.
 """
 
+import base64
 import hashlib
 import json
 import secrets
@@ -15,6 +16,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 from scripts.stage.search import search, traces_of
@@ -59,7 +61,7 @@ class Scenario:
         self._is_quick = is_quick
         self._holder, self._neighbour, *_, self._down = cluster.regions["a"]
         self._backup = cluster.directory / "backup"
-        self._keys = (f"key-{number}" for number in count())
+        self._keys = (f"key-{secrets.token_hex(12)}" for _ in count())
 
     def by_command(self) -> None:
         """Check that ``stele erase`` clears the live nodes, and succeeds only when all are up."""
@@ -144,7 +146,10 @@ class Scenario:
         # kvnode/storage/FORMAT.md defines the fingerprint.
         covered = hashlib.sha256(content.encode()).digest() + ttl_s.to_bytes(8, "big")
         fingerprint = hashlib.blake2b(covered, digest_size=16).digest()
-        return Secret(name, key, created["id"], traces_of(content.encode(), fingerprint))
+        in_backup = base64.b64encode(encode_attributes(StoredAttributes(key=key)))
+        traces = traces_of(content.encode(), fingerprint)
+        traces |= {"key": key.encode(), "key in base64": in_backup}
+        return Secret(name, key, created["id"], traces)
 
     def _create_pending(self, name: str, ttl_s: int = 0) -> Secret:
         key = next(self._keys_not_owned_by(self._holder))
@@ -227,8 +232,8 @@ class Scenario:
         wait_until(lambda: self._down in status(node)["hints"])
         _require(status(node)["regions"]["b"]["waiting"], f"{node} has an empty outbox")
         found = {name for _, name in search(self._directory(node), secret.traces)}
-        _require(found == {"content", "SHA-256", "fingerprint"}, f"{node} has only {found}")
-        self._say(f"{secret.name!r}: content, SHA-256 and fingerprint are found on {node}")
+        _require(found == {"content", "key", "SHA-256", "fingerprint"}, f"{node} has only {found}")
+        self._say(f"{secret.name!r}: content, key, SHA-256 and fingerprint are found on {node}")
 
     def _expect_gone(
         self, gone: Sequence[Secret], directories: Sequence[Path], due_s: float | None = None

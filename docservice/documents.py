@@ -367,11 +367,13 @@ class DocumentService:
     def _precheck_create(self, new: PreparedDocument, session: Session) -> StoreError | None:
         """Return an error if a create can be rejected without contacting the store, or else None.
 
-        There are two such cases. The content is too large, or the client's session shows that the
-        document with this idempotency key was deleted.
+        The content may be too large, the expiry time may have passed, or the client's session may
+        show that the document with this idempotency key was deleted.
         """
         if len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
+        if new.expires_at_ms and new.expires_at_ms <= self._wall_ms():
+            return DocumentDeleted("its expiry time has passed, so it was not stored")
         if new.key is not None and session.encoded_entries:
             entry = session.get_document_entry(self.id_of_key(new.key))
             if entry is not None and entry.deleted and not self._may_have_been_purged(entry):

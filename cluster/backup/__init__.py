@@ -18,6 +18,7 @@ all layers and their files.
 
     restoring.py   sends documents to a cluster    identity.py    counts lost keys and tenants
     exporting.py   writes documents as files that ``stele load`` reads
+    origin.py      determines the tenants of exported documents
 
 Invariant: no file changes once it is written, except the manifest. The manifest names only durable
 files, so a run that fails at any point leaves a usable backup.

@@ -2,15 +2,17 @@
 
 Rules
 -----
-1. Loading an export restores each document's content and remaining TTL. If the export format cannot
-   represent a document exactly, the document is skipped and counted.
+1. Loading an export restores each document's content, tenant and expiry time. If the export
+   format cannot represent a document exactly, the document is skipped and counted.
 2. Each document is exported with an idempotency key, so two documents with the same content stay
    separate. If the original key is not stored, a key is derived from the document's id.
 3. With ``--with-ids``, each document is exported exactly as the backup stores it, as a JSON line
-   that includes its id. ``stele load --with-ids`` then recreates the same records.
+   that includes its id. ``stele load --with-ids`` then recreates the same records. If the id
+   depends on the cluster's id or secret, the line also identifies them.
 """
 
 import csv
+import math
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -19,10 +21,12 @@ from enum import StrEnum
 from functools import partial
 from io import TextIOWrapper
 from pathlib import Path
-from typing import Final, TextIO
+from typing import Final, NamedTuple, TextIO
 
 import msgspec
 
+from cluster.backup.origin import Origin
+from cluster.backup.reading import document_id_of
 from cluster.encodings import format_value
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
@@ -33,14 +37,19 @@ from cluster.loading.documents import (
 )
 from cluster.loading.fields import Record, is_absent
 from cluster.loading.files import InputFile, read_json_records
+from docservice.client.arguments import TTL_SECONDS_MAX
 from kvnode.attributes import NO_ATTRIBUTES, decode_attributes
 from kvnode.config.encodings import UnreadableFileError
-from kvnode.topology.ids import parse_document_id
+from kvnode.topology.ids import is_derived_from_key, parse_document_id
 from kvnode.views.backup import BackupLine
 
 _BYTE_ORDER_MARK: Final = "\ufeff"
 #: The row number that pandas adds to a table in ``reset_index``.
 _ROW_NUMBER_FIELD: Final = "index"
+_CSV_COLUMNS: Final = (
+    *DOCUMENT_FIELDS,
+    *("tenant", "expires_at_ms", "original_ttl_seconds", "encoding"),
+)
 
 
 class ExportFormat(StrEnum):
@@ -48,12 +57,22 @@ class ExportFormat(StrEnum):
 
     JSONL = "jsonl"
     CSV = "csv"
-    #: A directory with one file per document. TTLs are not preserved.
+    #: A directory with one file per document, which holds no key, tenant or expiry time.
     TEXT = "text"
 
 
 #: Writes a document and returns True, or returns False if the format cannot hold it.
 DocumentWriter = Callable[[BackupLine], bool]
+
+
+class ExportedLine(NamedTuple):
+    """A line of an export with ids. Release 0.2 wrote only the record."""
+
+    record: BackupLine
+    #: The id of the exported cluster, if the document has a key.
+    cluster_id: str = ""
+    #: The fingerprint of that cluster's secret, unless the document is the default tenant's.
+    secret_id: str = ""
 
 
 def live_documents(
@@ -77,14 +96,26 @@ def is_live_document(line: BackupLine, now_ms: int) -> bool:
     return not line.expires_at_ms or line.expires_at_ms > now_ms
 
 
+def loses_key(line: BackupLine, file_format: ExportFormat) -> bool:
+    """Return whether a document has a key that an export without ids cannot include."""
+    return is_derived_from_key(document_id_of(line)) and (
+        file_format is ExportFormat.TEXT or decode_attributes(line.attributes).key is None
+    )
+
+
 def read_exported_lines(sources: Iterable[InputFile]) -> Iterator[BackupLine]:
+    """Yield the records in files of ``stele export --with-ids``. Raises UnreadableFileError."""
+    return (line.record for line in read_exported_lines_with_origin(sources))
+
+
+def read_exported_lines_with_origin(sources: Iterable[InputFile]) -> Iterator[ExportedLine]:
     """Yield the decoded lines of files that ``stele export --with-ids`` wrote.
 
     Raises UnreadableFileError if a line is invalid.
     """
     for source in sources:
         try:
-            yield from map(_to_backup_line, read_json_records(source))
+            yield from map(_to_exported_line, read_json_records(source))
         except UnreadableFileError as error:
             raise UnreadableFileError(
                 f"{FilePosition(source.name, error.line)} is not a line from `stele export "
@@ -96,7 +127,7 @@ def read_exported_lines(sources: Iterable[InputFile]) -> Iterator[BackupLine]:
             ) from error
 
 
-def _to_backup_line(record: Record | RejectedInput) -> BackupLine:
+def _to_exported_line(record: Record | RejectedInput) -> ExportedLine:
     """Convert an exported object, which may have passed through a tool such as pandas.
 
     Such tools add a null for each missing field, and turn integers into floats. Raises
@@ -109,6 +140,7 @@ def _to_backup_line(record: Record | RejectedInput) -> BackupLine:
         for name, value in record.fields.items()
         if name != _ROW_NUMBER_FIELD and (name == "content" or not is_absent(value))
     }
+    cluster_id, secret_id = str(fields.pop("cluster_id", "")), str(fields.pop("secret_id", ""))
     unknown = [name for name in fields if name not in BackupLine.__struct_fields__]
     try:
         line = msgspec.convert(fields, BackupLine)
@@ -123,7 +155,7 @@ def _to_backup_line(record: Record | RejectedInput) -> BackupLine:
         elif unknown:
             reason = f"the field {format_value(unknown[0])} would be lost; remove it"
         else:
-            return line
+            return ExportedLine(line, cluster_id, secret_id)
     raise UnreadableFileError(reason, record.position.line)
 
 
@@ -132,6 +164,7 @@ def open_export(
     target: Path,
     file_format: ExportFormat,
     now_ms: int,
+    origin: Origin = Origin(),  # noqa: B008 (it is immutable)
     *,
     with_ids: bool = False,
     with_bom: bool = False,
@@ -151,18 +184,18 @@ def open_export(
         if isinstance(sys.stdout, TextIOWrapper):
             sys.stdout.reconfigure(encoding="utf-8", newline="")
         yield _create_stream_writer(
-            sys.stdout, file_format, now_ms, with_ids=with_ids, with_bom=with_bom
+            sys.stdout, file_format, now_ms, origin, with_ids=with_ids, with_bom=with_bom
         )
         return
     draft = target.with_name(f"{target.name}.unfinished")
     try:
         if file_format is ExportFormat.TEXT:
             draft.mkdir()
-            yield partial(_write_text_file, draft)
+            yield partial(_write_text_file, draft, origin)
         else:
             with draft.open("w", encoding="utf-8", newline="") as stream:
                 yield _create_stream_writer(
-                    stream, file_format, now_ms, with_ids=with_ids, with_bom=with_bom
+                    stream, file_format, now_ms, origin, with_ids=with_ids, with_bom=with_bom
                 )
         draft.rename(target)
     finally:
@@ -172,12 +205,22 @@ def open_export(
 
 
 def _create_stream_writer(
-    stream: TextIO, file_format: ExportFormat, now_ms: int, *, with_ids: bool, with_bom: bool
+    stream: TextIO,
+    file_format: ExportFormat,
+    now_ms: int,
+    origin: Origin,
+    *,
+    with_ids: bool,
+    with_bom: bool,
 ) -> DocumentWriter:
     if file_format is ExportFormat.JSONL:
 
         def write_json(line: BackupLine) -> bool:
-            value: object = line if with_ids else _to_importable_json(line, now_ms)
+            value = (
+                _to_json_with_id(line, origin)
+                if with_ids
+                else _to_importable_json(line, now_ms, origin)
+            )
             stream.write(msgspec.json.encode(value).decode() + "\n")
             return True
 
@@ -185,36 +228,59 @@ def _create_stream_writer(
 
     stream.write(_BYTE_ORDER_MARK if with_bom else "")
     rows = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_ALL)
-    rows.writerow(DOCUMENT_FIELDS)
+    rows.writerow(_CSV_COLUMNS)
 
     def write_row(line: BackupLine) -> bool:
-        fields, content = _to_importable_json(line, now_ms), line.content or ""
+        fields, content = _to_importable_json(line, now_ms, origin), line.content or ""
         if not _is_plain_text(line) or (content[0] == " " and content.lstrip().startswith('"')):
             return False
-        rows.writerow([fields.get(name, "") for name in DOCUMENT_FIELDS])
+        if "\0" in str(fields["idempotency_key"]):
+            return False
+        rows.writerow([fields.get(name, "") for name in _CSV_COLUMNS])
         return True
 
     return write_row
 
 
-def _write_text_file(directory: Path, line: BackupLine) -> bool:
+def _write_text_file(directory: Path, origin: Origin, line: BackupLine) -> bool:
     content = line.content or ""
     if not _is_plain_text(line) or content.startswith(_BYTE_ORDER_MARK):
+        return False
+    if line.expires_at_ms or origin.tenant_of(line):
         return False
     (directory / f"{line.id}.txt").write_text(content, encoding="utf-8", newline="")
     return True
 
 
-def _to_importable_json(line: BackupLine, now_ms: int) -> dict[str, object]:
+def _to_json_with_id(line: BackupLine, origin: Origin) -> dict[str, object]:
+    """Return a document as the JSON object of an ``ExportedLine``."""
+    fields: dict[str, object] = msgspec.to_builtins(line)
+    if origin.cluster_id and is_derived_from_key(document_id_of(line)):
+        fields["cluster_id"] = origin.cluster_id
+    if origin.tenant_of(line):
+        fields["secret_id"] = origin.secret_id
+    return fields
+
+
+def _to_importable_json(line: BackupLine, now_ms: int, origin: Origin) -> dict[str, object]:
     """Return a document as the JSON object that ``cluster.loading`` reads."""
     stored = decode_attributes(line.attributes)
-    content = line.content_bytes if line.encoding else line.content or ""
-    ttl_s = max(1, (line.expires_at_ms - now_ms) // 1000) if line.expires_at_ms else None
-    key, attributes = (
+    remaining_s = original_s = None
+    if line.expires_at_ms:
+        remaining_s = min(max(1, (line.expires_at_ms - now_ms) // 1000), TTL_SECONDS_MAX)
+        original_s = min(
+            math.ceil((line.expires_at_ms - line.created_at_ms) / 1000), TTL_SECONDS_MAX
+        )
+    return Document(
+        FilePosition(""),
+        line.content_bytes if line.encoding else line.content or "",
         stored.key or f"{EXPORT_KEY_PREFIX}{line.id}",
+        remaining_s,
         msgspec.to_builtins(stored.client_attributes),
-    )
-    return Document(FilePosition(""), content, key, ttl_s, attributes).as_json()
+        tenant=origin.tenant_of(line),
+        expires_at_ms=line.expires_at_ms or None,
+        original_ttl_seconds=original_s,
+    ).as_json()
 
 
 def _is_plain_text(line: BackupLine) -> bool:

@@ -6,13 +6,15 @@ cannot be moved to the new cluster's ids instead: clients hold the old ids, and 
 erased document has neither a key nor a tenant.
 """
 
+from collections.abc import Iterable
+
 import msgspec
 
-from cluster.backup.exporting import is_live_document
+from cluster.backup.exporting import ExportedLine, is_live_document
 from cluster.backup.reading import Backup, document_id_of
 from kvnode.attributes import decode_attributes
 from kvnode.topology.ids import is_derived_from_key
-from kvnode.views.backup import BackupClusterInfo
+from kvnode.views.backup import BackupClusterInfo, BackupLine
 
 
 class IdentityLosses(msgspec.Struct):
@@ -47,7 +49,33 @@ def count_identity_losses(backup: Backup, cluster_info: BackupClusterInfo) -> Id
                 line.delete_at_ms > now_ms and not line.is_tombstone_of_expired
             )
         if has_other_secret and is_live:
-            tenant = decode_attributes(line.attributes).tenant
-            losses.tenant_documents_lost += bool(tenant)
-            losses.documents_of_unknown_tenant += tenant is None
+            _count_lost_tenant(losses, line)
     return losses
+
+
+class ExportIdentityLosses(IdentityLosses):
+    """What a load with ids loses because the cluster's id or secret differs from the export's."""
+
+    #: Live documents with a key, in an export of release 0.2, which does not identify its cluster.
+    keys_unchecked: int = 0
+
+
+def count_export_identity_losses(
+    lines: Iterable[ExportedLine], cluster_info: BackupClusterInfo
+) -> ExportIdentityLosses:
+    """Count what a load of an export with ids into a cluster would lose."""
+    losses = ExportIdentityLosses()
+    for record, cluster_id, secret_id in lines:
+        if not is_live_document(record, cluster_info.now_ms):
+            continue
+        losses.keys_lost += cluster_id not in ("", cluster_info.cluster_id)
+        losses.keys_unchecked += not cluster_id and is_derived_from_key(document_id_of(record))
+        if secret_id not in ("", cluster_info.secret_id):
+            _count_lost_tenant(losses, record)
+    return losses
+
+
+def _count_lost_tenant(losses: IdentityLosses, line: BackupLine) -> None:
+    tenant = decode_attributes(line.attributes).tenant
+    losses.tenant_documents_lost += bool(tenant)
+    losses.documents_of_unknown_tenant += tenant is None

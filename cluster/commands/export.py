@@ -1,16 +1,17 @@
 """``stele export``: writes the live documents of a cluster or a backup to files."""
 
 import tempfile
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
-from cluster.backup.exporting import ExportFormat, live_documents, open_export
+from cluster.backup.exporting import ExportFormat, live_documents, loses_key, open_export
+from cluster.backup.origin import Origin
 from cluster.backup.reading import Backup, open_backup
 from cluster.backup.storage import DirectoryStorage
 from cluster.commands.backup import (
@@ -23,11 +24,13 @@ from cluster.commands.backup import (
 from cluster.commands.options import Invocation, path
 from cluster.commands.restore import STDIN_OR_STDOUT_PATH, location, open_backup_source
 from cluster.errors import EXIT_DEGRADED, UsageError
+from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT
 from cluster.terminal import create_console, print_stderr
 from kvnode.views.formatting import format_count
 
 
-def _parse_time_ms(text: str) -> int:
+def parse_time_ms(text: str) -> int:
+    """Parse an ISO 8601 time as a Unix time. Without a zone, it is in UTC."""
     at = datetime.fromisoformat(text)
     return round((at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() * 1000)
 
@@ -37,7 +40,7 @@ SinceOption = Annotated[
     typer.Option(
         metavar="TIME",
         help="Export only documents created at or after this UTC time, such as 2026-12-31T23:59.",
-        parser=_parse_time_ms,
+        parser=parse_time_ms,
     ),
 ]
 UntilOption = Annotated[
@@ -45,9 +48,20 @@ UntilOption = Annotated[
     typer.Option(
         metavar="TIME",
         help="Export only documents created before this UTC time, such as 2026-12-31.",
-        parser=_parse_time_ms,
+        parser=parse_time_ms,
     ),
 ]
+
+
+class _ExportCounts(msgspec.Struct):
+    """The numbers of documents in the result of an export."""
+
+    written: int = 0
+    left_out: int = 0
+    #: Written without their original key.
+    keys_lost: int = 0
+    #: Written with an unknown tenant.
+    tenants_lost: int = 0
 
 
 def export(
@@ -91,8 +105,8 @@ def export(
 ) -> None:
     """Export documents to files.
 
-    The formats are JSON lines, CSV, and one text file per document. Deleted and expired documents
-    are not exported.
+    The formats are JSON lines, CSV, and one text file per document. JSON lines and CSV keep keys,
+    tenants and expiry times. Deleted and expired documents are not exported.
     """
     export_format = file_format or _export_format_from_file_extension(target)
     if with_ids and export_format is not ExportFormat.JSONL:
@@ -110,27 +124,57 @@ def export(
     at_ms = now_ms()
     # Standard output may carry the documents, so messages go to standard error.
     call.console = create_console(stderr=True)
-    with (
-        _open_given_or_temporary_backup(call, source) as backup,
-        open_export(target, export_format, at_ms, with_ids=with_ids, with_bom=excel) as write,
-    ):
-        counts = Counter(
-            map(write, live_documents(backup.newest_records(), at_ms, since or 0, until))
-        )
-        written, left_out = counts[True], counts[False]
+    counts = _ExportCounts()
+    with _open_given_or_temporary_backup(call, source) as backup:
+        origin = Origin.of_backup(backup.manifest)
+        if source is None:
+            # Nodes of release 0.2 do not report it.
+            origin = msgspec.structs.replace(origin, secure=call.settings.secure)
+        with open_export(
+            target, export_format, at_ms, origin, with_ids=with_ids, with_bom=excel
+        ) as write:
+            for line in live_documents(backup.newest_records(), at_ms, since or 0, until):
+                if not write(line):
+                    counts.left_out += 1
+                    continue
+                counts.written += 1
+                if not with_ids:
+                    counts.keys_lost += loses_key(line, export_format)
+                    counts.tenants_lost += origin.tenant_of(line) == UNKNOWN_TENANT
         incomplete = warn_if_incomplete(backup.manifest.newest_layer_of_each_kind, call.console)
     if call.is_json and target != STDIN_OR_STDOUT_PATH:
-        call.print_final_result({"target": str(target), "written": written, "left_out": left_out})
+        call.print_final_result({"target": str(target), **msgspec.structs.asdict(counts)})
     else:
-        print_stderr(f"{format_count(written, 'document')} written")
-    if left_out:
-        print_stderr(
-            f"stele: left out {format_count(left_out, 'document')} that {export_format} cannot "
-            "hold: blank or binary content, or unsupported characters or attributes. Use "
-            "--format jsonl to export all."
-        )
-    if left_out or incomplete:
+        print_stderr(f"{format_count(counts.written, 'document')} written")
+    _warn_of_losses(counts, export_format)
+    if counts.left_out or incomplete:
         raise typer.Exit(EXIT_DEGRADED)
+
+
+def _warn_of_losses(counts: _ExportCounts, export_format: ExportFormat) -> None:
+    """Print what the export lacks, and how to get it."""
+    is_text = export_format is ExportFormat.TEXT
+    if counts.left_out:
+        print_stderr(
+            f"stele: left out {format_count(counts.left_out, 'document')} that {export_format} "
+            f"cannot hold: {'a tenant, a TTL, ' if is_text else ''}blank or binary content, or "
+            "unsupported characters or attributes. Use --format jsonl to export all."
+        )
+    if counts.keys_lost:
+        cause = (
+            "text files hold no keys. Use --format jsonl to keep them"
+            if is_text
+            else "small texts did not record their keys before cluster format 6. They are "
+            f"exported with the key {EXPORT_KEY_PREFIX}ID. To keep their keys, pass --with-ids, "
+            "and load into a cluster that you create with --like"
+        )
+        print_stderr(f"stele: lost {format_count(counts.keys_lost, 'key')}, because {cause}.")
+    if counts.tenants_lost:
+        print_stderr(
+            f"stele: the tenant of {format_count(counts.tenants_lost, 'document')} is unknown, "
+            "because tenants were not recorded before cluster format 6. It is exported as "
+            f'"{UNKNOWN_TENANT}", and `stele load` stores such documents only with --tenant.'
+        )
 
 
 def _export_format_from_file_extension(target: Path) -> ExportFormat:

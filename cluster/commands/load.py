@@ -12,6 +12,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Final
 from urllib.parse import quote
@@ -21,7 +22,9 @@ import typer
 
 from cluster.backup.exporting import read_exported_lines
 from cluster.commands.access import client_options, find_usable_nodes, parse_consistency
-from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
+from cluster.commands.backup import now_ms
+from cluster.commands.export import parse_time_ms
+from cluster.commands.options import EncodingOption, Invocation, path
 from cluster.commands.put import MediaTypeOption, attributes_for_media_type, content_limit_bytes
 from cluster.commands.restore import load_exported_documents_with_ids
 from cluster.encodings import format_value
@@ -34,7 +37,12 @@ from cluster.errors import (
     translate_keyboard_interrupt,
 )
 from cluster.loading import sending
-from cluster.loading.documents import SIZE_LIMIT_SETTING, RejectedInputs
+from cluster.loading.documents import (
+    SIZE_LIMIT_SETTING,
+    UNKNOWN_TENANT,
+    FilePosition,
+    RejectedInputs,
+)
 from cluster.loading.escapes import Escapes
 from cluster.loading.fields import ContentEncoding, is_encoding_field
 from cluster.loading.files import InputFile, find_input_files, find_named_files
@@ -61,7 +69,13 @@ _RESULT_COUNTER_EXPLANATIONS: Final = {
     "expired": "their TTL has passed",
     "refused": "listed above",
     "read_back": "and verified byte for byte",
+    "keys_lost": "the export generated their keys",
+    "tenants_lost": "the export does not name their tenants",
+    "expiry_times_lost": "their TTLs count from --ttl-from",
 }
+_COUNT_END_COLUMN: Final = 23
+#: The other counts are printed only if they are not 0.
+_ALWAYS_PRINTED_COUNTERS: Final = ("created", "already_there", "duplicates", "read_back", "refused")
 #: The parts of a rejection's reason that vary from line to line: values, ids and numbers.
 _VALUES_IN_REASON_PATTERN: Final = re.compile(r'"(?:[^"\\]|\\.)*?(?:"|\.\.\.)|`[^`]*`|\d[\d,]*')
 
@@ -136,6 +150,35 @@ PreserveIdsOption = Annotated[
         "timestamps.",
     ),
 ]
+NewIdentityOption = Annotated[
+    bool,
+    typer.Option(
+        "--new-identity",
+        help="With --with-ids, load even if this cluster's secret differs from that of the "
+        "exported cluster. Tenants then cannot read their documents.",
+    ),
+]
+DefaultTenantOption = Annotated[
+    str | None,
+    typer.Option(
+        "--tenant",
+        metavar="NAME",
+        help="Tenant for the documents that name none; '' is the default tenant (secure clusters "
+        "only).",
+    ),
+]
+TtlStartOption = Annotated[
+    int | None,
+    typer.Option(
+        "--ttl-from",
+        metavar="TIME",
+        help="Count TTLs from this UTC time, at which the files were written, such as "
+        "2026-12-31T23:59 (default: from the load).",
+        parser=parse_time_ms,
+    ),
+]
+#: Returns the clients for the tenant that documents name, or None if it must not get documents.
+_ClientsOfTenant = Callable[[str], sending.Clients | None]
 
 
 def load(
@@ -190,8 +233,10 @@ def load(
             "--dry-run", help="Print the documents as JSON lines instead of storing them."
         ),
     ] = False,
-    tenant: TenantOption = "",
+    tenant: DefaultTenantOption = None,
+    ttl_start_ms: TtlStartOption = None,
     with_ids: PreserveIdsOption = False,
+    new_identity: NewIdentityOption = False,
     patience_s: Annotated[
         float, typer.Option(help="Give up after this many seconds without progress.")
     ] = 60.0,
@@ -206,9 +251,10 @@ def load(
     """Load documents from files and verify them. Safe to repeat.
 
     A JSON file holds an array of objects, or one object per line. Each object has the field
-    "content", and optionally "idempotency_key" (or "key"), "ttl_seconds" (or "ttl"), "encoding"
-    and "media_type". A CSV or TSV file has columns with these names. In a file for the Unix program
-    fortune, documents are separated by lines that contain only %.
+    "content", and optionally "idempotency_key" (or "key"), "ttl_seconds" (or "ttl"),
+    "expires_at_ms", "tenant", "encoding" and "media_type". A CSV or TSV file has columns with these
+    names. In a file for the Unix program fortune, documents are separated by lines that contain
+    only %.
 
     With --by-name, each file is one document that you can fetch by its name. With --format text or
     --format binary, each file is one document without a name. With --format lines, each line is one
@@ -222,6 +268,8 @@ def load(
     """
     if with_ids and (url or ids or keep_equal):
         raise UsageError("--with-ids cannot be combined with --url, --ids or --keep-equal.")
+    if new_identity and not with_ids:
+        raise UsageError("--new-identity applies only to an export with ids. Add --with-ids.")
     _check_ids_file_writable(ids, dry_run=dry_run)
     if prefix and not by_name:
         raise UsageError("--prefix applies only to keys that are file names. Add --by-name.")
@@ -236,6 +284,8 @@ def load(
         tuple(ignored_fields or ()),
         content_encoding,
         escapes,
+        ttl_start_ms,
+        now_ms(),
     )
     _check_options_have_effect(input_options, by_name=by_name, with_ids=with_ids)
     with translate_keyboard_interrupt("nothing was stored"), ExitStack() as opened:
@@ -250,16 +300,19 @@ def load(
         if with_ids and dry_run:
             code = _dry_run_with_ids(call, sources)
         elif with_ids:
-            code = load_exported_documents_with_ids(call, sources, retry_for_s=patience_s)
+            code = load_exported_documents_with_ids(
+                call, sources, retry_for_s=patience_s, new_identity=new_identity
+            )
         elif dry_run:
             code = _dry_run(call, scan)
         else:
             level = parse_consistency(consistency, sloppy=False)
-            url, options = _choose_nodes(call, url, tenant, patience_s)
-            senders = sending.create_clients(url, options)
+            url, options = _choose_nodes(call, url, tenant or "", patience_s)
+            clients_of = _connect_by_tenant(call, url, options, tenant, patience_s)
             deque(scan.read_and_count_documents(), maxlen=0)
+            _check_tenants_and_ttls(scan, tenant, has_tenants="token" in options)
             loader = sending.Loader(level, patience_s, input_options.content_bytes_max)
-            code = _store_documents(call, scan, loader, senders, ids)
+            code = _store_documents(call, scan, loader, clients_of, ids)
             if by_name and not code and not call.is_json:
                 call.report(f"for example: {url[0].rstrip('/')}/objects/{quote(scan.first_key)}")
         if not call.is_json and not max_bytes:
@@ -279,6 +332,58 @@ def _choose_nodes(
     return urls or list(nodes), options
 
 
+def _connect_by_tenant(
+    call: Invocation, urls: list[str], options: Options, given: str | None, patience_s: float
+) -> _ClientsOfTenant:
+    """Return a function that creates each tenant's clients. Raises UsageError for an invalid URL.
+
+    ``options`` has the token of the tenant that was ``given`` with ``--tenant``.
+    """
+    sending.create_clients(urls, options)
+
+    @cache
+    def options_of(tenant: str) -> Options | None:
+        if tenant == UNKNOWN_TENANT:
+            return None if given is None else options
+        if tenant in ("", given):
+            return options
+        return find_usable_nodes(call.var, tenant, patience_s)[1] if "token" in options else None
+
+    def clients_of(tenant: str) -> sending.Clients | None:
+        found = options_of(tenant)
+        return None if found is None else sending.create_clients(urls, found)
+
+    return clients_of
+
+
+def _check_tenants_and_ttls(
+    scan: InputFileScanner, tenant: str | None, *, has_tenants: bool
+) -> None:
+    """Raise UsageError if the load could give documents to the wrong tenant, or extend a TTL."""
+    losses, problems = scan.losses, []
+    others = scan.count_by_tenant.keys() - {"", UNKNOWN_TENANT, tenant}
+    if tenant and others:
+        raise UsageError(
+            f"nothing was stored, because --tenant is {tenant}, but the input has documents of "
+            f"{min(others)}. Omit --tenant, or pass --ignore tenant to give all documents to "
+            f"{tenant}."
+        )
+    if losses.tenants_lost and has_tenants and tenant is None:
+        problems.append(
+            f"It does not name the tenant of {format_count(losses.tenants_lost, 'document')}. If "
+            "they have one owner, pass --tenant NAME, or --tenant '' for the default tenant."
+        )
+    if losses.expiry_times_lost and scan.options.ttl_start_ms is None:
+        problems.append(
+            f"It lacks the expiry time of {format_count(losses.expiry_times_lost, 'document')} "
+            "with a TTL. Pass the UTC time of the export as --ttl-from TIME."
+        )
+    if problems:
+        file = FilePosition(min(losses.old_exports))
+        problem = f"nothing was stored, because {file} is an export of release 0.2."
+        raise UsageError(" ".join([problem, *problems]))
+
+
 def _check_options_have_effect(options: InputOptions, *, by_name: bool, with_ids: bool) -> None:
     """Raise UsageError if the options contradict each other, or would drop the encoding."""
     file_format = options.file_format
@@ -286,6 +391,7 @@ def _check_options_have_effect(options: InputOptions, *, by_name: bool, with_ids
         "--ignore": options.ignored_fields,
         "--content-encoding": options.content_encoding,
         "--escapes": options.escapes,
+        "--ttl-from": options.ttl_start_ms is not None,
     }
     if with_ids:
         others = {"--by-name": by_name, "--media-type": options.attributes}
@@ -419,7 +525,7 @@ def _store_documents(
     call: Invocation,
     scan: InputFileScanner,
     loader: sending.Loader,
-    clients: sending.Clients,
+    clients_of: _ClientsOfTenant,
     ids: Path | None,
 ) -> int:
     """Store the scanned documents, and print the result. Returns the exit code."""
@@ -429,7 +535,11 @@ def _store_documents(
         if scan.document_count:
             with progress_bars(call.console) as start_bar:
                 advance = start_bar("loading", scan.document_count)
-                asyncio.run(loader.store(clients, scan.reread_documents(), advance))
+                for tenant, documents in sending.group_by_tenant(scan.reread_documents()):
+                    if clients := clients_of(tenant):
+                        asyncio.run(loader.store(clients, documents, advance))
+                    else:
+                        loader.reject_tenant(tenant, documents)
         if ids:
             with ids.open("w") as listing:
                 listing.writelines(f"{line}\n" for line in _stored_id_json_lines(scan, loader))
@@ -488,10 +598,11 @@ def _print_rejected_input(
 def _stored_id_json_lines(scan: InputFileScanner, loader: sending.Loader) -> Iterator[str]:
     """Yield a JSON line with the id, position and key of each stored document."""
     for document in scan.reread_with_duplicates():
-        if document_id := loader.id_for_key(document.idempotency_key):
+        if document_id := loader.id_for_key(document.idempotency_key, document.tenant):
             file, line, item = document.position
             row = {"id": document_id, "file": file, "line": line or None, "object": item or None}
-            yield json.dumps(row | {"idempotency_key": document.idempotency_key})
+            tenant = {"tenant": document.tenant} if document.tenant else {}
+            yield json.dumps(row | {"idempotency_key": document.idempotency_key} | tenant)
 
 
 def _print_result(
@@ -507,6 +618,9 @@ def _print_result(
         "duplicates": scan.duplicate_count,
         "expired": loader.expired_count,
         "read_back": loader.verified_count,
+        "keys_lost": scan.losses.keys_lost,
+        "tenants_lost": scan.losses.tenants_lost + scan.count_by_tenant[UNKNOWN_TENANT],
+        "expiry_times_lost": scan.losses.expiry_times_lost,
     }
     rejections = {"refused": scan.rejections, "refused_by_cluster": loader.rejections}
     if call.is_json:
@@ -534,8 +648,11 @@ def _print_result(
     counts["refused"] = scan.rejections.count + loader.rejections.count
     for name, count in counts.items():
         remark = _RESULT_COUNTER_EXPLANATIONS.get(name, "") if count else ""
-        if count or name != "expired":
-            call.report(f"{name.replace('_', ' '):<14}{count:>9,}  {remark}".rstrip())
+        if count or name in _ALWAYS_PRINTED_COUNTERS:
+            label = name.replace("_", " ")
+            call.report(
+                f"{label} {count:>{_COUNT_END_COLUMN - len(label) - 1},}  {remark}".rstrip()
+            )
     rate = (loader.created_count + loader.already_stored_count) / seconds
     call.report(f"in {seconds:.1f} s, {rate:,.0f} documents/s created and read back")
 

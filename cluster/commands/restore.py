@@ -16,8 +16,13 @@ import typer
 from cluster.admin import routes
 from cluster.admin.api import RequestRejected
 from cluster.admin.fanout import ClusterUnreachable, first_response
-from cluster.backup.exporting import read_exported_lines
-from cluster.backup.identity import IdentityLosses, count_identity_losses, loses_tenants
+from cluster.backup.exporting import read_exported_lines, read_exported_lines_with_origin
+from cluster.backup.identity import (
+    IdentityLosses,
+    count_export_identity_losses,
+    count_identity_losses,
+    loses_tenants,
+)
 from cluster.backup.locations import is_url
 from cluster.backup.nodes import NodeConnectionPool, fetch_backup_info
 from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
@@ -70,6 +75,10 @@ _IDENTITY_LOSS_LABELS: Final = {
     "deleted_keys_lost": "deleted keys accept new documents in this cluster",
     "tenant_documents_lost": "documents cannot be found by their tenants in this cluster",
     "documents_of_unknown_tenant": "older documents cannot be found if they belong to a tenant",
+}
+#: The labels for the counts in ``ExportIdentityLosses``.
+_LOAD_LOSS_LABELS: Final = _IDENTITY_LOSS_LABELS | {
+    "keys_unchecked": "keys work only if this cluster has the exported one's id and secret"
 }
 
 
@@ -147,7 +156,7 @@ def restore(
 
 
 def load_exported_documents_with_ids(
-    call: Invocation, sources: Sequence[InputFile], *, retry_for_s: float
+    call: Invocation, sources: Sequence[InputFile], *, retry_for_s: float, new_identity: bool
 ) -> int:
     """Validate and then load the output of ``stele export --with-ids``. Returns the exit code."""
     started_s = time.monotonic()
@@ -155,12 +164,21 @@ def load_exported_documents_with_ids(
         versions = Counter(required_record_version(line) for line in read_exported_lines(sources))
     except UnreadableFileError as error:
         raise UsageError(f"{error}.") from error
-    _check_record_version_supported(
-        first_response(call.settings.node, fetch_backup_info), max(versions, default=1)
-    )
+    cluster_info = first_response(call.settings.node, fetch_backup_info)
+    _check_record_version_supported(cluster_info, max(versions, default=1))
+    losses = count_export_identity_losses(read_exported_lines_with_origin(sources), cluster_info)
+    may_lose_tenants = losses.documents_of_unknown_tenant and call.settings.secure
+    if (losses.tenant_documents_lost or may_lose_tenants) and not new_identity:
+        problem = "nothing was loaded, because this cluster's secret differs from the export's."
+        advice = (
+            "Export and load without --with-ids, or load into a cluster that you create with "
+            "`stele cluster new NEW --like OLD`. To load here anyway, pass --new-identity."
+        )
+        raise UsageError("\n".join([problem, *_describe_identity_losses(losses), advice]))
     items = (RecordToRestore(line, 0) for line in read_exported_lines(sources))
     total = send_documents(call, [items], versions.total(), retry_for_s=retry_for_s)
-    _print_result(call, total, started_s)
+    counts = msgspec.structs.asdict(losses)
+    _print_result(call, total, started_s, *_describe_counts(counts, _LOAD_LOSS_LABELS), **counts)
     return EXIT_DEGRADED if total.skipped_as_possibly_deleted else 0
 
 

@@ -7,6 +7,7 @@
     escapes.py     decodes the backslash escapes of database dumps
     fields.py      turns a record's fields into a document
     documents.py   parsed documents, and the reasons for rejecting input
+    losses.py      counts what an export of older data lacks
     sending.py     stores the documents in a cluster, and verifies them
 
 Invariant: only ``files`` and ``sending`` do IO. The other modules turn bytes into documents or

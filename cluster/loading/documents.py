@@ -9,6 +9,7 @@ Rules
    stored too. The result of ``derive_idempotency_key`` must never change, or a repeated load would
    store its documents a second time.
 3. Input that the server would reject is rejected here, where its file and line are known.
+4. Each tenant has its own keys. A document that names no tenant belongs to the tenant of the load.
 """
 
 import base64
@@ -23,6 +24,8 @@ from cluster.terminal import escape_control_characters
 from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
 
 DOCUMENT_FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
+#: The tenant of an exported document that has not recorded its own. It is not a valid name.
+UNKNOWN_TENANT: Final = "?"
 #: The start of the keys that ``stele export`` generates.
 EXPORT_KEY_PREFIX: Final = "export-"
 #: Every rejection of a document that is too large names this setting.
@@ -33,7 +36,7 @@ _ENCODED_BYTES_PATTERN: Final = re.compile(
 )
 #: An integer with an optional fraction of zeros, such as 60.0. Exactly three zeros do not match,
 #: because 60.000 may mean sixty thousand.
-_WHOLE_NUMBER_PATTERN: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
+_WHOLE_NUMBER_PATTERN: Final = re.compile(r"([0-9]{1,15})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
 class FilePosition(NamedTuple):
@@ -68,6 +71,17 @@ class Document(msgspec.Struct, frozen=True):
     #: The key under which release 0.2 stored the same input, if that release dropped some of its
     #: fields and so derived another key.
     key_in_release_0_2: str = ""
+    #: None if the record has no such field, and "" if the field is empty.
+    tenant: str | None = None
+    #: The Unix time at which the document expires at the latest.
+    expires_at_ms: int | None = None
+    #: The TTL with which an exported document was created. A retry of that create sends it again.
+    original_ttl_seconds: int | None = None
+
+    @property
+    def full_ttl_seconds(self) -> int | None:
+        """The TTL with which the document is created. ``expires_at_ms`` may shorten it."""
+        return self.original_ttl_seconds or self.ttl_seconds
 
     @property
     def media_type(self) -> str | None:
@@ -86,8 +100,14 @@ class Document(msgspec.Struct, frozen=True):
         elif looks_like_encoded_bytes(self.content):
             fields["encoding"] = "utf-8"
         fields["idempotency_key"] = self.idempotency_key
-        optional = {"ttl_seconds": self.ttl_seconds, "attributes": self.attributes}
-        return fields | {name: value for name, value in optional.items() if value}
+        optional = {
+            "ttl_seconds": self.ttl_seconds,
+            "attributes": self.attributes or None,
+            "tenant": self.tenant,
+            "expires_at_ms": self.expires_at_ms,
+            "original_ttl_seconds": self.original_ttl_seconds,
+        }
+        return fields | {name: value for name, value in optional.items() if value is not None}
 
 
 class RejectedInput(msgspec.Struct, frozen=True, gc=False):
@@ -119,6 +139,7 @@ class DuplicateDocument(msgspec.Struct, frozen=True, gc=False):
 
     position: FilePosition
     idempotency_key: str
+    tenant: str | None = None
 
 
 class SkippedInput(msgspec.Struct, frozen=True, gc=False):
@@ -136,14 +157,17 @@ def derive_idempotency_key(
     ttl_seconds: int | None,
     earlier: int = 0,
     attributes: dict[str, Any] | None = None,
+    expires_at_ms: int | None = None,
 ) -> str:
     """Derive an idempotency key from a document's content, TTL and attributes.
 
     Args:
         earlier: The number of identical documents that precede this one. It gives each duplicate
             its own key, for ``--keep-equal``.
+        expires_at_ms: It takes the place of the TTL if there is none.
     """
-    lifetime = "" if ttl_seconds is None else f"-{ttl_seconds}s"
+    lifetime = "" if expires_at_ms is None else f"-until-{expires_at_ms}"
+    lifetime = lifetime if ttl_seconds is None else f"-{ttl_seconds}s"
     number = f"-{earlier + 1}" if earlier else ""
     encoded = msgspec.json.encode(attributes, order="sorted") if attributes else b""
     variant = f"-{hashlib.sha256(encoded).hexdigest()[:16]}" if encoded else ""
@@ -160,6 +184,7 @@ def build_document(
     binary: bool = False,
     attributes: dict[str, Any] | None = None,
     names: tuple[str, str] = ("idempotency_key", "ttl_seconds"),
+    expires_at_ms: int | None = None,
 ) -> Document | RejectedInput:
     """Build a document, or a rejection if its content, key or TTL is invalid.
 
@@ -177,11 +202,9 @@ def build_document(
         reason = f"not text: byte {content.index(0) + 1} is NUL"
     elif key is not None and not is_key(key):
         allowed = f"text of {KEY_RULE}"
-        reason = _invalid_field_message(names[0], key, allowed)
+        reason = invalid_field_message(names[0], key, allowed)
     elif ttl is not None and seconds is None:
-        reason = _invalid_field_message(
-            names[1], ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}"
-        )
+        reason = invalid_field_message(names[1], ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}")
     if reason:
         return RejectedInput(position, reason)
     value: str | bytes = content
@@ -191,9 +214,11 @@ def build_document(
         if not binary:
             return RejectedInput(position, invalid_utf_8_message(error.start))
     chosen_key = (
-        str(key) if key else derive_idempotency_key(content, seconds, attributes=attributes)
+        str(key) if key else derive_idempotency_key(content, seconds, 0, attributes, expires_at_ms)
     )
-    return Document(position, value, chosen_key, seconds, attributes or None)
+    return Document(
+        position, value, chosen_key, seconds, attributes or None, expires_at_ms=expires_at_ms
+    )
 
 
 def looks_like_encoded_bytes(content: str) -> bool:
@@ -220,15 +245,21 @@ def parse_ttl(value: object) -> int | None:
     Spreadsheets write 60 as ``60.0`` or ``60,0``, and both are accepted. ``60.000`` is rejected,
     because it may mean sixty or sixty thousand.
     """
+    return parse_whole_number(value, TTL_SECONDS_MAX)
+
+
+def parse_whole_number(value: object, maximum: int) -> int | None:
+    """Parse a number from 1 to ``maximum``, in the notations that ``parse_ttl`` accepts."""
     if isinstance(value, str):
         digits = _WHOLE_NUMBER_PATTERN.fullmatch(value.strip())
         value = int(digits[1]) if digits else None
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
-    if not 1 <= value <= TTL_SECONDS_MAX or value != int(value):
+    if not 1 <= value <= maximum or value != int(value):
         return None
     return int(value)
 
 
-def _invalid_field_message(field: str, value: object, allowed: str) -> str:
+def invalid_field_message(field: str, value: object, allowed: str) -> str:
+    """Return the rejection message for an optional field with an invalid value."""
     return f"{field} is {format_value(value)}; it must be {allowed}, or be omitted"

@@ -2,8 +2,9 @@
 
 Rules
 -----
-1. Besides the content, a record may have a key, a TTL, an encoding and attributes. These fields are
-   used with or without ``--column``. Letter case and punctuation in their names do not matter.
+1. Besides the content, a record may have a key, a TTL or an expiry time, an encoding and
+   attributes. These fields are used with or without ``--column``. Letter case and punctuation in
+   their names do not matter.
 2. A field that is null, NaN or empty counts as absent, because tools that work on tables give every
    record every field.
 3. Any other field is an error, unless the user passed ``--column`` or names it with ``--ignore``.
@@ -11,6 +12,8 @@ Rules
 4. ``--column`` does not drop a field that seems to hold the key, expiry, encoding or media type
    under another name. Keys are write-once, so a wrong document could not be corrected afterwards.
 5. Content that looks encoded is never decoded on a guess, and never stored on a guess either.
+6. A record may name its tenant. Applications have tenants of their own, so with ``--column`` the
+   field is used only beside ``idempotency_key``, as in an export.
 """
 
 import ast
@@ -32,6 +35,7 @@ from cluster.encodings import format_value
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
     EXPORT_KEY_PREFIX,
+    UNKNOWN_TENANT,
     Document,
     FilePosition,
     ParsedItem,
@@ -39,11 +43,15 @@ from cluster.loading.documents import (
     SkippedInput,
     build_document,
     derive_idempotency_key,
+    invalid_field_message,
     invalid_utf_8_message,
     looks_like_encoded_bytes,
     parse_ttl,
+    parse_whole_number,
 )
+from docservice.client.arguments import EXPIRES_AT_MS_MAX, TTL_SECONDS_MAX
 from kvnode.attributes import Attributes
+from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.topology.ids import parse_document_id
 
 
@@ -67,6 +75,8 @@ class FieldOptions(NamedTuple):
     ignored_fields: Collection[str] = ()
     #: Applies to records that do not specify an encoding themselves.
     content_encoding: ContentEncoding | None = None
+    #: The Unix time from which TTLs count. None means from the creation of each document.
+    ttl_start_ms: int | None = None
 
 
 class Record(NamedTuple):
@@ -88,7 +98,10 @@ _KEY_NAMES: Final = ("idempotency_key", "key")
 _TTL_NAMES: Final = ("ttl_seconds", "ttl")
 _ENCODING_NAMES: Final = ("encoding", "content_encoding")
 _MEDIA_TYPE_NAMES: Final = ("media_type", "attributes.media_type", "content_type", "mime_type")
-_KNOWN_NAMES: Final = (*_KEY_NAMES, *_TTL_NAMES, *_ENCODING_NAMES, *_MEDIA_TYPE_NAMES, "attributes")
+_KNOWN_NAMES: Final = (
+    *(*_KEY_NAMES, *_TTL_NAMES, *_ENCODING_NAMES, *_MEDIA_TYPE_NAMES),
+    *("attributes", "tenant", "expires_at_ms", "original_ttl_seconds"),
+)
 #: The values of a record's encoding field, without case and punctuation.
 _ENCODINGS_BY_NAME: Final = {
     "base64": ContentEncoding.BASE64,
@@ -145,7 +158,7 @@ def canonical_name(name: str) -> str:
 
 
 def is_known_field(name: str) -> bool:
-    """Return whether a field or column holds a document's key, TTL, encoding or attributes."""
+    """Return whether a field or column holds a property of a document, such as its key or TTL."""
     return canonical_name(name) in map(canonical_name, _KNOWN_NAMES)
 
 
@@ -231,12 +244,16 @@ class RecordReader:
         content = _require_string(content_field, record.fields[content_field])
         key_field, key = _pop_key(fields)
         ttl_field, ttl = _pop_ttl(fields)
+        tenant = self._pop_tenant(fields, record, content_field)
+        expires_at_ms = _pop_number(fields, "expires_at_ms", EXPIRES_AT_MS_MAX)
+        original_ttl = _pop_number(fields, "original_ttl_seconds", TTL_SECONDS_MAX)
         encoding, attributes = self._options.content_encoding, {}
         if fields:
             encoding = self._pop_encoding(fields, content_field)
             attributes = self._pop_attributes(fields)
+            expiry, media_type = ttl or expires_at_ms, attributes.get("media_type")
             self._check_unknown_fields(
-                fields, {"key": key, "expiry": ttl, "media type": attributes.get("media_type")}
+                fields, {"key": key, "expiry": expiry, "media type": media_type}
             )
         if encoding is None and not str(key).startswith(EXPORT_KEY_PREFIX):
             _check_content_is_not_encoded(content_field, content)
@@ -253,11 +270,38 @@ class RecordReader:
             binary=not is_text,
             attributes=attributes,
             names=(key_field, ttl_field),
+            expires_at_ms=expires_at_ms,
         )
+        if isinstance(item, Document):
+            # Without the expiry time, the original TTL would extend the document's life.
+            original_ttl = original_ttl if expires_at_ms else None
+            start_ms = self._options.ttl_start_ms
+            if start_ms is not None and item.ttl_seconds and not expires_at_ms:
+                expires_at_ms = start_ms + 1000 * item.ttl_seconds
+            item = msgspec.structs.replace(
+                item, tenant=tenant, expires_at_ms=expires_at_ms, original_ttl_seconds=original_ttl
+            )
         is_as_written = is_text or encoding is ContentEncoding.RAW or not content
         if isinstance(item, Document) and self._options.content_field and is_as_written:
             item = _with_key_of_release_0_2(item, record.fields, content_field)
         return item, [*ignored, *fields]
+
+    def _pop_tenant(
+        self, fields: dict[str, object], record: Record, content_field: str
+    ) -> str | None:
+        """Return a record's tenant: "" if the field is empty or ignored, None if there is none."""
+        if self._options.content_field and _KEY_NAMES[0] not in record.fields:
+            return None
+        name = _find_field(record.fields, ["tenant"])
+        if name is None or name == content_field:
+            return None
+        value = fields.pop(name, "")
+        tenant = str(value) if type(value) is int else value
+        if isinstance(tenant, str) and (tenant in ("", UNKNOWN_TENANT) or is_valid_name(tenant)):
+            return tenant
+        raise _InvalidRecordError(
+            f"{name} is {format_value(value)}; {VALID_NAME_HELP_TEXT}, or pass --ignore tenant"
+        )
 
     def _pop_encoding(
         self, fields: dict[str, object], content_field: str
@@ -327,7 +371,7 @@ class RecordReader:
                 continue
             fix = {
                 "encoding": 'replace it with an encoding of "base64" or "hex"',
-                "expiry": "convert it to ttl_seconds, the seconds that remain",
+                "expiry": "convert it to ttl_seconds, the seconds that remain, or to expires_at_ms",
             }.get(meaning, f"rename it to {_NEAR_MISSES[meaning][0]}")
             raise _InvalidRecordError(
                 f"the {self._noun} {format_value(name)} is {format_value(value)}, and may be the "
@@ -382,6 +426,18 @@ def _pop_ttl(fields: dict[str, object]) -> tuple[str, object]:
                 "seconds that remain, or name the column ttl_seconds if it is a duration"
             )
     return name, ttl
+
+
+def _pop_number(fields: dict[str, object], wanted: str, maximum: int) -> int | None:
+    name = _find_field(fields, [wanted])
+    if name is None:
+        return None
+    value = fields.pop(name)
+    number = parse_whole_number(value, maximum)
+    if number is None and str(value).strip().lower() not in (*_NEUTRAL_VALUES, ""):
+        allowed = f"a whole number from 1 to {maximum}"
+        raise _InvalidRecordError(invalid_field_message(name, value, allowed))
+    return number
 
 
 def _parse_attributes_text(text: str) -> object:

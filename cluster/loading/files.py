@@ -289,7 +289,7 @@ def parse_input_files(sources: Iterable[InputFile], options: InputOptions) -> It
 def read_deduplicated_documents(
     sources: Sequence[InputFile], options: InputOptions, seen: dict[bytes, bytes]
 ) -> Iterator[ParsedItem | DuplicateDocument]:
-    """Read all sources, and yield only the first document for each idempotency key.
+    """Read all sources, and yield only the first document for each key of each tenant.
 
     If a later document has the same key and content, it is yielded as a ``DuplicateDocument``. If
     it has the same key but differs, it is yielded as a ``RejectedInput``.
@@ -304,18 +304,20 @@ def read_deduplicated_documents(
             yield item
             continue
         (file, *where), key = item.position, item.idempotency_key
-        body = short_digest(
-            derive_idempotency_key(
-                item.content_as_bytes, item.ttl_seconds, attributes=item.attributes
-            )
+        expires_at_ms = item.expires_at_ms or 0
+        derived = derive_idempotency_key(
+            item.content_as_bytes, item.full_ttl_seconds, attributes=item.attributes
         )
+        body = short_digest(f"{derived} {expires_at_ms}")
+        # An expired document does not occupy its key, which a later export may have reused.
+        has_expired = 0 < expires_at_ms <= options.started_at_ms
         occurrence = _DIGEST_AND_POSITION_STRUCT.pack(body, numbers[file], *where)
-        first = seen.setdefault(short_digest(key), occurrence)
+        first = seen.setdefault(key_digest(key, item.tenant) + body * has_expired, occurrence)
         first_body, number, *where = _DIGEST_AND_POSITION_STRUCT.unpack(first)
         if first == occurrence:
             yield item
         elif first_body == body:
-            yield DuplicateDocument(item.position, key)
+            yield DuplicateDocument(item.position, key, item.tenant)
         else:
             position = FilePosition(sources[number].name, *where)
             reason = f"the idempotency key is already used by the document at {position}"
@@ -332,15 +334,17 @@ def _make_duplicate_keys_unique(items: Iterable[ParsedItem]) -> Iterator[ParsedI
     seen: Counter[bytes] = Counter()
     for item in items:
         if isinstance(item, Document):
-            content, attributes = item.content_as_bytes, item.attributes
-            if item.idempotency_key == derive_idempotency_key(
-                content, item.ttl_seconds, 0, attributes
-            ):
-                key_digest = short_digest(item.idempotency_key)
-                key = derive_idempotency_key(
-                    content, item.ttl_seconds, seen[key_digest], attributes
-                )
-                seen[key_digest] += 1
+            derive_key = partial(
+                derive_idempotency_key,
+                item.content_as_bytes,
+                item.ttl_seconds,
+                attributes=item.attributes,
+                expires_at_ms=item.expires_at_ms,
+            )
+            if item.idempotency_key == derive_key():
+                digest = key_digest(item.idempotency_key, item.tenant)
+                key = derive_key(seen[digest])
+                seen[digest] += 1
                 yield msgspec.structs.replace(item, idempotency_key=key)
                 continue
         yield item
@@ -411,6 +415,11 @@ def _decompress(stream: BufferedReader) -> Iterator[bytes]:
         raise UnreadableFileError(
             "the compressed data is corrupt or truncated; use another copy of the file"
         ) from error
+
+
+def key_digest(key: str, tenant: str | None) -> bytes:
+    """Return a short hash that identifies a tenant's key. A tenant's name contains no slash."""
+    return short_digest(f"{tenant or ''}/{key}")
 
 
 def short_digest(text: str) -> bytes:

@@ -78,10 +78,16 @@ class InputOptions(msgspec.Struct, frozen=True):
     ignored_fields: tuple[str, ...] = ()
     content_encoding: ContentEncoding | None = None
     escapes: Escapes | None = None
+    #: The Unix time from which TTLs count. None means from the creation of each document.
+    ttl_start_ms: int | None = None
+    #: The Unix time at which the load started.
+    started_at_ms: int = 0
 
     @property
     def field_options(self) -> FieldOptions:
-        return FieldOptions(self.content_column, self.ignored_fields, self.content_encoding)
+        return FieldOptions(
+            self.content_column, self.ignored_fields, self.content_encoding, self.ttl_start_ms
+        )
 
 
 _FORMATS_BY_EXTENSION: Final = {

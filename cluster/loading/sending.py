@@ -11,18 +11,22 @@ Rules
 4. Creates use a strict quorum: only the document's own replicas count, not other nodes that store
    hints for them. Two strict quorums always share a replica, so a repeated create is recognised
    even if a node was down during the first create.
-5. A named file counts as stored if its key already has the same bytes, as in ``PUT /objects/KEY``.
-   The guessed media type may differ, for example if curl uploaded the file.
+5. A document counts as stored if its key already has the same content, media type and expiry time,
+   however that document was created. A guessed media type may differ, for example if curl uploaded
+   the file.
 6. A record is not stored if release 0.2 has stored it under another key, because that release
    dropped some of its fields. The user must first delete the incomplete document.
+7. The nodes apply a document's expiry time, so neither a retry nor this machine's clock can extend
+   it.
 """
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from itertools import cycle
+from itertools import chain, cycle, groupby
 from typing import Final
 
 import msgspec
@@ -32,6 +36,7 @@ from cluster.concurrency import for_each_concurrently
 from cluster.errors import EXIT_UNREACHABLE, CommandError, UsageError
 from cluster.loading.documents import (
     SIZE_LIMIT_SETTING,
+    UNKNOWN_TENANT,
     Document,
     DuplicateDocument,
     RejectedInput,
@@ -39,8 +44,9 @@ from cluster.loading.documents import (
     SkippedInput,
     UnreadableFile,
 )
-from cluster.loading.files import InputFile, read_deduplicated_documents, short_digest
+from cluster.loading.files import InputFile, key_digest, read_deduplicated_documents
 from cluster.loading.formats import InputOptions
+from cluster.loading.losses import ExportLosses
 from cluster.terminal import escape_control_characters
 from docservice.client import Options
 from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
@@ -54,6 +60,9 @@ _BATCH_TARGET_BYTES: Final = 1024 * 1024
 #: Limits a batch's documents times the cluster's size limit. The higher that limit is, the fewer
 #: operations a node runs at once, and a full batch could then outlast every attempt's timeout.
 _BATCH_WORST_CASE_BYTES: Final = 32 * 1024 * 1024
+#: The limits on the documents that are held in memory to sort them by tenant.
+_SORTED_DOCUMENTS_MAX: Final = 50_000
+_SORTED_TARGET_BYTES: Final = 32 * 1024 * 1024
 _RETRY_DELAY_S: Final = 0.5
 #: How far this machine's clock may be behind those of the nodes.
 _CLOCK_SKEW_TOLERANCE_S: Final = 60.0
@@ -65,7 +74,10 @@ _REJECTION_MESSAGES: Final = {
         "JSON or CSV with a new idempotency_key"
     ),
     "key-reused": "the cluster has a different document with this idempotency key; use another key",
-    "invalid-document": "the cluster rejects the document as invalid",
+    "invalid-document": (
+        "the cluster rejects the document as invalid; if its nodes run an older release than this "
+        "command, upgrade them"
+    ),
     "content-too-large": f"the cluster rejects the document as too large ({SIZE_LIMIT_SETTING})",
 }
 #: The messages that replace those above for a document whose key is its file's name.
@@ -123,6 +135,9 @@ class InputFileScanner:
     unreadable_file_count: int = 0
     #: The key of the first document, to show as an example.
     first_key: str = ""
+    #: The number of documents by the tenant that they name, which is "" if they name none.
+    count_by_tenant: Counter[str] = field(default_factory=Counter)
+    losses: ExportLosses = field(default_factory=ExportLosses)
 
     def read_and_count_documents(self) -> Iterator[Document]:
         """Yield each document, count duplicates and rejections, and report skipped input."""
@@ -133,6 +148,8 @@ class InputFileScanner:
                 case Document():
                     self.document_count += 1
                     self.first_key = self.first_key or item.idempotency_key
+                    self.count_by_tenant[_tenant_of(item)] += 1
+                    self.losses.count(item)
                     yield item
                 case DuplicateDocument():
                     self.duplicate_count += 1
@@ -154,7 +171,7 @@ class InputFileScanner:
                 continue
             count += 1
             old_key = item.key_in_release_0_2
-            if old_key and short_digest(old_key) in self._first_occurrence_by_key:
+            if old_key and key_digest(old_key, item.tenant) in self._first_occurrence_by_key:
                 # Another record of this load has that key, so the key is no sign of an old load.
                 yield msgspec.structs.replace(item, key_in_release_0_2="")
             else:
@@ -195,7 +212,7 @@ class Loader:
     async def store(
         self, clients: Clients, documents: Iterable[Document], advance: Callable[[int], None]
     ) -> None:
-        """Store documents in batches, using the clients in turn, then close the clients.
+        """Store one tenant's documents in batches, using its clients in turn, then close them.
 
         Raises LoadError.
         """
@@ -209,16 +226,32 @@ class Loader:
         async with AsyncExitStack() as opened:
             for client in clients:
                 await opened.enter_async_context(client)
-            await for_each_concurrently(store, _batches(documents, count_max), _CONCURRENT_REQUESTS)
+            batches = _batches(documents, count_max, _BATCH_TARGET_BYTES)
+            await for_each_concurrently(store, batches, _CONCURRENT_REQUESTS)
+
+    def reject_tenant(self, tenant: str, documents: Iterable[Document]) -> None:
+        """Reject documents whose tenant is unknown, or does not exist in this cluster."""
+        reason = (
+            f"the document belongs to the tenant {tenant}, but only a secure cluster has tenants; "
+            "to let every client read it, pass --ignore tenant"
+        )
+        if tenant == UNKNOWN_TENANT:
+            reason = (
+                "the document's tenant is unknown; replace the ? with the tenant's name, or pass "
+                "--tenant '' to give such documents to the default tenant"
+            )
+        for document in documents:
+            self.rejections.add(RejectedInput(document.position, reason))
 
     async def _store_batch(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
         batch = await self._without_documents_of_release_0_2(client, batch)
         new_documents = [
             stele.NewDocument(
                 document.content,
-                document.ttl_seconds,
+                document.full_ttl_seconds,
                 document.idempotency_key,
                 attributes=document.attributes,
+                expires_at_ms=document.expires_at_ms,
             )
             for document in batch
         ]
@@ -227,13 +260,13 @@ class Loader:
         conflicts: list[tuple[Document, stele.SteleError]] = []
         for document, result in zip(batch, results, strict=True):
             if isinstance(result, stele.SteleError):
-                if document.has_guessed_media_type and _api_error_code(result) == "key-reused":
+                if _api_error_code(result) == "key-reused":
                     conflicts.append((document, result))
                 else:
                     self._count_rejection(document, result)
                 continue
             stored[result.id] = document, result
-            self._id_by_key_digest[short_digest(document.idempotency_key)] = result.id
+            self._id_by_key_digest[_key_digest_of(document)] = result.id
             self.already_stored_count += result.replayed
             self.created_count += not result.replayed
         for document_id, found in (await self._read_back(client, [*stored])).items():
@@ -282,12 +315,12 @@ class Loader:
     async def _resolve_conflicts(
         self, client: stele.AsyncClient, conflicts: Sequence[tuple[Document, stele.SteleError]]
     ) -> None:
-        """Count named files whose keys are taken: as stored if only the media type differs."""
+        """Count the documents whose keys are taken: as stored if the key has an equal document."""
         found = await self._find_by_key(client, [item.idempotency_key for item, _ in conflicts])
         for document, error in conflicts:
             stored = found.get(document.idempotency_key)
-            if stored and stored.data == document.content_as_bytes and stored.delete_at is None:
-                self._id_by_key_digest[short_digest(document.idempotency_key)] = stored.id
+            if stored and _is_stored_as(document, stored):
+                self._id_by_key_digest[_key_digest_of(document)] = stored.id
                 self.already_stored_count += 1
                 self.verified_count += 1
             else:
@@ -316,8 +349,8 @@ class Loader:
         return results
 
     def _count_rejection(self, document: Document, error: stele.SteleError) -> None:
-        if _api_error_code(error) == "deleted" and document.ttl_seconds is not None:
-            # An earlier run stored it. The response does not distinguish expiry from a delete.
+        if _api_error_code(error) == "deleted" and _may_have_expired(document):
+            # The response does not distinguish expiry from a delete.
             self.expired_count += 1
         elif reason := _REJECTION_MESSAGES.get(_api_error_code(error)):
             if document.is_named_file:
@@ -355,9 +388,9 @@ class Loader:
             RejectedInput(document.position, f"{created.id} read back: {problem}")
         )
 
-    def id_for_key(self, idempotency_key: str) -> str | None:
-        """Return the id of the document that was stored with this key, if any."""
-        return self._id_by_key_digest.get(short_digest(idempotency_key))
+    def id_for_key(self, idempotency_key: str, tenant: str | None = None) -> str | None:
+        """Return the id of the document that was stored with this key and tenant, if any."""
+        return self._id_by_key_digest.get(key_digest(idempotency_key, tenant))
 
     def _to_load_error(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
@@ -368,13 +401,48 @@ class Loader:
         return LoadError(str(error))
 
 
-def _batches(documents: Iterable[Document], count_max: int) -> Iterator[list[Document]]:
+def group_by_tenant(documents: Iterable[Document]) -> Iterator[tuple[str, Iterator[Document]]]:
+    """Group documents by the tenant that they name. In a large input, a tenant has many groups."""
+    chunks = _batches(documents, _SORTED_DOCUMENTS_MAX, _SORTED_TARGET_BYTES)
+    return groupby(
+        chain.from_iterable(sorted(chunk, key=_tenant_of) for chunk in chunks), _tenant_of
+    )
+
+
+def _tenant_of(document: Document) -> str:
+    return document.tenant or ""
+
+
+def _key_digest_of(document: Document) -> bytes:
+    return key_digest(document.idempotency_key, document.tenant)
+
+
+def _may_have_expired(document: Document) -> bool:
+    """Return whether a document's expiry time has passed, or an earlier load began its TTL."""
+    if document.expires_at_ms is None:
+        return document.ttl_seconds is not None
+    return document.expires_at_ms / 1000 <= time.time() + _CLOCK_SKEW_TOLERANCE_S
+
+
+def _is_stored_as(document: Document, stored: stele.Document) -> bool:
+    """Return whether a live document has the same content, media type and expiry time."""
+    if stored.delete_at is None:
+        has_same_expiry = document.expires_at_ms is None and document.ttl_seconds is None
+    else:
+        has_same_expiry = document.expires_at_ms == round(1000 * stored.delete_at.timestamp())
+    has_same_type = document.has_guessed_media_type or stored.media_type == document.media_type
+    return has_same_expiry and has_same_type and stored.data == document.content_as_bytes
+
+
+def _batches(
+    documents: Iterable[Document], count_max: int, target_bytes: int
+) -> Iterator[list[Document]]:
     batch: list[Document] = []
     size = 0
     for document in documents:
         batch.append(document)
         size += len(document.content_as_bytes)
-        if len(batch) == count_max or size >= _BATCH_TARGET_BYTES:
+        if len(batch) == count_max or size >= target_bytes:
             yield batch
             batch, size = [], 0
     if batch:

@@ -359,8 +359,8 @@ def _check_column_names(header: Header, options: FieldOptions) -> None:
         raise UnreadableFileError(
             export_with_ids_message(names, is_table=True)
             or f"unknown column {format_value(unknown[0])}: only content, key, ttl_seconds, "
-            "encoding and media_type can be stored; pass --column content to ignore unknown "
-            "columns",
+            "expires_at_ms, tenant, encoding and media_type can be stored; pass --column content "
+            "to ignore unknown columns",
             header.line_number,
         )
 

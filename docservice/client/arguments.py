@@ -30,6 +30,8 @@ KEY_LENGTH_MAX: Final = 255
 KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} bytes in UTF-8"
 #: A hundred years. With a longer TTL, the year of expiry could have more than four digits.
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
+#: The latest expiry time of a document, in the year 2286.
+EXPIRES_AT_MS_MAX: Final = 10**13 - 1
 #: The highest content limit that a cluster can set with documents.content_bytes_max.
 CONTENT_BYTES_MAX: Final = 1_000_000
 _EXAMPLE_URL: Final = "http://127.0.0.1:8101"

@@ -140,6 +140,9 @@ class NewDocument(msgspec.Struct, frozen=True):
     media_type: str | None = None
     #: A JSON object, which the client passes on unchanged.
     attributes: Mapping[str, Any] | None = None
+    #: The Unix time at which the document expires, if that is before the end of its TTL. If that
+    #: time has passed, the create fails with ``Deleted``.
+    expires_at_ms: int | None = None
 
     def __post_init__(self) -> None:
         # Subclasses of str and int are replaced by plain values.
@@ -154,3 +157,6 @@ class NewDocument(msgspec.Struct, frozen=True):
             _set_frozen_field(self, "key", arguments.text(self.key, "key") or None)
         if self.ttl_seconds is not None:
             _set_frozen_field(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))
+        if self.expires_at_ms is not None:
+            expires_at_ms = arguments.whole(self.expires_at_ms, "expires_at_ms")
+            _set_frozen_field(self, "expires_at_ms", expires_at_ms)

@@ -214,6 +214,8 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
             detail = f"ttl_seconds is {ttl_seconds}, but must be from 1 to {longest}"
             raise refusal(InvalidDocument, detail)
         operation["ttl_seconds"] = ttl_seconds
+    if document.expires_at_ms is not None:
+        operation["expires_at_ms"] = document.expires_at_ms
     return operation
 
 

@@ -30,7 +30,13 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_key
+from docservice.client.arguments import (
+    EXPIRES_AT_MS_MAX,
+    KEY_LENGTH_MAX,
+    KEY_RULE,
+    TTL_SECONDS_MAX,
+    is_key,
+)
 from docservice.creation import NewDocument
 from docservice.http import diagnostics
 from docservice.http.problems import Problem, quote_safely, rejection_with_advice
@@ -78,6 +84,15 @@ _TtlSeconds = Annotated[
     int,
     Meta(ge=1, le=TTL_SECONDS_MAX, description="TTL: seconds until the document expires."),
 ]
+_ExpiresAtMs = Annotated[
+    int,
+    Meta(
+        ge=1,
+        le=EXPIRES_AT_MS_MAX,
+        description="The Unix time in milliseconds at which the document expires, if that is "
+        "before the end of its TTL. If that time has passed, the result is 410.",
+    ),
+]
 #: A key's length limits for the OpenAPI schema, which counts characters. The real limit is in
 #: bytes, and ``is_key`` enforces it.
 _KEY_SCHEMA: Final = {"minLength": 1, "maxLength": KEY_LENGTH_MAX}
@@ -117,6 +132,8 @@ class CreateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
     """Create a document."""
+
+    expires_at_ms: _ExpiresAtMs | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_valid_key(self.idempotency_key)
@@ -292,13 +309,17 @@ def create_request_bytes_max(content_bytes_max: int) -> int:
     )
 
 
-def to_new_document(create: CreateRequest, key: str | None) -> NewDocument:
+def to_new_document(
+    create: CreateRequest, key: str | None, expires_at_ms: int = NEVER_EXPIRES_MS
+) -> NewDocument:
     """Convert a decoded create into the service's ``NewDocument``. Raises RequestRefused."""
     return NewDocument(
         _decode_base64(create.content) if create.encoding else create.content,
         create.ttl_seconds or None,
         key,
         create.attributes or NO_ATTRIBUTES,
+        False,
+        expires_at_ms,
     )
 
 

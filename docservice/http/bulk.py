@@ -236,8 +236,9 @@ class BulkRunner:
     ) -> Sequence[_OperationResult]:
         wanted, invalid = [], []
         for at, operation in enumerate(operations):
+            key, expires_at_ms = operation.idempotency_key, operation.expires_at_ms
             try:
-                wanted.append(to_new_document(operation, operation.idempotency_key or None))
+                wanted.append(to_new_document(operation, key or None, expires_at_ms or 0))
             except RequestRefused as error:
                 invalid.append((at, error))
         encode = self._replies.body_writer.encode_bulk_create_result

@@ -13,11 +13,12 @@ Rules
 
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
 
-from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
+from docservice.client.arguments import EXPIRES_AT_MS_MAX, KEY_RULE, TTL_SECONDS_MAX, is_key
 from docservice.http.problems import quote_safely
 from kvnode.attributes import Attributes
 
@@ -37,11 +38,12 @@ _JSON_TYPE_BY_FIRST_BYTE: Final = {
     b"f": "a boolean",
     b"n": "null",
 }
-_TTL_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,11}")
+_POSITIVE_INTEGER_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,14}")
 #: Finds the API's field names in raw JSON. It can't match text inside a string value, because the
 #: quotation mark after the name would be escaped there.
 _FIELD_NAME_PATTERN: Final = re.compile(
-    rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase)"\s*:'
+    rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase'
+    rb'|expires_at_ms)"\s*:'
 )
 
 
@@ -169,10 +171,10 @@ def _check_key(value: bytes) -> str:
     return f"{found}; it must be a string of {KEY_RULE}"
 
 
-def _check_ttl(value: bytes) -> str:
-    if _TTL_PATTERN.fullmatch(value) and int(value) <= TTL_SECONDS_MAX:
+def _check_number(unit: str, maximum: int, value: bytes) -> str:
+    if _POSITIVE_INTEGER_PATTERN.fullmatch(value) and int(value) <= maximum:
         return ""
-    allowed = f"a whole number of seconds from 1 to {TTL_SECONDS_MAX}"
+    allowed = f"a whole number of {unit} from 1 to {maximum}"
     return f"is {_describe_value(value)}; it must be {allowed}"
 
 
@@ -212,14 +214,17 @@ def _describe_value(value: bytes) -> str:
 
 _CREATE_FIELD_CHECKS: Final[Mapping[str, _FieldCheck]] = {
     "content": _check_string,
-    "ttl_seconds": _check_ttl,
+    "ttl_seconds": partial(_check_number, "seconds", TTL_SECONDS_MAX),
     "idempotency_key": _check_key,
     "encoding": _check_encoding,
     "attributes": _check_attributes,
 }
 _ID_OR_KEY_CHECKS: Final[Mapping[str, _FieldCheck]] = {"id": _check_string, "key": _check_key}
-_FIELD_CHECKS_BY_OPERATION: Final = {
-    "create": _CREATE_FIELD_CHECKS,
+_FIELD_CHECKS_BY_OPERATION: Final[Mapping[str, Mapping[str, _FieldCheck]]] = {
+    "create": {
+        **_CREATE_FIELD_CHECKS,
+        "expires_at_ms": partial(_check_number, "milliseconds", EXPIRES_AT_MS_MAX),
+    },
     "get": _ID_OR_KEY_CHECKS,
     "delete": {**_ID_OR_KEY_CHECKS, "erase": _check_boolean},
 }

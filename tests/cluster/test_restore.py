@@ -70,7 +70,10 @@ def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path
     loaded = cluster.stele("load", "ours.jsonl", "--with-ids", "-o", "json")
     assert json.loads(loaded.stdout)["known"] == len(ours)
     table = cluster.stele("export", "-", "--format", "csv", "--since", "2999-01-01").stdout
-    assert table == '"content","idempotency_key","ttl_seconds"\n'
+    assert table == (
+        '"content","idempotency_key","ttl_seconds","tenant","expires_at_ms",'
+        '"original_ttl_seconds","encoding"\n'
+    )
 
 
 def test_a_backup_alone_restores_a_local_cluster_with_its_keys(single, tmp_path):

@@ -75,21 +75,7 @@ class Defect(NamedTuple):
     reason: str
 
 
-DEFECTS = [
-    Defect(
-        paths.export_and_load,
-        lambda kind: kind.tenant and not kind.end,
-        lambda *_: True,
-        "an export does not name tenants, so the load gives their documents to the default tenant",
-    ),
-    Defect(
-        paths.export_and_load,
-        lambda kind: kind.ttl_s and not kind.end,
-        lambda request, field: field == "delete_at" or request == "repeated create",
-        "an export has the remaining TTL instead of the expiry time, so the load delays the expiry "
-        "and the original create no longer matches",
-    ),
-]
+DEFECTS = []
 
 
 class KnownDefectError(AssertionError):

@@ -122,7 +122,7 @@ def test_time_without_a_zone_is_parsed_as_utc(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "XYZ-9")
         time.tzset()
-        times = [export._parse_time_ms(text) for text in ("1970-01-02", "1970-01-02T09:00+09:00")]
+        times = [export.parse_time_ms(text) for text in ("1970-01-02", "1970-01-02T09:00+09:00")]
     time.tzset()
     assert times == [86_400_000] * 2
 

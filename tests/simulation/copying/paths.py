@@ -17,12 +17,13 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from cluster.backup.exporting import ExportFormat, live_documents, open_export, read_exported_lines
+from cluster.backup.origin import Origin
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import RecordToRestore
 from cluster.loading.documents import EXPORT_KEY_PREFIX
 from cluster.loading.files import find_input_files
 from cluster.loading.formats import InputOptions
-from cluster.loading.sending import InputFileScanner, Loader
+from cluster.loading.sending import InputFileScanner, Loader, group_by_tenant
 from docservice.authentication import Authenticator
 from docservice.client import AsyncClient, How
 from docservice.service import Service
@@ -31,7 +32,7 @@ from kvnode.errors import AdminRequestRefused
 from kvnode.record import CONTENT_BYTES_MAX
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import TokenVerifier
-from kvnode.topology.ids import parse_document_id
+from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import DocumentSettings
 from kvnode.views.backup import RestoreResult
 from tests.simulation import machine
@@ -182,7 +183,8 @@ def restore_fresh(copies, directory):
 
 
 def _export(backup, file, now_ms, *, with_ids):
-    with open_export(file, ExportFormat.JSONL, now_ms, with_ids=with_ids) as write:
+    origin = replace(Origin.of_backup(backup.manifest), secure=True)
+    with open_export(file, ExportFormat.JSONL, now_ms, origin, with_ids=with_ids) as write:
         assert all(map(write, live_documents(backup.newest_records(), now_ms)))
     return find_input_files([file])
 
@@ -193,14 +195,19 @@ def export_and_load(copies, directory):
     async def load(cluster, backup, exported_at_ms):
         files = _export(backup, directory / "export.jsonl", exported_at_ms, with_ids=False)
         scan = InputFileScanner(files, InputOptions(content_bytes_max=CONTENT_BYTES_MAX), print)
-        client = AsyncClient(Client(cluster, "a1").url, token=token(cluster, ""), session=False)
-        client._create_transport = lambda: _Transport(4)
         loader = Loader(How("all", sloppy=False), 1.0, CONTENT_BYTES_MAX)
-        await loader.store([client], scan.read_and_count_documents(), lambda _: None)
+        url = Client(cluster, "a1").url
+        for tenant, documents in group_by_tenant(scan.read_and_count_documents()):
+            client = AsyncClient(url, token=token(cluster, tenant), session=False)
+            client._create_transport = lambda: _Transport(4)
+            await loader.store([client], documents, lambda _: None)
         assert (scan.rejections.count, loader.verified_count) == (0, scan.document_count)
         for kind in KINDS:
-            keys = kind.name, EXPORT_KEY_PREFIX + copies.ids[kind.name]
-            copies.new_ids[kind.name] = next(filter(None, map(loader.id_for_key, keys)), None)
+            stored_id = cluster.nodes["a1"].serving.tenant_scoped_document_id(
+                parse_document_id(copies.ids[kind.name]), kind.tenant
+            )
+            key = kind.key or EXPORT_KEY_PREFIX + format_document_id(stored_id)
+            copies.new_ids[kind.name] = loader.id_for_key(key, kind.tenant)
 
     _through_backup(copies, directory, load, cluster_id=_OTHER_CLUSTER_ID)
 

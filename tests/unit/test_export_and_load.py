@@ -1,0 +1,342 @@
+"""``stele export`` and ``stele load`` keep keys, tenants and expiry times, or report the loss."""
+
+import json
+import time
+from collections import defaultdict
+from contextlib import ExitStack
+from datetime import UTC, datetime
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from cluster.backup.exporting import ExportFormat, open_export
+from cluster.backup.manifest import write_manifest
+from cluster.backup.origin import Origin
+from cluster.backup.reading import open_backup
+from cluster.commands import load as load_command
+from cluster.commands import restore
+from cluster.directory import ClusterDirectory
+from cluster.loading import sending
+from cluster.loading.documents import Document, FilePosition
+from cluster.loading.files import InputFile, parse_input_files
+from cluster.loading.formats import InputOptions
+from docservice import standin
+from docservice.client import Client, Deleted, InvalidDocument, NewDocument, NotFound
+from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.replica.access import AccessRegistry
+from kvnode.topology.ids import (
+    derive_tenant_id_xor_mask,
+    format_document_id,
+    id_from_idempotency_key,
+    uuid7,
+    xor_id_with_tenant_mask,
+)
+from kvnode.views.backup import BackupClusterInfo, BackupLine, RestoreResult
+from kvnode.views.nodes import Quota
+from tests.support.backups import write_backup
+from tests.unit.test_commands import SETTINGS, stele
+
+CLUSTER_ID, SECRET_ID = "5e" * 16, "old secret"
+HOUR_MS = 3_600_000
+
+
+def now_ms():
+    return round(1000 * time.time())
+
+
+def line(content, key=None, tenant="", *, records=("key", "tenant"), expires_at_ms=0):
+    """A document's backup line, whose attributes hold only the fields in ``records``."""
+    document_id = (
+        uuid7(1, content.encode().ljust(10)[:10])
+        if key is None
+        else id_from_idempotency_key(bytes.fromhex(CLUSTER_ID), tenant, key)
+    )
+    stored_id = xor_id_with_tenant_mask(document_id, derive_tenant_id_xor_mask(b"secret", tenant))
+    names = {
+        name: value for name, value in {"key": key, "tenant": tenant}.items() if name in records
+    }
+    return BackupLine(
+        format_document_id(stored_id),
+        content,
+        max(1, expires_at_ms - 2 * HOUR_MS),
+        expires_at_ms,
+        attributes=encode_attributes(StoredAttributes(**names)),
+    )
+
+
+@pytest.fixture
+def export(capsys, tmp_path):
+    """Export a backup of some lines. Returns the file, the JSON result and the warnings."""
+
+    def run(*lines, name="all.jsonl", options=(), exit_code=0, **manifest):
+        directory = tmp_path / f"{name}.backup"
+        backup = open_backup(
+            write_backup(directory, lines, cluster_id=CLUSTER_ID, secret_id=SECRET_ID)
+        )
+        write_manifest(backup.storage, replace(backup.manifest, **{"secure": True} | manifest))
+        arguments = str(tmp_path / name), "--from", str(directory), "-o", "json", *options
+        out, err = stele(capsys, "export", *arguments, exit_code=exit_code)
+        return tmp_path / name, json.loads(out), " ".join(err.split())
+
+    return run
+
+
+class Target:
+    """A cluster to load into. Each tenant has a server of its own, which its token selects."""
+
+    def __init__(self, capsys, servers):
+        self._capsys = capsys
+        self.secure = True
+        self.urls = defaultdict(lambda: servers.enter_context(standin.server()))
+
+    def find_usable_nodes(self, _, tenant, __):
+        return ["http://127.0.0.1"], {"token": tenant} if self.secure else {}
+
+    def create_clients(self, _, options):
+        return [sending.stele.AsyncClient(self.urls[options.get("token", "")], session=False)]
+
+    def load(self, *arguments, exit_code=0):
+        options = ("--max-bytes", "2048", "-o", "json", *map(str, arguments))
+        out, err = stele(self._capsys, "load", *options, exit_code=exit_code)
+        return json.loads(out) if out else " ".join(err.split())
+
+    def get(self, key, tenant=""):
+        with Client(self.urls[tenant], session=False) as client:
+            try:
+                return client.get(key=key)
+            except (NotFound, Deleted):
+                return None
+
+    def content(self, key, tenant=""):
+        return getattr(self.get(key, tenant), "content", None)
+
+    def create(self, *documents):
+        with Client(self.urls[""], session=False) as client:
+            return client.create_many(documents)
+
+
+@pytest.fixture
+def target(capsys, monkeypatch):
+    with ExitStack() as servers:
+        cluster = Target(capsys, servers)
+        monkeypatch.setattr(load_command, "find_usable_nodes", cluster.find_usable_nodes)
+        monkeypatch.setattr(sending, "create_clients", cluster.create_clients)
+        yield cluster
+
+
+def write_lines(path, *records):
+    path.write_text("".join(json.dumps(record) + "\n" for record in records))
+    return path
+
+
+@settings(max_examples=100, deadline=None)
+@given(
+    content=st.sampled_from(["text", "\\x6869"]),
+    key=st.text(min_size=1, max_size=20) | st.text("a1 ,\"'\r\n\t\\\0", min_size=1, max_size=6),
+    tenant=st.sampled_from(["", "shop", "007"]),
+    expires_at_ms=st.sampled_from([0, 10**12 + 1]),
+)
+def test_files_hold_any_key_or_leave_the_document_out(
+    tmp_path_factory, content, key, tenant, expires_at_ms
+):
+    for file_format in ExportFormat.JSONL, ExportFormat.CSV:
+        path = tmp_path_factory.getbasetemp() / f"any-key.{file_format}"
+        with open_export(path, file_format, 1) as write:
+            is_written = write(line(content, key, tenant, expires_at_ms=expires_at_ms))
+        assert is_written or (file_format is ExportFormat.CSV and not key.isalnum())
+        found = [
+            (item.content, item.idempotency_key, item.tenant, item.expires_at_ms or 0)
+            for item in parse_input_files([InputFile(path)], InputOptions())
+        ]
+        assert found == [(content, key, tenant, expires_at_ms)] * is_written
+
+
+@pytest.mark.parametrize("name", ["all.jsonl", "all.csv"])
+@pytest.mark.parametrize("options", [(), ("--column", "content")])
+def test_each_tenant_gets_its_own_keys(export, target, name, options):
+    tenants = ("", "clinic", "shop")
+    file, exported, warnings = export(*(line(f"of {t}", "k", t) for t in tenants), name=name)
+    assert (exported["keys_lost"], exported["tenants_lost"], warnings) == (0, 0, "")
+    loaded = target.load(file, *options)
+    assert [target.content("k", tenant) for tenant in tenants] == [f"of {t}" for t in tenants]
+    assert {row.get("tenant", ""): row["id"] for row in loaded["stored"]} == {
+        tenant: target.get("k", tenant).id for tenant in tenants
+    }
+
+
+def test_every_document_is_grouped_with_its_tenant_in_a_large_input(monkeypatch):
+    monkeypatch.setattr(sending, "_SORTED_DOCUMENTS_MAX", 7)
+    documents = [Document(FilePosition(""), "", str(n), tenant="abc"[n % 3]) for n in range(50)]
+    groups = [(tenant, list(group)) for tenant, group in sending.group_by_tenant(documents)]
+    assert all(document.tenant == tenant for tenant, group in groups for document in group)
+    assert sorted(int(item.idempotency_key) for _, group in groups for item in group) == [
+        *range(50)
+    ]
+
+
+def test_tenants_are_merged_only_on_request(export, target):
+    file, *_ = export(line("public", "a"), line("private", "b", "clinic"))
+    assert "has documents of clinic" in target.load(file, "--tenant", "shop", exit_code=2)
+    target.secure = False
+    loaded = target.load(file, exit_code=1)
+    assert "--ignore tenant" in loaded["refused_by_cluster"]["first"][0]["reason"]
+    assert (target.content("a"), target.content("b")) == ("public", None)
+    target.load(file, "--ignore", "tenant")
+    assert target.content("b") == "private"
+
+
+def test_tenant_column_of_an_application_is_still_dropped(target, tmp_path):
+    file = write_lines(tmp_path / "a.jsonl", {"body": "x", "key": "k", "tenant": "Acme Ltd"})
+    target.load(file, "--column", "body")
+    assert target.content("k") == "x"
+
+
+def test_load_keeps_the_expiry_time_and_skips_expired_documents(export, target):
+    soon_ms, later_ms = now_ms() + 30_000, now_ms() + HOUR_MS + 123
+    file, *_ = export(line("a", "a", expires_at_ms=soon_ms), line("b", "b", expires_at_ms=later_ms))
+    # Only the cluster's clock shows that the first document has expired.
+    target.urls[""].advance(45)
+    for created, already_there in (1, 0), (0, 1):
+        loaded = target.load(file)
+        counts = loaded["created"], loaded["already_there"], loaded["expired"]
+        assert counts == (created, already_there, 1)
+    assert target.get("a") is None
+    assert target.get("b").delete_at == datetime.fromtimestamp(later_ms / 1000, UTC)
+    (retry,) = target.create(NewDocument("b", 2 * 3600, "b"))
+    assert retry.replayed
+
+
+def test_expired_document_does_not_hide_the_next_one_of_its_key(target, tmp_path):
+    old = {"content": "old", "key": "k", "expires_at_ms": now_ms() - 1000}
+    new = {"content": "new", "key": "k", "expires_at_ms": now_ms() + HOUR_MS}
+    loaded = target.load(write_lines(tmp_path / "a.jsonl", old, new))
+    assert (loaded["expired"], target.content("k")) == (1, "new")
+
+
+def test_live_or_deleted_key_is_never_replaced(export, target):
+    expires_at_ms = now_ms() + HOUR_MS
+    target.create(
+        NewDocument("other", key="reused"),
+        NewDocument("x", key="deleted"),
+        NewDocument("x", key="same", expires_at_ms=expires_at_ms),
+    )
+    with Client(target.urls[""]) as client:
+        client.delete(key="deleted")
+    keys = ("reused", "deleted", "same")
+    file, *_ = export(*(line("x", key, expires_at_ms=expires_at_ms) for key in keys))
+    loaded = target.load(file, exit_code=1)
+    assert (loaded["already_there"], loaded["refused_by_cluster"]["count"]) == (1, 2)
+    assert [target.content(key) for key in keys] == ["other", None, "x"]
+
+
+@pytest.mark.parametrize(
+    "fields", [{"expires_at_ms": "1.8E+12"}, {"expires_at_ms": 10**13}, {"tenant": "a/b"}]
+)
+def test_invalid_expiry_time_or_tenant_is_rejected(target, tmp_path, fields):
+    loaded = target.load(write_lines(tmp_path / "a.jsonl", {"content": "x"} | fields), exit_code=1)
+    assert loaded["refused"]["first"][0]["reason"].startswith(f"{next(iter(fields))} is ")
+
+
+def test_server_rejects_an_invalid_or_past_expiry_time(target):
+    invalid, past = target.create(*(NewDocument("x", key="k", expires_at_ms=ms) for ms in (0, 1)))
+    assert (type(invalid), type(past)) == (InvalidDocument, Deleted)
+    assert "expires_at_ms is 0" in str(invalid)
+    assert not target.create(NewDocument("y", key="k"))[0].replayed
+
+
+def test_text_export_leaves_out_tenants_and_ttls_and_counts_keys(export):
+    lines = line("a", "a"), line("b", "b", "shop"), line("c", expires_at_ms=now_ms() + HOUR_MS)
+    texts, exported, _ = export(*lines, name="texts", options=("--format", "text"), exit_code=1)
+    assert [path.read_text() for path in texts.iterdir()] == ["a"]
+    assert (exported["left_out"], exported["keys_lost"]) == (2, 1)
+
+
+class TestDocumentsOfRelease02:
+    LINES = (
+        line("plain", "plain", "clinic", records=()),
+        line("no key", records=()),
+        line("of the default tenant", "k", records=("key",)),
+        line("of a known tenant", "k", "shop", records=("key",)),
+        line("of another tenant", "report", "clinic", records=("key",)),
+    )
+    ACCESS = AccessRegistry().set_quota("shop", Quota(1.0), 1)
+
+    @pytest.mark.parametrize("secure", [True, None])
+    def test_tenant_is_proved_by_the_key_or_else_unknown(self, export, target, secure):
+        file, exported, warnings = export(*self.LINES, secure=secure, access=self.ACCESS)
+        assert (exported["keys_lost"], exported["tenants_lost"]) == (1, 3)
+        assert "lost 1 key" in warnings
+        assert "the tenant of 3 documents is unknown" in warnings
+        loaded = target.load(file, exit_code=1)
+        assert (loaded["created"], loaded["keys_lost"], loaded["tenants_lost"]) == (2, 1, 3)
+        assert target.content("k") == "of the default tenant"
+        assert target.content("k", "shop") == "of a known tenant"
+        assert target.content("report") is None
+        assert "--tenant ''" in loaded["refused_by_cluster"]["first"][0]["reason"]
+        assert target.load(file, "--tenant", "")["created"] == 3
+
+    def test_cluster_that_was_not_secure_has_only_the_default_tenant(self):
+        assert {Origin(CLUSTER_ID, secure=False).tenant_of(item) for item in self.LINES} == {""}
+
+    def test_backup_without_a_sign_of_tenants_distrusts_only_foreign_keys(self):
+        origin = Origin(CLUSTER_ID, secure=None)
+        assert [origin.tenant_of(item) for item in self.LINES] == ["", "", "", "?", "?"]
+
+    @pytest.fixture
+    def old_export(self, tmp_path):
+        return write_lines(
+            tmp_path / "old.jsonl",
+            {"content": "secret", "idempotency_key": "code", "ttl_seconds": 60},
+            {"content": "longer", "idempotency_key": "note", "ttl_seconds": 7200},
+            {"content": "plain", "idempotency_key": f"export-{self.LINES[0].id}"},
+        )
+
+    def test_old_export_needs_its_tenant_and_its_time(self, target, old_export):
+        error = target.load(old_export, exit_code=2)
+        assert "the tenant of 3 documents" in error
+        assert "the expiry time of 2 documents" in error
+        assert target.content("note") is None
+        at_s = int(time.time()) - 3600
+        at = datetime.fromtimestamp(at_s, UTC).isoformat()
+        loaded = target.load(old_export, "--tenant", "clinic", "--ttl-from", at)
+        counts = [loaded[name] for name in ("keys_lost", "tenants_lost", "expiry_times_lost")]
+        assert (counts, loaded["expired"], target.get("code", "clinic")) == ([1, 3, 2], 1, None)
+        assert target.get("note", "clinic").delete_at.timestamp() == at_s + 7200
+
+    def test_old_export_needs_no_tenant_if_the_cluster_has_none(self, target, old_export):
+        target.secure = False
+        assert target.load(old_export, "--ttl-from", "2020-01-01")["created"] == 1
+
+
+class TestWithIds:
+    @pytest.fixture
+    def load(self, capsys, monkeypatch):
+        def run(file, cluster_id, secret_id, *options, exit_code=0):
+            info = BackupClusterInfo("a1", "a", cluster_id, 16, 1, 2, 0, {}, secret_id, 1, None, 2)
+            monkeypatch.setattr(restore, "first_response", lambda *_: info)
+            arguments = "--with-ids", str(file), "--max-bytes", "2048", "-o", "json", *options
+            out, err = stele(capsys, "load", *arguments, exit_code=exit_code)
+            return json.loads(out) if out else err
+
+        monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
+        monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult())
+        return run
+
+    @pytest.mark.parametrize(
+        ("records", "count"),
+        [(("tenant",), "tenant_documents_lost"), ((), "documents_of_unknown_tenant")],
+    )
+    def test_another_secret_is_rejected(self, export, load, records, count):
+        file, *_ = export(line("x", None, "clinic", records=records), options=["--with-ids"])
+        assert load(file, CLUSTER_ID, SECRET_ID)[count] == 0
+        assert "--new-identity" in load(file, "07" * 16, "new", exit_code=2)
+        assert load(file, "07" * 16, "new", "--new-identity")[count] == 1
+
+    def test_keys_are_counted_unless_the_cluster_has_the_same_id(self, export, load, tmp_path):
+        file, *_ = export(keyed := line("x", "k"), line("no key"), options=["--with-ids"])
+        assert load(file, CLUSTER_ID, SECRET_ID)["keys_lost"] == 0
+        assert load(file, "07" * 16, "new")["keys_lost"] == 1
+        old = write_lines(tmp_path / "old.jsonl", {"id": keyed.id, "content": "x"})
+        assert load(old, "07" * 16, "new")["keys_unchecked"] == 1

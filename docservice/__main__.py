@@ -90,6 +90,7 @@ def _create_cluster_client(
         region=region,
         addresses={node.node_id: (node.host, node.rpc_port) for node in nodes},
         lifecycle=settings.lifecycle,
+        reuses_deleted_keys=settings.documents.reuse_deleted_keys,
         clock=process.clock,
         entropy=process.entropy,
         log=process.log,

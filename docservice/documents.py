@@ -18,12 +18,13 @@ Rules for ids and creates
 
 Rules for deletes and sessions
 ------------------------------
-5. A delete writes a tombstone without reading first, even for an unknown id, because the create may
-   still be in flight. The exception is an id whose timestamp is in the future: it gets a tombstone
-   only if a replica has a record for it.
+5. A delete writes a tombstone even for an unknown id, because the create may still be in flight.
+   The exception is an id whose timestamp is in the future: it gets a tombstone only if a replica
+   has a record for it. The delete of a key reads first, to name the generation that it deletes.
 6. A client with a session never gets an older state than it has already received. If the session
    lists the document as deleted, the service responds without reading a replica. If the session
-   lists the document as live and the first replicas lack it, more replicas are read.
+   lists the document as live and the first replicas lack it, more replicas are read. If a key may
+   have been reused, neither a session nor a single replica proves that it has no value.
 7. A conditional delete first reads from a majority of the replicas, at any consistency level,
    because a delete is irreversible. One replica is not enough: it may lack the document, or hold a
    version that loses to a concurrent create with the same key. Repeating a successful conditional
@@ -37,6 +38,7 @@ Rules for logging and takes
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from itertools import chain
@@ -62,7 +64,8 @@ from docservice.session import (
 from docservice.tenants import TenantStore
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
-from kvnode.errors import IdempotencyKeyDeleted, ReadTimeout, StoreError, Unavailable
+from kvnode.errors import IdempotencyKeyDeleted, ReadTimeout, StoreError, Unavailable, WriteTimeout
+from kvnode.generations import may_have_successor
 from kvnode.ports import Clock, Entropy
 from kvnode.record import (
     CONTENT_BYTES_MAX,
@@ -71,7 +74,9 @@ from kvnode.record import (
     Status,
     Tombstone,
     region_name_hash,
+    supersedes,
 )
+from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.store import (
     BATCH_BYTES_MAX,
     DocumentStore,
@@ -88,6 +93,7 @@ from kvnode.store import (
     deleted_or_expired_message,
     single_result_or_raise,
 )
+from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
 from kvnode.topology.ids import (
     DOCUMENT_ID_BYTES,
     UUID7_RANDOM_BYTES,
@@ -95,6 +101,7 @@ from kvnode.topology.ids import (
     creation_time_ms,
     derive_tenant_id_xor_mask,
     id_from_idempotency_key,
+    is_derived_from_key,
     partition_of_id_tail,
 )
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
@@ -109,8 +116,6 @@ _document_of_batch_item: Final = itemgetter(0)
 DEFAULT_TENANT: Final = ""
 #: The maximum number of cached per-tenant services.
 _CACHED_TENANTS_MAX: Final = 1024
-#: The UUID version of ids that are derived from a key (``id_from_idempotency_key``).
-_KEY_DERIVED_ID_UUID_VERSION: Final = 8
 _DELETED_OR_EXPIRED_REASON: Final = "a client removed it, or it has expired"
 
 
@@ -140,6 +145,7 @@ class DocumentDeleted(StoreError):
     ) -> None:
         super().__init__(reason)
         self.acked, self.required = acked, required
+        self.record = record
         #: The deleted document, if the record still contains it. It is never shown to clients.
         self.stored_document = record.create if record is not None else None
         #: Whether the delete also dropped the content, so that it cannot be recovered.
@@ -237,6 +243,7 @@ class DocumentService:
         #: The number of partitions in the cluster.
         self.partitions = replication.partitions
         self.content_bytes_max = settings.documents.content_bytes_max
+        self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
         self._tombstone_retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
         #: The minimum time from a document's creation to its purge, unless it has a TTL.
@@ -320,7 +327,7 @@ class DocumentService:
         size = len(prepared.content) + len(prepared.attributes)
         # Most creates cannot fail the check, and are spared the call.
         if (new.key is not None or size > self.content_bytes_max) and (
-            rejection := self._precheck_create(prepared, session)
+            rejection := self._precheck_create(prepared, options, session)
         ):
             done(rejection)
             return
@@ -348,7 +355,7 @@ class DocumentService:
             options = _idempotent_write_options(options)
         cluster_format, tenant = self._cluster_format(), self._recorded_tenant
         documents = (prepare_document(new, self._entropy, cluster_format, tenant) for new in wanted)
-        prepared = [self._precheck_create(new, session) or new for new in documents]
+        prepared = [self._precheck_create(new, options, session) or new for new in documents]
         batches: list[list[_CreateBatchItem]] = []
         batch_bytes = 0
         for document in prepared:
@@ -364,7 +371,9 @@ class DocumentService:
         results = chain.from_iterable(by_batch)
         return [item if isinstance(item, StoreError) else next(results) for item in prepared]
 
-    def _precheck_create(self, new: PreparedDocument, session: Session) -> StoreError | None:
+    def _precheck_create(
+        self, new: PreparedDocument, options: WriteOptions, session: Session
+    ) -> StoreError | None:
         """Return an error if a create can be rejected without contacting the store, or else None.
 
         The content may be too large, the expiry time may have passed, or the client's session may
@@ -375,8 +384,13 @@ class DocumentService:
         if new.expires_at_ms and new.expires_at_ms <= self._wall_ms():
             return DocumentDeleted("its expiry time has passed, so it was not stored")
         if new.key is not None and session.encoded_entries:
-            entry = session.get_document_entry(self.id_of_key(new.key))
-            if entry is not None and entry.deleted and not self._may_have_been_purged(entry):
+            entry = session.get_document_entry(document_id := self.id_of_key(new.key))
+            if (
+                entry is not None
+                and entry.deleted
+                and not self._may_have_been_purged(entry)
+                and (not options.reuses_key or self._is_deletion_final(document_id, entry))
+            ):
                 return IdempotencyKeyDeleted(
                     deleted_or_expired_message(entry.id_reuse_cutoff_ms, self._clock.wall_ms())
                 )
@@ -497,14 +511,17 @@ class DocumentService:
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         """
         entry = session.get_document_entry(document_id)
-        if entry is not None and entry.deleted and not self._may_have_been_purged(entry):
-            raise DocumentDeleted(
-                self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
-            )
         if entry is not None:
+            self._raise_if_finally_deleted(document_id, entry)
             options = msgspec.structs.replace(options, version_seen_by_client=entry.seen_version)
         try:
             fetched = await self._store.read(document_id, options, deadline_s)
+            if options.quorum <= self.copies // 2 and self._may_be_stale(document_id, fetched):
+                majority = msgspec.structs.replace(options, quorum=self.copies // 2 + 1)
+                # The client has asked for one replica, so it does not fail for want of more.
+                with suppress(Unavailable):
+                    confirmed = await self._store.read(document_id, majority, deadline_s)
+                    fetched = confirmed if confirmed.record is not None else fetched
         except Unavailable as error:
             if entry is None or entry.deleted or isinstance(error, ReadTimeout):
                 raise
@@ -525,6 +542,9 @@ class DocumentService:
                 required=acked,
             )
         if record is None:
+            if entry is not None and entry.deleted and not self._may_have_been_purged(entry):
+                reason = self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
+                raise DocumentDeleted(reason, acked=acked, required=required)
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
         forbidden = entry is not None and create is not None and entry.saw_deletion_of(create)
@@ -557,16 +577,31 @@ class DocumentService:
             erase: Drop the content immediately, so that it cannot be recovered. This also works if
                 the document is already deleted.
         """
+        has_generations, found, is_confirmed = self._has_generations(document_id), None, True
         if condition is not None:
-            await self._check_delete_condition(
+            found = await self._check_delete_condition(
                 condition, document_id, quorums.read, deadline_s, session
             )
+        elif has_generations:
+            found, is_confirmed = await self._find_generation_to_delete(
+                document_id, quorums, deadline_s, session
+            )
         now_ms = self._clock.wall_ms()
-        record = Record(tombstone=Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase))
+        tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase)
+        record = Record(tombstone=tombstone.naming(found) if has_generations else tombstone)
         if await self._is_unused_future_dated_id(document_id, now_ms, deadline_s):
             stored = WriteResult(record, 0, quorums.write.quorum, self.copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
+            if supersedes(stored.record, record):
+                if not is_confirmed:
+                    raise WriteTimeout(
+                        "the key has a later document than the replicas that responded in time "
+                        "knew of, and that one was not deleted",
+                        acked=stored.acked,
+                        required=stored.required,
+                    )
+                stored = msgspec.structs.replace(stored, record=record)
             session.add_entry(document_id, self._session_entry_for_deletion(stored.record))
         if self._events is not None:
             self._events.log_delete(self.tenant, document_id, stored, get_log_fields, erased=erase)
@@ -589,10 +624,8 @@ class DocumentService:
         entry = session.get_document_entry(document_id)
         if entry is not None and self._may_have_been_purged(entry):
             entry = None
-        if entry is not None and entry.deleted:
-            raise DocumentDeleted(
-                self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
-            )
+        if entry is not None:
+            self._raise_if_finally_deleted(document_id, entry)
         now_ms = self._wall_ms()
         erasure = Record(
             tombstone=Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erased=True)
@@ -600,7 +633,7 @@ class DocumentService:
         taken = await self._store.take(document_id, erasure, deadline_s)
         record, acked, required = taken.record, taken.acked, taken.required
         if record is None:
-            if entry is not None:
+            if entry is not None and not entry.deleted:
                 raise SessionUnreachable(
                     "the session token shows that the document was created, but no replica that "
                     "responded has received it yet",
@@ -610,7 +643,8 @@ class DocumentService:
             raise DocumentNotFound(acked=acked, required=required)
         seen = self._session_entry_for_deletion(record)
         session.add_entry(document_id, seen)
-        if taken.taken_document is None:
+        document = taken.taken_document
+        if document is None or (entry is not None and entry.saw_deletion_of(document)):
             reason = self._deleted_error_message(document_id, seen.id_reuse_cutoff_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         if self._events is not None:
@@ -619,7 +653,7 @@ class DocumentService:
                 self.tenant, document_id, stored, get_log_fields, erased=True, taken=True
             )
         return FoundDocument(
-            taken.taken_document, ReadResult(record, acked, required, taken.copies, taken.memory)
+            document, ReadResult(record, acked, required, taken.copies, taken.memory)
         )
 
     async def _is_unused_future_dated_id(
@@ -651,32 +685,101 @@ class DocumentService:
         options: ReadOptions,
         deadline_s: float,
         session: Session,
-    ) -> None:
-        """Check a delete's condition with a majority read. Raises ConditionFailed."""
-        majority = resolve_quorum("quorum", self.copies)
-        required = max(options.quorum, majority)
-        strict = msgspec.structs.replace(options, quorum=required, sloppy=False)
+    ) -> Record | None:
+        """Check a delete's condition with a majority read, and return the record that it read.
+
+        Raises ConditionFailed.
+        """
+        strict = self._strict_majority(options)
+        record, is_live = await self._read_before_delete(document_id, strict, deadline_s, session)
+        if record is None:
+            if not condition(None):
+                raise ConditionFailed("the condition failed because the document does not exist")
+        elif is_live:
+            if not condition(record.create):
+                raise ConditionFailed("the document does not match the condition")
+        # Nothing is left of an erased document to compare, and nothing to protect.
+        elif not (record.tombstone and record.tombstone.erased) and not (
+            condition(None) or condition(record.create)
+        ):
+            raise ConditionFailed(
+                "the document is already deleted, and the condition does not match the deleted "
+                "content"
+            )
+        return record
+
+    async def _find_generation_to_delete(
+        self, document_id: DocumentId, quorums: Quorums, deadline_s: float, session: Session
+    ) -> tuple[Record | None, bool]:
+        """Return a key's record, and whether a majority has confirmed that it is the latest.
+
+        A delete at a low or sloppy quorum must work without a majority, so this does too.
+        """
+        now_s = self._clock.monotonic_s
+        strict = self._strict_majority(ReadOptions(1, False, quorums.write.quorum_in_each_region))
+        for options in (strict, ReadOptions(1, sloppy=True)):
+            until_s = now_s() + (attempt_deadline_s(now_s(), deadline_s) - now_s()) / 2
+            with suppress(Unavailable):
+                found, _ = await self._read_before_delete(document_id, options, until_s, session)
+                return found, options is strict
+        entry = session.get_document_entry(document_id)
+        if entry is not None and entry.generation and not entry.deleted:
+            raise SessionUnreachable("no replica that has the key's document can be reached")
+        return None, False
+
+    async def _read_before_delete(
+        self, document_id: DocumentId, options: ReadOptions, deadline_s: float, session: Session
+    ) -> tuple[Record | None, bool]:
+        """Return a document's record or None, and whether the document is live."""
         entry = session.get_document_entry(document_id)
         if entry is not None and entry.deleted:
-            # The session has seen the delete, but only the replicas have the document to compare.
+            # The session has seen the delete, but only the replicas have the document.
             session = Session()
         try:
-            found = await self.read(document_id, strict, deadline_s, session)
+            found = await self.read(document_id, options, deadline_s, session)
         except DocumentNotFound:
-            if not condition(None):
-                raise ConditionFailed(
-                    "the condition failed because the document does not exist"
-                ) from None
+            return None, False
         except DocumentDeleted as gone:
-            # Nothing is left of an erased document to compare, and nothing to protect.
-            if not gone.erased and not condition(None) and not condition(gone.stored_document):
-                raise ConditionFailed(
-                    "the document is already deleted, and the condition does not match the deleted "
-                    "content"
-                ) from None
-        else:
-            if not condition(found.stored_document):
-                raise ConditionFailed("the document does not match the condition")
+            return gone.record, False
+        return Record(found.stored_document), True
+
+    def _strict_majority(self, options: ReadOptions) -> ReadOptions:
+        required = max(options.quorum, resolve_quorum("quorum", self.copies))
+        return msgspec.structs.replace(options, quorum=required, sloppy=False)
+
+    @property
+    def reuses_keys(self) -> bool:
+        """Whether the cluster's format lets a key name one document after another."""
+        return self._cluster_format() >= KEY_GENERATIONS_FORMAT
+
+    def _has_generations(self, document_id: DocumentId) -> bool:
+        return is_derived_from_key(document_id) and self.reuses_keys
+
+    def _may_be_stale(self, document_id: DocumentId, fetched: ReadResult) -> bool:
+        """Return whether a read has found a dead document whose key may have a later one."""
+        record, now_ms = fetched.record, self._wall_ms()
+        return (
+            record is not None
+            and record.status(now_ms) is not Status.ACTIVE
+            and self._has_generations(document_id)
+            and may_have_successor(
+                record, now_ms + self._clock_skew_ms, reuses_deleted_keys=self._reuses_deleted_keys
+            )
+        )
+
+    def _is_deletion_final(self, document_id: DocumentId, entry: SessionEntry) -> bool:
+        """Return whether a session's entry for a deletion proves that there is no document."""
+        if not self._has_generations(document_id):
+            return not self._may_have_been_purged(entry)
+        is_purge_due = self._wall_ms() + self._clock_skew_ms >= entry.id_reuse_cutoff_ms
+        # The entry of a later generation does not show whether that was deleted or has expired.
+        return not (self._reuses_deleted_keys or entry.generation or is_purge_due)
+
+    def _raise_if_finally_deleted(self, document_id: DocumentId, entry: SessionEntry) -> None:
+        if entry.deleted and self._is_deletion_final(document_id, entry):
+            raise DocumentDeleted(
+                self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
+            )
 
     def _record_in_session(
         self, session: Session, document_id: DocumentId, create: Create, now_ms: int
@@ -716,7 +819,7 @@ class DocumentService:
 
         If the document has an idempotency key, the message says when the key can be reused.
         """
-        if document_id[6] >> 4 != _KEY_DERIVED_ID_UUID_VERSION:
+        if not is_derived_from_key(document_id):
             return _DELETED_OR_EXPIRED_REASON
         return deleted_or_expired_message(until_ms, self._clock.wall_ms())
 
@@ -737,11 +840,11 @@ def _to_create_result(
     # If the key was used before, the stored create is the original document.
     (document_id, submitted), create = built, result.record.create
     assert create is not None
-    replayed = result.replayed or create.created_at_ms != submitted.created_at_ms
+    # A later generation may get a later time, but its store always reports a replay.
+    is_earlier = create.created_at_ms != submitted.created_at_ms and not create.generation
+    replayed = result.replayed or is_earlier
     return CreateSuccess(document_id, create, result, replayed)
 
 
 def _idempotent_write_options(options: WriteOptions) -> WriteOptions:
-    return WriteOptions(
-        options.quorum, options.sloppy, options.quorum_in_each_region, has_idempotency_key=True
-    )
+    return msgspec.structs.replace(options, has_idempotency_key=True)

@@ -10,20 +10,18 @@ Rules
 2. A put never overwrites. It succeeds if the key already has the same content, even with another
    TTL or media type, and the document keeps those of the first put. A create-only put succeeds only
    if it has created the document.
-3. A put that loses to a concurrent put waits until the winner is readable. The race can be decided
-   before the winner is stored. Without the wait, the loser could not compare the contents, and
-   its client could be told that the key has a value, and then read nothing.
+3. A put gives the key a new value once its document has expired. With the setting
+   ``documents.reuse_deleted_keys``, it also does after a delete or a take (``kvnode.generations``).
 4. Writes need a majority of the replicas, unless a request names another write quorum. Any two
    majorities share a replica, so only one of two racing puts in a region can win. Clients in that
    region also read their own writes without a session token, because a read reports "not found"
    only if a majority of the replicas lack the document.
-5. If several takes race, only one gets the value. A take always needs a majority in every region.
+5. If several takes or create-only puts race, only one succeeds. They always need a majority in
+   every region.
 """
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 import msgspec
 
@@ -38,17 +36,15 @@ from docservice.documents import (
     FoundDocument,
 )
 from docservice.events import GetLogFields
+from docservice.format5 import wait_for_winner
 from docservice.session import Session
-from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError, Unavailable
+from kvnode.errors import IdempotencyKeyReused, StoreError
 from kvnode.ports import Clock
 from kvnode.record import Create
 from kvnode.store import ReadOptions, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import ClusterSettings, Quorum, resolve_quorum
 from kvnode.work import await_callback_result
-
-#: The first pause of a put that waits for a concurrent one. Each further pause is twice as long.
-_WINNER_POLL_INITIAL_S: Final = 0.002
 
 
 class KeyNotFound(StoreError):
@@ -60,10 +56,6 @@ class KeyNotFound(StoreError):
         super().__init__(str(cause))
         #: How many replicas responded, and how many responses were required.
         self.acked, self.required = cause.acked, cause.required
-
-
-class KeyClaimed(Unavailable):
-    """Another put has won the key, but its document was not readable before the deadline."""
 
 
 class UnchangedPutResult(msgspec.Struct, frozen=True, gc=False):
@@ -85,6 +77,8 @@ class KeyQuorums(msgspec.Struct, frozen=True):
     write: WriteOptions
     #: For a create-only put.
     create_only: WriteOptions
+    #: For a create-only put while the cluster's format is below 6.
+    format5_create_only: WriteOptions
 
 
 def object_quorums(
@@ -103,10 +97,11 @@ def object_quorums(
     if w is None:
         w = max(resolve_quorum(defaults.write_quorum, defaults.copies), _majority(settings))
     quorums = consistency_to_quorums(defaults, consistency, r, w, sloppy)
-    # Unless the request asks for ``each_quorum``, each region elects its own winner. An election in
-    # every region that a network partition interrupts would block its key forever.
-    create_only = quorums.write
-    return KeyQuorums(quorums.read, quorums.write, create_only)
+    create_only = msgspec.structs.replace(
+        _majority_in_every_region(settings), quorum=max(quorums.write.quorum, _majority(settings))
+    )
+    # An election of format 5 that a network partition interrupts would block its key.
+    return _key_quorums(settings, quorums.read, quorums.write, create_only, quorums.write)
 
 
 def redis_quorums(settings: ClusterSettings) -> KeyQuorums:
@@ -122,7 +117,18 @@ def redis_quorums(settings: ClusterSettings) -> KeyQuorums:
     write = create_only = _majority_in_every_region(settings)
     if settings.redis.write_consistency == "quorum":
         write = WriteOptions(_majority(settings), sloppy=False)
-    return KeyQuorums(read, write, create_only)
+    return _key_quorums(settings, read, write, create_only, create_only)
+
+
+def _key_quorums(
+    settings: ClusterSettings, read: ReadOptions, write: WriteOptions, *create_only: WriteOptions
+) -> KeyQuorums:
+    reusing = partial(
+        msgspec.structs.replace,
+        reuses_key=True,
+        reuses_deleted_key=settings.documents.reuse_deleted_keys,
+    )
+    return KeyQuorums(read, reusing(write, compares_only_content=True), *map(reusing, create_only))
 
 
 def _majority(settings: ClusterSettings) -> int:
@@ -174,20 +180,24 @@ class KeyService:
         Raises:
             IdempotencyKeyReused: The key has a readable value, and either its content differs or
                 the put is create-only.
-            IdempotencyKeyDeleted: The key's document was deleted or has expired.
-            KeyClaimed: Another put has won the key, and has not finished.
+            IdempotencyKeyDeleted: The key's document was deleted, and the key is not reusable yet.
         """
         documents, is_create_only = self._documents, new.fail_if_key_exists
-        options = quorums.create_only if is_create_only else quorums.write
+        options, is_format5 = quorums.write, not documents.reuses_keys
+        if is_create_only:
+            options = quorums.format5_create_only if is_format5 else quorums.create_only
         try:
             created: CreateSuccess = await await_callback_result(
                 partial(documents.create, new, options, deadline_s, session, get_log_fields)
             )
         except IdempotencyKeyReused:
+            if not is_format5:
+                raise
             assert new.key is not None
             document_id = self.id_of_key(new.key)
-            winner = await self._wait_for_winner(document_id, options, deadline_s, session)
-            create = winner.stored_document
+            create = await wait_for_winner(
+                documents, document_id, options, self._now_s, deadline_s, session
+            )
             if is_create_only or create.content != content_as_bytes(new.content):
                 raise
             await documents.ensure_stored_on_quorum(document_id, create, options, deadline_s)
@@ -196,30 +206,6 @@ class KeyService:
         if created.replayed and not is_create_only:
             return UnchangedPutResult(created.document_id, created.stored_document)
         return created
-
-    async def _wait_for_winner(
-        self, document_id: DocumentId, write: WriteOptions, deadline_s: float, session: Session
-    ) -> FoundDocument:
-        """Wait until the document that has won a key is readable, and return it.
-
-        Only this region is read, because the client's next read goes there too.
-        """
-        options, pause_s = ReadOptions(write.quorum, write.sloppy), _WINNER_POLL_INITIAL_S
-        while True:
-            try:
-                return await self._documents.read(document_id, options, deadline_s, session)
-            except DocumentDeleted as deleted:
-                raise IdempotencyKeyDeleted(str(deleted)) from None
-            except DocumentNotFound as absent:
-                if self._now_s() + 2 * pause_s >= deadline_s:
-                    raise KeyClaimed(
-                        "another write has claimed the key and has not finished; if this error "
-                        "persists, that write was interrupted and you need a new key",
-                        acked=absent.acked,
-                        required=absent.required,
-                    ) from None
-            await asyncio.sleep(pause_s)
-            pause_s *= 2
 
     async def delete(
         self,

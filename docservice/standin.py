@@ -27,6 +27,7 @@ from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode, lifetime_of
 from kvnode.errors import StoreError
+from kvnode.generations import is_reusable, propose_successor
 from kvnode.log import Log
 from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX, Record, Status, merge
 from kvnode.replica.access import AccessRegistry
@@ -46,6 +47,7 @@ from kvnode.store import (
 )
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.formats import NEWEST_FORMAT
+from kvnode.topology.ids import is_derived_from_key
 from kvnode.topology.settings import ClusterSettings, DocumentSettings
 from kvnode.tracing import Tracer
 
@@ -134,10 +136,14 @@ class MemoryStore:
         if stored is None or not options.has_idempotency_key:
             return self._merge(document_id, record, options)
         assert record.create is not None
+        now_ms = record.create.created_at_ms
+        if options.reuses_key and is_reusable(
+            stored, now_ms, reuses_deleted_keys=options.reuses_deleted_key
+        ):
+            successor = propose_successor(record.create, stored).record
+            return self._merge(document_id, successor, options)
         try:
-            check_repeated_idempotency_key(
-                stored, record.create.fingerprint, record.create.created_at_ms
-            )
+            check_repeated_idempotency_key(stored, record.create, options, now_ms)
         except StoreError as error:
             return error
         return msgspec.structs.replace(self._merge(document_id, stored, options), replayed=True)
@@ -158,6 +164,8 @@ class MemoryStore:
         assert record.tombstone is not None
         stored, taken, majority = self._stored_record(document_id), None, self.copies // 2 + 1
         if stored is not None and stored.status(record.tombstone.deleted_at_ms) is Status.ACTIVE:
+            if is_derived_from_key(document_id):
+                record = Record(tombstone=record.tombstone.naming(stored))
             taken, stored = stored.create, merge(stored, record)
             self.records[document_id] = stored
         return TakeResult(taken, stored, majority, majority, self.copies)

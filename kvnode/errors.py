@@ -125,7 +125,7 @@ class IdempotencyVoteNotGranted(StoreError):
     """A replica did not vote for this request, which creates a document with an idempotency key.
 
     Requests with different bodies may use the same key, so the replicas vote on which body to store
-    (``kvnode.coordinator.idempotency``).
+    (``kvnode.coordinator.format5.election``).
     """
 
     code = "contested"
@@ -182,6 +182,12 @@ class DatabaseCorrupt(CannotStart):
 
 class ConfigError(Exception):
     """A cluster file, secret file or setting is invalid. The message explains how to fix it."""
+
+
+def with_unknown_outcome(error: StoreError) -> WriteTimeout:
+    """Convert the error of a request whose earlier steps may already have stored something."""
+    acked, required = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
+    return WriteTimeout(str(error), acked=acked, required=required)
 
 
 def drop_tracebacks(error: BaseException | None) -> None:

@@ -29,6 +29,7 @@ from typing import Final
 from kvnode.capacity.capacity import Capacity
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.coordinator import Coordinator
+from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.coordinator.regions import CrossRegionReader
@@ -72,6 +73,7 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.runner import PeriodicService, Runner
 from kvnode.services.service import Service
+from kvnode.services.vote_settler import VoteSettler
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import (
     DatabaseIdentity,
@@ -243,6 +245,7 @@ class Node:
                 REPLICA_ORDER_REFRESH_INTERVAL_S,
                 self.placement.drop_stale_routing_plans,
             ),
+            self.vote_settler,
         ]
         if self.certificates is not None:
             services.append(
@@ -339,6 +342,7 @@ class Node:
             clock=self.clock,
             capacity=self.capacity,
             copies=min(ring.copies, len(zones)),
+            request_timeout_s=settings.http.request_timeout_ms / 1000,
         )
         self.reachability = ReachabilityTracker(
             self.rings, self.own_settings.node_id, self.clock.wall_ms()
@@ -351,6 +355,7 @@ class Node:
         )
         other_regions = self.other_regions if self.watermarks.regions else None
         self.coordinator = Coordinator(requests, self.entropy, other_regions)
+        self.vote_settler = VoteSettler(requests, self.coordinator.elections)
         self._build_services(
             self._build_service_context(Incarnation(identity.incarnation, incarnation_id)),
             partial(increase_incarnation, self._engine, identity, incarnation_id),
@@ -414,6 +419,7 @@ class Node:
         components = (
             ReplicaHandlers(self.replica, self.state.format, self.capacity),
             KeyVoterHandlers(self.coordinator.context.key_voter, self.capacity),
+            Format5VoterHandlers(Format5Voter(self.replica, self.state.format), self.capacity),
             *(MerkleTreeReader(self.replica), coordinated, self.gossip, self.lease_manager),
             *(self.gone_region_tracker, self.access_sync, self.layouts),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
@@ -581,7 +587,8 @@ class Node:
 
     def _is_partition_transfer_done(self) -> bool:
         # The layout protocol and the transfer wait for each other, and the transfer is built later.
-        return self.background.transfer.is_done()
+        has_votes = self.vote_settler.has_old_votes_in_moving_partitions()
+        return self.background.transfer.is_done() and not has_votes
 
     def _on_layout_adopted(self, before: Layout, layout: Layout) -> None:
         self.transport.add_addresses(self._rpc_addresses())

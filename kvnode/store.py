@@ -61,6 +61,21 @@ class WriteOptions(msgspec.Struct, frozen=True, gc=False):
     quorum_in_each_region: bool = False
     #: Whether the id is derived from an idempotency key, so the document may already exist.
     has_idempotency_key: bool = False
+    #: Whether a create may start the key's next generation once its document has expired.
+    reuses_key: bool = False
+    #: Whether such a create may also do so after a delete or a take (``kvnode.generations``).
+    reuses_deleted_key: bool = False
+    #: Whether a create repeats the key's document even if only their contents are equal.
+    compares_only_content: bool = False
+
+    @property
+    def key_flags(self) -> int:
+        """The last four fields as bits, as they are sent in RPC messages."""
+        return sum(flag << bit for bit, flag in enumerate(msgspec.structs.astuple(self)[3:]))
+
+    def with_key_flags(self, flags: int) -> "WriteOptions":
+        key_fields = (bool(flags >> bit & 1) for bit in range(4))
+        return WriteOptions(self.quorum, self.sloppy, self.quorum_in_each_region, *key_fields)
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
@@ -248,7 +263,9 @@ def deleted_or_expired_message(until_ms: int, now_ms: int) -> str:
     return f"a client removed it; its key can be reused after {until:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def check_repeated_idempotency_key(held: Record, fingerprint: bytes, now_ms: int) -> Create:
+def check_repeated_idempotency_key(
+    held: Record, wanted: Create, options: WriteOptions, now_ms: int
+) -> Create:
     """Check a create that repeats an idempotency key, and return the key's original document.
 
     The tombstone is checked first, so that the result is the same whether or not this replica also
@@ -261,7 +278,8 @@ def check_repeated_idempotency_key(held: Record, fingerprint: bytes, now_ms: int
     if held.tombstone is not None:
         raise IdempotencyKeyDeleted(deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms))
     assert held.create is not None
-    if held.create.fingerprint != fingerprint:
+    is_same_content = options.compares_only_content and held.create.checksum == wanted.checksum
+    if held.create.fingerprint != wanted.fingerprint and not is_same_content:
         raise IdempotencyKeyReused("the key was already used with a different body")
     if held.status(now_ms) is not Status.ACTIVE:
         raise IdempotencyKeyDeleted(deleted_or_expired_message(held.create.expires_at_ms, now_ms))
@@ -357,7 +375,9 @@ class DocumentStore(Protocol):
         If ``options.has_idempotency_key`` is set, the ids come from idempotency keys, so a document
         may already exist. If its body is the same, the existing record is written again, so that a
         retry also reaches the write quorum. If its body differs, the result is
-        IdempotencyKeyReused. If it is deleted or expired, the result is IdempotencyKeyDeleted.
+        IdempotencyKeyReused. If it is deleted or expired, the result is IdempotencyKeyDeleted,
+        unless the key is reusable and ``options.reuses_key`` is set. The result then has the key's
+        next generation, whose creation time may be slightly later.
 
         WriteTimeout means that too few replicas acknowledged in time, so the outcome is unknown.
 

@@ -37,6 +37,7 @@ class CoordinatorContext:
 
     Args:
         copies: The number of copies of each document in this region.
+        request_timeout_s: The longest time that a client's request can take.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class CoordinatorContext:
         clock: Clock,
         capacity: Capacity,
         copies: int,
+        request_timeout_s: float,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.node = node
@@ -59,8 +61,10 @@ class CoordinatorContext:
         self.placement = placement
         self.node_state = node_state
         self.replica = replica
-        #: Casts the local replica's votes on idempotency keys.
-        self.key_voter = KeyVoter(replica)
+        #: Gives the local replica's promises and votes in the elections of keys.
+        self.key_voter = KeyVoter(
+            replica, node_state.format, clock, lambda: placement.ring.epoch, request_timeout_s
+        )
         #: The documents that the local replica has reserved for read-once requests.
         self.reservations = TakeReservations(replica, clock, lambda: placement.ring.epoch)
         self.latencies = latencies
@@ -79,7 +83,7 @@ class CoordinatorContext:
         self.peers = transport
         self.counts = CoordinatorCounts()
         #: Until this time, a vote on an idempotency key assumes that some replica is down, and
-        #: queries one replica before the others (``kvnode.coordinator.idempotency``, rule 5).
+        #: queries one replica before the others (``kvnode.coordinator.format5.election``, rule 5).
         self.assume_voter_down_until_s = -inf
 
     def straggler_deadline_s(self, deadline_s: float) -> float:

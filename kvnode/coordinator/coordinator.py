@@ -17,7 +17,7 @@ from kvnode.codec import required_format, verify
 from kvnode.coordinator.batching import WriteBatcher
 from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.coordinator.fast_election import allows_one_round_election
+from kvnode.coordinator.fast_election import KeyElections, allows_fast_election
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator
@@ -86,8 +86,9 @@ class Coordinator:
         self._freshness = context.replica.freshness
         self._now_with_suspend_s = context.clock.monotonic_with_suspend_s
         self.writes = WriteStarter(context, self.each_region)
+        self.elections = KeyElections(context, self.writes, entropy)
         self._keyed_creates = IdempotentCreates(
-            context, self.writes, self.each_region, self.read, self._look_up_locally
+            context, self.writes, self.elections, self.read, self._look_up_locally
         )
         self._cluster_format = context.node_state.format
         self._partition_count = context.placement.ring.partitions
@@ -141,8 +142,8 @@ class Coordinator:
     ) -> None:
         """Queue one create or delete (``item``), so that concurrent ones are sent as one batch.
 
-        The write is not batched if its request is traced, needs a quorum in each region, or has an
-        idempotency key that needs a separate round of votes (``kvnode.coordinator.idempotency``).
+        The write is not batched if its request is traced, needs a quorum in each region, or has a
+        key that needs a full election (``kvnode.coordinator.election``).
         """
         group: Hashable = None
         can_share = not options.quorum_in_each_region and CURRENT_SPAN.get() is None
@@ -150,7 +151,7 @@ class Coordinator:
             plan = self.writes.plan_for_document(document_id, sloppy=options.sloppy)
             group = plan.replica_set_key
             if options.has_idempotency_key and self._keyed_creates.needs_election(options):
-                can_share = can_share and allows_one_round_election(plan)
+                can_share = can_share and allows_fast_election(plan)
         if can_share:
             self._batcher.add(
                 write, item, document_id, size_bytes, options, deadline_s, done, group

@@ -31,6 +31,7 @@ from kvnode.store import (
     WriteOptions,
     single_result_or_raise,
 )
+from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
 from kvnode.topology.ids import NodeId
 
 #: Executes a request, given its fields and its deadline.
@@ -49,13 +50,16 @@ class _SeenVersionFields(msgspec.Struct, array_like=True, forbid_unknown_fields=
 async def _handle_create(
     coordinator: Coordinator, fields: Fields, deadline_s: float
 ) -> ResponseWithSize:
-    document_id, encoded, keyed, required, sloppy, each_region = fields
-    options = WriteOptions(_parse_quorum(required), bool(sloppy), bool(each_region), bool(keyed))
+    document_id, encoded, key_flags, required, sloppy, each_region = fields
+    options = WriteOptions(_parse_quorum(required), bool(sloppy), bool(each_region))
     verify(document_id, encoded)
     records = EncodedRecords([document_id, encoded])
-    return encode_write_response(
-        document_id, single_result_or_raise(await coordinator.create(records, options, deadline_s))
-    )
+    results = await coordinator.create(records, options.with_key_flags(key_flags), deadline_s)
+    stored = single_result_or_raise(results)
+    response, size_bytes = encode_write_response(document_id, stored)
+    if stored.replayed and coordinator.cluster_format() >= KEY_GENERATIONS_FORMAT:
+        response.append(True)
+    return response, size_bytes
 
 
 async def _handle_read(

@@ -1,17 +1,18 @@
-"""``IdempotentCreates`` stores documents whose ids come from idempotency keys.
+"""``IdempotentCreates`` stores documents whose ids come from keys.
 
-A key may have a document already. The create then returns that document if the request body is the
-same, and is rejected otherwise. When the write quorum W is a majority of the N replicas, the
-replicas also *elect* one body per key by vote, so that conflicting creates can't both succeed.
+A key may have a document already. The create then returns that document if the request repeats it,
+and is rejected otherwise. If the key is reusable and the request allows it, the create starts the
+key's next generation instead (``kvnode.generations``).
 
 There are three paths, from the cheapest to the most general:
 
-1. W is at most half of N, and this node is a replica that has no record for the keys. The node
-   writes the documents as one batch, and checks the replicas' responses for conflicts afterwards.
-2. W is a majority, and this node is a replica that has no record for the keys. The node collects
-   the votes and writes the documents in one round trip (``kvnode.coordinator.fast_election``).
-3. Otherwise each key is handled separately: a lookup, then a full election if W is a majority
-   (``kvnode.coordinator.idempotency``), then the write.
+1. The write quorum W is at most half of the N replicas, and this node is a replica that has no
+   record for the keys. The node writes the documents as one batch, and checks the replicas'
+   responses for conflicts afterwards. Conflicting creates may both succeed.
+2. W is a majority, and this node is a replica that knows nothing of the keys. The node holds one
+   election for the batch, with one peer (``kvnode.coordinator.fast_election``).
+3. Otherwise each key is handled separately, by a lookup or a full election
+   (``kvnode.coordinator.election``). A next generation always needs an election, whatever W is.
 """
 
 import asyncio
@@ -22,20 +23,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.coordinator.fast_election import OneRoundKeyElection, allows_one_round_election
-from kvnode.coordinator.idempotency import hold_election
-from kvnode.coordinator.placement import WritePlan
-from kvnode.coordinator.regions import EachQuorumCoordinator
+from kvnode.coordinator.fast_election import KeyElections
+from kvnode.coordinator.format5.creates import Format5Elections
 from kvnode.coordinator.writes import WriteStarter
-from kvnode.errors import (
-    IdempotencyKeyDeleted,
-    IdempotencyKeyReused,
-    StoreError,
-    Unavailable,
-    WriteTimeout,
-)
+from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
+from kvnode.generations import is_reusable
 from kvnode.record import Record
-from kvnode.rpc.handshake import VOTE_AND_MERGE_RPC_FEATURE
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.store import (
     EncodedRecords,
@@ -47,7 +40,6 @@ from kvnode.store import (
     WriteResultOrError,
     check_repeated_idempotency_key,
 )
-from kvnode.tracing import CURRENT_SPAN
 
 #: Any replica, or a fallback node, is enough to recognise a repeated key.
 _READ_FROM_ANY_REPLICA: Final = ReadOptions(1, sloppy=True)
@@ -64,17 +56,24 @@ class IdempotentCreates:
         self,
         context: CoordinatorContext,
         writes: WriteStarter,
-        each_region: EachQuorumCoordinator,
+        elections: KeyElections,
         read: ReadDocumentFunction,
         look_up_locally: LocalLookupFunction,
     ) -> None:
         self._context = context
         self._writes = writes
-        self._each_region = each_region
+        self._cluster_format = context.node_state.format
+        self._key_elections = elections
+        self._format5_elections = Format5Elections(context, writes)
         self._read_document = read
         self._look_up_locally = look_up_locally
         #: The creates in flight, by id. Each future is done when its batch has finished.
         self._creates_in_flight: dict[bytes, asyncio.Future[None]] = {}
+
+    @property
+    def _elections(self) -> KeyElections | Format5Elections:
+        is_finalized = self._cluster_format.allows_generations
+        return self._key_elections if is_finalized else self._format5_elections
 
     def needs_election(self, options: WriteOptions) -> bool:
         """Return whether the replicas must vote on which request body to store for a key.
@@ -125,110 +124,81 @@ class IdempotentCreates:
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[WriteResultOrError]:
         """Create documents that have the same replicas, in one batch if that is safe."""
-        results: Sequence[WriteResultOrError] | None = None
-        create = self._look_up_and_create
-        if options.quorum_in_each_region:
-            pass
-        elif self.needs_election(options):
-            election = self._start_one_round_election(records, options, deadline_s)
-            if election is not None and (write := await election.write_results_or_none) is not None:
-                results = await write
-            elif election is not None and election.were_records_sent:
-                create = self._retry_create_with_full_election
-        elif all(map(self._is_key_unused_locally, records.ids)):
-            results = await self._writes.start(records, options, deadline_s)
-        if results is None:
-            return await asyncio.gather(*(create(*pair, options, deadline_s) for pair in records))
+        results: Sequence[WriteResultOrError | None]
+        if self.needs_election(options):
+            results = await self._elections.create_if_unused(records, options, deadline_s)
+        elif options.quorum_in_each_region or not all(
+            map(self._is_key_unused_locally, records.ids)
+        ):
+            results = [None] * len(records)
+        else:
+            results = written = await self._writes.start(records, options, deadline_s)
+            if not isinstance(written, UniformWriteResults):
+                results = [
+                    self._result_without_election(result, record, options)
+                    for (_, record), result in zip(records, written, strict=True)
+                ]
         if isinstance(results, UniformWriteResults):
             return results
-        return [
-            self._result_or_key_conflict(result, record)
-            for (_, record), result in zip(records, results, strict=True)
-        ]
+        remaining = (records[at] for at, result in enumerate(results) if result is None)
+        created = iter(
+            await asyncio.gather(
+                *(self._create_one(*pair, options, deadline_s) for pair in remaining)
+            )
+        )
+        complete, counts = [result or next(created) for result in results], self._context.counts
+        for result in complete:
+            counts.idempotency_key_replays += isinstance(result, WriteResult) and result.replayed
+            counts.idempotency_key_conflicts += isinstance(result, IdempotencyKeyReused)
+        return complete
 
     def _is_key_unused_locally(self, document_id: bytes) -> bool:
         """Return whether this node serves the id's partition and has no record for the id."""
         is_authoritative, held = self._look_up_locally(document_id)
         return is_authoritative and held is None
 
-    def _start_one_round_election(
-        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
-    ) -> OneRoundKeyElection | None:
-        """Start to vote and write in one round trip, or return None if that is not possible.
-
-        A traced create always votes in a separate round trip, so that its trace shows each vote.
-        """
-        plan = self._writes.plan_for_document(records.flat[0], sloppy=options.sloppy)
-        is_possible = partial(self._can_use_one_round_election, records.flat[0], plan, options)
-        if (
-            CURRENT_SPAN.get() is not None
-            or not allows_one_round_election(plan)
-            or not is_possible()
-        ):
-            return None
-        election = OneRoundKeyElection(
-            self._context, records, plan, options, deadline_s, is_possible
-        )
-        election.start()
-        return election
-
-    def _can_use_one_round_election(
-        self, document_id: bytes, plan: WritePlan, options: WriteOptions
-    ) -> bool:
-        context, writes = self._context, self._writes
-        for peer in plan.peer_targets:
-            if not context.peers.peer_supports_feature(peer.node, VOTE_AND_MERGE_RPC_FEATURE):
-                return False
-        return (
-            writes.plan_for_document(document_id, sloppy=options.sloppy) is plan
-            and not context.clock_guard.is_wrong_or_jumped_back
-            and context.clock.monotonic_s() >= context.assume_voter_down_until_s
-            and writes.admission_error(plan, options.quorum) is None
-        )
-
-    async def _look_up_and_create(
+    async def _create_one(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> WriteResultOrError:
         """Create one document, or return the existing document if its key was used before."""
+        context, needs_election = self._context, self.needs_election(options)
+        may_reuse = options.reuses_key and self._cluster_format.allows_generations
+        # One replica's record may be an earlier generation, so it must not decide such a request.
+        if may_reuse and needs_election:
+            return await self._elections.create(document_id, record, options, deadline_s)
         try:
             existing = await self._look_up_existing_record(document_id, deadline_s)
-            if existing is None:
-                return await self._create_with_unused_key(document_id, record, options, deadline_s)
-            self._require_same_document(existing, record)
-            self._context.counts.idempotency_key_replays += 1
-            # The earlier write may have reached fewer than W replicas, so it is stored again.
-            stored = await self._writes.put(document_id, existing, options, deadline_s)
-            self._require_same_document(stored.record, existing)
+            if existing is None and not needs_election:
+                stored = await self._writes.put(document_id, record, options, deadline_s)
+                return self._result_without_election(stored, record, options)
+            if existing is not None and not (
+                may_reuse
+                and is_reusable(
+                    existing,
+                    context.clock.wall_ms(),
+                    reuses_deleted_keys=options.reuses_deleted_key,
+                )
+            ):
+                return await self._replay(document_id, existing, record, options, deadline_s)
         except StoreError as error:
             # The traceback would keep the existing document in memory, however small the request.
             return error.with_traceback(None)
-        return replace(stored, replayed=True)
+        return await self._elections.create(document_id, record, options, deadline_s)
 
-    async def _retry_create_with_full_election(
-        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> WriteResultOrError:
-        """Create one document in two steps (vote, then write), after the combined step failed.
-
-        A peer may have stored the document in the combined step, so a failure now has an unknown
-        outcome.
-        """
-        try:
-            return await self._create_with_unused_key(document_id, record, options, deadline_s)
-        except (IdempotencyKeyReused, IdempotencyKeyDeleted, WriteTimeout) as error:
-            return error.with_traceback(None)
-        except StoreError as error:
-            acked = error.acked if isinstance(error, Unavailable) else 0
-            return WriteTimeout(str(error), acked=acked, required=options.quorum)
-
-    async def _create_with_unused_key(
-        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
+    async def _replay(
+        self,
+        document_id: bytes,
+        existing: Record,
+        wanted: Record,
+        options: WriteOptions,
+        deadline_s: float,
     ) -> WriteResult:
-        """Store a document whose idempotency key was not found in use. Raises StoreError."""
-        if self.needs_election(options):
-            record = await self._elect_record_to_store(document_id, record, options, deadline_s)
-        stored = await self._writes.put(document_id, record, options, deadline_s)
-        self._require_same_document(stored.record, record)
-        return stored
+        """Return a key's existing document if ``wanted`` repeats it. Raises StoreError."""
+        self._require_same_document(existing, wanted, options)
+        # The earlier write may have reached fewer than W replicas, so it is stored again.
+        stored = await self._writes.put(document_id, existing, options, deadline_s)
+        self._require_same_document(stored.record, wanted, options)
+        return replace(stored, replayed=True)
 
     async def _look_up_existing_record(
         self, document_id: bytes, deadline_s: float
@@ -243,53 +213,22 @@ class IdempotentCreates:
             return None
         return fetched.record
 
-    async def _elect_record_to_store(
-        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
-    ) -> Record:
-        """Have the replicas vote, so that only one request body is acknowledged for this key.
-
-        Returns:
-            The record to store: the given record, or the one that a replica holds already.
-
-        Raises:
-            IdempotencyKeyReused: another body has won.
-            Unavailable: too few votes are known to decide.
-        """
-        assert record.create is not None
-        context, fingerprint = self._context, record.create.fingerprint
-        if options.quorum_in_each_region:
-            held = await self._each_region.elect_idempotency_key_winner(
-                document_id, fingerprint, deadline_s
-            )
-        else:
-            ring = context.placement.ring
-            held = await hold_election(context, ring, document_id, fingerprint, deadline_s)
-        if held is None:
-            return record
-        self._require_same_document(held, record)
-        return held
-
-    def _result_or_key_conflict(
-        self, result: WriteResultOrError, wanted: Record
+    def _result_without_election(
+        self, result: WriteResultOrError, wanted: Record, options: WriteOptions
     ) -> WriteResultOrError:
-        """Return a write's result, or an error if a replica has another document for the key."""
+        """Return a write's result, or an error if a replica has another document for the key.
+
+        Other replicas may have stored the document, and may serve it until they are repaired.
+        """
         if isinstance(result, WriteResult):
             try:
-                self._require_same_document(result.record, wanted)
+                self._require_same_document(result.record, wanted, options)
             except StoreError as error:
-                return error.with_traceback(None)
+                detail = f"some replicas may have stored it, but one has rejected it: {error}"
+                return WriteTimeout(detail, acked=result.acked, required=result.required)
         return result
 
-    def _require_same_document(self, held: Record, wanted: Record) -> None:
-        """Check that the record stored for an idempotency key matches the document to create.
-
-        Raises IdempotencyKeyReused or IdempotencyKeyDeleted if it does not.
-        """
+    def _require_same_document(self, held: Record, wanted: Record, options: WriteOptions) -> None:
+        """Raise the rejection of ``wanted``, unless it repeats the document in ``held``."""
         assert wanted.create is not None
-        try:
-            check_repeated_idempotency_key(
-                held, wanted.create.fingerprint, self._context.clock.wall_ms()
-            )
-        except IdempotencyKeyReused:
-            self._context.counts.idempotency_key_conflicts += 1
-            raise
+        check_repeated_idempotency_key(held, wanted.create, options, self._context.clock.wall_ms())

@@ -42,11 +42,10 @@ Rules for ``each_quorum``
    fails to respond after that check, the outcome is unknown.
 10. A read queries a quorum in each region, and returns the merged record. A document is absent only
     if every region reports that. If any region returns a tombstone, the document is deleted, even
-    if other regions fail to respond.
-11. With an idempotency key, each region's replicas vote on which request body to store, before any
-    region stores it. The regions vote one after the other, in the order of the cluster file. A body
-    that loses in the first region therefore gets no votes in the others. So at most one body per
-    key is ever acknowledged at this level.
+    if other regions fail to respond, unless its key may have been reused there.
+11. With a key, the replicas of all regions elect the document before any region stores it
+    (``kvnode.coordinator.election``). So at most one create of a generation is ever acknowledged at
+    this level.
 12. Any two quorums within one region share a replica. So a quorum read in any region sees an
     ``each_quorum`` write, and an ``each_quorum`` read sees the quorum writes of every region.
 13. Fallback nodes do not count toward a quorum. A replica also does not count if it has quarantined
@@ -63,7 +62,6 @@ import msgspec
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.codec import encode
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.coordinator.idempotency import hold_election
 from kvnode.errors import ReadTimeout, ShortOfMemory, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record, VersionSeenByClient, merge, region_name_hash
 from kvnode.replica.watermarks import Watermarks
@@ -118,7 +116,7 @@ async def _send_to_region(
     """Send a request to another region, trying its nodes in turn until one responds."""
     nodes = _connected_nodes_in(context, region, document_id)
     response = await request_with_failover(
-        context.peers, context.clock, nodes, op, deadline_s, fields, size_bytes
+        context.peers, context.clock, nodes, op, deadline_s, fields, size_bytes, fields
     )
     outcome = response.response_or_failure
     if isinstance(outcome, RpcFailure):
@@ -416,7 +414,7 @@ class EachQuorumCoordinator:
         finally:
             others.cancel()
         found = _combine_region_results(results)
-        is_deleted = found.record is not None and found.record.tombstone is not None
+        is_deleted = self._context.replica.is_finally_deleted(document_id, found.record)
         lost = [result.failure.code for result in results if result.failure is not None]
         if lost and not is_deleted:
             kind = ReadTimeout if any(code in _TIMEOUT_CODES for code in lost) else Unavailable
@@ -426,29 +424,6 @@ class EachQuorumCoordinator:
                 **counts,
             )
         return found
-
-    async def elect_idempotency_key_winner(
-        self, document_id: bytes, fingerprint: bytes, deadline_s: float
-    ) -> Record | None:
-        """Have every region vote on which request body to store for an idempotency key.
-
-        Returns:
-            The key's existing record if a replica has one. Otherwise None, which means that the
-            body with the hash ``fingerprint`` has won in every region (see rule 11 in the module
-            docstring).
-
-        Raises:
-            IdempotencyKeyReused: Another body has won.
-            Unavailable: The vote in some region is undecided.
-        """
-        for region in self._rings.by_region:
-            if self._context.node_state.region_states.is_gone(region):
-                continue
-            ring = self._rings.by_region[region]
-            held = await hold_election(self._context, ring, document_id, fingerprint, deadline_s)
-            if held is not None:
-                return held
-        return None
 
     # Requests to the individual regions.
 

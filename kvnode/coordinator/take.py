@@ -23,7 +23,8 @@ Rules for choosing one winner
 Rules for deleted and absent documents
 --------------------------------------
 4. If any replica has a tombstone, the result is "deleted". The take first copies the tombstone to a
-   majority in this region, so that the caller's later reads do not find the document.
+   majority in this region, so that the caller's later reads do not find the document. If the key
+   may have been reused, it takes the records of a majority to show that (``kvnode.generations``).
 5. A document is absent if a majority in every region has no record, and all other replicas have
    responded or timed out. Nothing is written for an absent or expired document.
 
@@ -37,14 +38,15 @@ Rules for finishing
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
+from kvnode.coordinator.voters import electorate_of
 from kvnode.errors import (
     CorruptRecord,
     ShortOfMemory,
@@ -61,9 +63,8 @@ from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, ReserveResult
 from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
 from kvnode.store import EncodedRecords, TakeResult, WriteOptions, WriteResultOrError
-from kvnode.topology.ids import NodeId, partition_of
+from kvnode.topology.ids import NodeId, is_derived_from_key
 from kvnode.tracing import CURRENT_SPAN
-from kvnode.views.formatting import format_count
 
 #: The limits of the exponential backoff of a take that finds the document reserved.
 _RETRY_DELAY_MIN_S: Final = 0.002
@@ -81,35 +82,6 @@ class RegionWriteFunction(Protocol):
         *,
         from_replica: bool = False,
     ) -> "asyncio.Future[Sequence[WriteResultOrError]]": ...
-
-
-class RegionVoters(NamedTuple):
-    """The replicas in one region that vote on a take (read-once), and how many votes it needs."""
-
-    region: str
-    layout_epoch: int
-    voters: tuple[NodeId, ...]
-    required_votes: int
-
-    def count_voters_among(self, nodes: Iterable[NodeId]) -> int:
-        return sum(node in self.voters for node in nodes)
-
-
-def voters_by_region(context: CoordinatorContext, document_id: bytes) -> list[RegionVoters]:
-    """Return a document's voting replicas for each active region, sorted by region name."""
-    partition = partition_of(document_id, context.rings.partitions)
-    states, found = context.node_state.region_states, []
-    for region in sorted([states.own_region, *states.other_active_regions]):
-        ring = context.rings.by_region[region]
-        required = (
-            len(ring.replicas_serving_reads(partition)) // 2
-            + 1
-            + ring.extra_write_acks_during_move(partition)
-        )
-        found.append(
-            RegionVoters(region, ring.epoch, ring.replicas_counted_in_quorum(partition), required)
-        )
-    return found
 
 
 async def take(
@@ -154,7 +126,8 @@ class _TakeAttempt:
         self._deadline_s = deadline_s
         self._span = CURRENT_SPAN.get()
         self._started_s = context.clock.monotonic_with_suspend_s()
-        self._voters_by_region = voters_by_region(context, document_id)
+        self._electorate = electorate_of(context, document_id, is_global=True)
+        self._is_majority = self._electorate.is_majority
         #: The replicas that were sent RESERVE and may hold a reservation.
         self._possible_reservation_holders: list[NodeId] = []
         #: The replicas that have not responded in the current phase.
@@ -193,7 +166,8 @@ class _TakeAttempt:
         finally:
             if not self._is_erasing:
                 self._release_reservations()
-        if found is not None and found.tombstone is not None:
+        is_known = self._is_majority(self._nodes_that_granted_reservation) or self._must_give_up()
+        if found is not None and found.tombstone is not None and is_known:
             await self._replicate_tombstone(Record(tombstone=found.tombstone))
         elif self._is_reserved_by_other_take:
             return None
@@ -212,13 +186,7 @@ class _TakeAttempt:
 
     async def _reserve_document_on_replicas(self, until_s: float) -> None:
         straggler_deadline_s = partial(self._context.straggler_deadline_s, until_s)
-        owners = iter(
-            [
-                (node, group.layout_epoch)
-                for group in self._voters_by_region
-                for node in group.voters
-            ]
-        )
+        owners = iter(self._electorate.voters_with_epochs)
         for node, epoch in owners:
             self._request_reservation(node, epoch)
             await self._wait_until(partial(self._has_responded, node), straggler_deadline_s())
@@ -241,9 +209,10 @@ class _TakeAttempt:
         return node not in self._nodes_yet_to_respond
 
     def _must_give_up(self) -> bool:
-        """Return whether the document is deleted, or does not fit in memory."""
-        found = self._merged_record
-        return self._is_short_of_memory or (found is not None and found.tombstone is not None)
+        """Return whether the document is deleted for good, or does not fit in memory."""
+        return self._is_short_of_memory or self._context.replica.is_finally_deleted(
+            self._document_id, self._merged_record
+        )
 
     def _is_reservation_decided(self) -> bool:
         is_ready = self._merged_record is not None and self._is_majority(
@@ -330,6 +299,9 @@ class _TakeAttempt:
     async def _erase_and_collect_votes(self, record: Record) -> TakeResult:
         context, found = self._context, self._merged_record
         assert found is not None
+        assert record.tombstone is not None
+        if is_derived_from_key(self._document_id) and context.node_state.format.allows_generations:
+            record = Record(tombstone=record.tombstone.naming(found))
         records = EncodedRecords([self._document_id, encode(self._document_id, record)])
         if context.clock_guard.is_wrong_or_jumped_back:
             records = adjust_timestamps_after_clock_jump(records, context.clock_guard, -1)
@@ -415,13 +387,6 @@ class _TakeAttempt:
         peers = self._context.peers
         request_with_tracing(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
 
-    def _is_majority(self, nodes: Sequence[NodeId]) -> bool:
-        """Return whether ``nodes`` include a majority of the replicas in every active region."""
-        return all(
-            group.count_voters_among(nodes) >= group.required_votes
-            for group in self._voters_by_region
-        )
-
     def _wake_waiter(self) -> None:
         if self._state_changed is not None and not self._state_changed.done():
             self._state_changed.set_result(None)
@@ -440,21 +405,11 @@ class _TakeAttempt:
     def _build_result(
         self, record: Record | None, counted: Sequence[NodeId], won: Create | None = None
     ) -> TakeResult:
-        required = sum(group.required_votes for group in self._voters_by_region)
-        copies = sum(len(group.voters) for group in self._voters_by_region)
+        required, copies = self._electorate.required_votes, len(self._electorate.voters_with_epochs)
         return TakeResult(won, record, len(counted), required, copies, self._memory)
 
     def _build_error(
         self, kind: type[Unavailable], counted: Sequence[NodeId], why: str
     ) -> Unavailable:
-        """Build an error whose message has the counts of the regions that lack a majority."""
-        shortfalls = [
-            f"region {group.region} reached {count} of "
-            f"{format_count(group.required_votes, 'required replica')}"
-            for group in self._voters_by_region
-            if (count := group.count_voters_among(counted)) < group.required_votes
-        ]
-        if self._nodes_that_refused:
-            shortfalls.append(describe_probation(self._nodes_that_refused))
-        required = sum(group.required_votes for group in self._voters_by_region)
-        return kind("; ".join([why, *shortfalls]), acked=len(counted), required=required)
+        notes = [describe_probation(self._nodes_that_refused)] if self._nodes_that_refused else []
+        return self._electorate.build_error(kind, counted, why, *notes)

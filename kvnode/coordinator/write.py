@@ -52,7 +52,7 @@ from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.quorum import QuorumState, WriteTally
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
-from kvnode.record import merge
+from kvnode.record import merge, supersedes
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.store import (
@@ -402,12 +402,16 @@ class DocumentWrite:
         """Return whether a replica's response shows that the write took no effect there.
 
         A create has no effect if the replica quarantined the document as possibly deleted. A delete
-        has no effect if the replica's record still has no tombstone. Such a replica does not count
-        toward the write quorum.
+        has no effect if the replica's record still has no tombstone, unless a later generation has
+        replaced the document that the delete names. Such a replica does not count toward the write
+        quorum.
         """
         if isinstance(held, RpcFailure):
             return held.code == StaleCopy.code
-        return held is not None and has_tombstone(self._encoded_record) and not has_tombstone(held)
+        if held is None or not has_tombstone(self._encoded_record) or has_tombstone(held):
+            return False
+        sent = decode(self._document_id, self._encoded_record)
+        return not (sent.created_at_ms and supersedes(self._merged_record, sent))
 
     def _acknowledge(self, target: ReplicaTarget) -> None:
         """Count a node that has the document on disk, as its own copy or as a hint.

@@ -34,6 +34,7 @@ from kvnode.storage.keys import (
     IDEMPOTENCY_CONFLICT_PREFIX,
     IDEMPOTENCY_VOTE_PREFIX,
     IDENTITY_KEY,
+    KEY_VOTE_PREFIX,
     MERKLE_LEAF_COUNT,
     MERKLE_LEAF_SNAPSHOT_PREFIX,
     OUTBOX_PREFIX,
@@ -49,6 +50,7 @@ from kvnode.storage.keys import (
 #: The key ranges (slots) other than records that can hold content or a hash of it. Each is
 #: identified by its first key.
 NON_RECORD_KEY_RANGES: Final = (
+    KEY_VOTE_PREFIX,
     IDEMPOTENCY_CONFLICT_PREFIX,
     HINT_PREFIX,
     MERKLE_LEAF_SNAPSHOT_PREFIX,

@@ -1,168 +1,284 @@
-"""``KeyVoter`` is a replica's side of the elections that decide which body wins an idempotency key.
+"""``KeyVoter`` is a replica's side of the elections that choose a key's next document.
 
-The coordinator's side is in ``kvnode.coordinator.idempotency`` and ``fast_election``, and the votes
-are stored by ``kvnode.replica.votes``.
+The coordinator's side is in ``kvnode.coordinator.election`` and ``fast_election``. Promises and
+votes are stored by ``kvnode.replica.votes``.
 
 Rules
 -----
-1. A replica votes only in partitions from which it may serve reads.
-2. A vote is reported to a coordinator only once it is durable.
-3. ``Replica`` takes no part in an election. It only deletes the vote of a document that it removes
-   or erases, in the same batch.
+1. A replica promises only a ballot above all that it has promised for the key. It votes only for a
+   ballot that is at least that high, and only if its record does not cover the proposal.
+2. A response is sent once everything that it reports is durable.
+3. A replica takes part only if it may serve reads from the partition, and is not on probation after
+   a data loss (``kvnode.replica.probation``). It rejects a coordinator with an older layout, for
+   the same reason as in a take (``kvnode.replica.reservations``).
+4. On the fast path, a promise and a vote are one step. A replica takes that step only for a key of
+   which it knows nothing, because the coordinator has not waited to hear what it knows.
+5. A vote from cluster format 5 has no body. If its document is not stored here, that document may
+   still turn up, so the promise reports the vote. It does so only once the elections of format 5
+   have timed out, because until then one of them could still acknowledge the document.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from math import inf
+
+import msgspec
 
 from kvnode.capacity.capacity import Capacity
-from kvnode.codec import fingerprint_of, is_erased, verify
-from kvnode.errors import CorruptRecord, IdempotencyVoteNotGranted, NotPartitionOwner, ReplicaFenced
-from kvnode.record import FINGERPRINT_BYTES
-from kvnode.replica.handlers import new_merge_reply_callback
-from kvnode.replica.replica import LocalMergeDiscrepancies, MergeDoneCallback, Replica
+from kvnode.codec import generation_of, has_tombstone, header_of, verify
+from kvnode.errors import CorruptRecord, DiskLow, NotPartitionOwner, ReplicaFenced
+from kvnode.ports import Clock
+from kvnode.replica.cluster_state import ClusterFormat
+from kvnode.replica.probation import describe_probation
+from kvnode.replica.replica import Replica
+from kvnode.replica.votes import BALLOT_LIMIT, decode_vote, encode_first_vote
 from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
+from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op, PrepareResponse
+from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
 from kvnode.topology.ids import partition_of
+
+#: Receives the fields of a response.
+ResponseFieldsCallback = Callable[[Fields], None]
 
 
 class KeyVoter:
-    """Casts a replica's votes on idempotency keys, for the local coordinator and for peers."""
+    """Gives a replica's promises and votes, to the local coordinator and to peers.
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-        self._partitions = replica.records.forest.partitions
+    Its methods raise a StoreError if the replica cannot take part. They have changed nothing then.
 
-    def vote_on_idempotency_key(
-        self, document_id: bytes, fingerprint: bytes, done: Callable[[bytes, bytes | None], None]
+    Args:
+        epoch: Returns the epoch of this region's layout.
+        request_timeout_s: The longest time that a client's request can take.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        cluster_format: ClusterFormat,
+        clock: Clock,
+        epoch: Callable[[], int],
+        request_timeout_s: float,
     ) -> None:
-        """Vote on which request body wins an idempotency key (``kvnode.replica.votes``).
+        self._replica = replica
+        self._cluster_format = cluster_format
+        self._now_s = clock.monotonic_s
+        self._get_layout_epoch = epoch
+        self._request_timeout_s = request_timeout_s
+        self._partitions = replica.records.forest.partitions
+        self._format5_elections_end_s = inf
 
-        Args:
-            done: Called when the vote is durable. It gets the fingerprint for which this replica
-                voted, now or earlier, and the stored record if there is one.
+    def poll_cluster_format(self) -> None:
+        """Start to wait for the elections of format 5, if that format has just ended (rule 5)."""
+        if self._format5_elections_end_s == inf and self._cluster_format.allows_generations:
+            self._format5_elections_end_s = self._now_s() + self._request_timeout_s
 
-        Raises:
-            Overloaded, NotPartitionOwner, CorruptRecord, ReplicaFenced: No vote was cast. See
-                ``Replica.merge_verified`` for the causes.
+    def prepare(
+        self,
+        document_id: bytes,
+        epoch: int,
+        ballot: int,
+        known_header: bytes | None,
+        done: ResponseFieldsCallback,
+    ) -> None:
+        """Promise a ballot if it is high enough, and report this replica's state of the key.
+
+        The record is omitted if its header equals ``known_header``.
         """
         replica = self._replica
-        replica.require_write_capacity()
-        partition = partition_of(document_id, self._partitions)
-        if not replica.owns(partition):
-            raise NotPartitionOwner("this node is not a replica of the partition")
-        if not replica.is_readable(partition):
-            raise ReplicaFenced(
-                "this replica is being rebuilt, or the other replicas have not yet confirmed that "
-                "its data is up to date"
-            )
         stored = replica.records.get_including_uncommitted(document_id)
         if stored is not None:
             replica.decode_stored(document_id, stored)
-        if stored is not None and is_erased(stored):
-            # A retried create must not write the erased fingerprint back to disk.
-            voted = bytes(FINGERPRINT_BYTES)
-        else:
-            voted = replica.votes.cast(document_id, fingerprint, counts=stored is None)
-        replica.when_durable(partial(done, voted, stored), deferrable=False)
+            replica.votes.drop_if_covered(document_id, stored)
+        # An unreadable vote starts a probation, so the vote is read first.
+        vote = replica.votes.get(document_id)
+        self._require_voting_right(epoch, [document_id])
+        has_format5_vote = stored is None and replica.format5_votes.has_vote(document_id)
+        if has_format5_vote:
+            self._require_format5_elections_ended()
+        promised, voted_header = replica.promises.get(document_id)
+        if ballot > promised:
+            replica.promises.put(document_id, ballot, voted_header)
+        # A vote implies that the record is obsolete, and both might not fit in one message.
+        stored = None if vote else stored
+        is_known = stored is not None and header_of(stored) == known_header
+        response = PrepareResponse(
+            promised,
+            None if is_known else stored,
+            is_known,
+            vote.encode(document_id) if vote else None,
+            voted_header,
+            has_format5_vote,
+        )
+        replica.when_durable(partial(done, [*msgspec.structs.astuple(response)]), deferrable=False)
 
-    def vote_for_new_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
-        """Cast this replica's votes in the idempotency key elections of several new documents.
+    def accept(
+        self, document_id: bytes, epoch: int, encoded_vote: bytes, done: ResponseFieldsCallback
+    ) -> None:
+        """Vote for a proposal if rule 1 allows it, and report whether this replica did."""
+        replica, vote = self._replica, decode_vote(document_id, encoded_vote)
+        self._require_voting_right(epoch, [document_id])
+        self._require_space_for_votes([(document_id, encoded_vote)])
+        stored = replica.records.get_including_uncommitted(document_id)
+        record = None if stored is None else replica.decode_stored(document_id, stored)
+        promised, _ = replica.promises.get(document_id)
+        is_accepted = vote.ballot >= promised and not vote.proposal.is_covered_by(record)
+        if is_accepted:
+            header = replica.votes.put(document_id, encoded_vote)
+            replica.promises.put(document_id, vote.ballot, header)
+        replica.when_durable(partial(done, [is_accepted]), deferrable=False)
 
-        For each (id, record) pair, the replica votes for that record's body. Returns the positions
-        of the records that did not get the vote, for example because their document already exists.
+    def promise_for_unused_keys(
+        self, epoch: int, ballot: int, pairs: Sequence[tuple[bytes, bytes]]
+    ) -> list[int]:
+        """Promise a ballot for each key of which this replica knows nothing (rule 4).
 
-        The caller must not report the votes to another node before they are durable. If this raises
-        Overloaded, no vote was cast.
+        Returns the positions of the other (id, record) pairs.
         """
-        replica = self._replica
-        replica.require_write_capacity()
-        contested = []
-        for position, (document_id, encoded) in enumerate(pairs):
-            fingerprint = fingerprint_of(encoded)
+        replica, promises, contested = self._replica, self._replica.promises, []
+        self._require_voting_right(epoch, [document_id for document_id, _ in pairs])
+        self._require_space_for_votes(pairs)
+        for position, (document_id, _) in enumerate(pairs):
             try:
-                has_vote = (
-                    replica.serves_reads_for(partition_of(document_id, self._partitions))
+                is_unused = (
+                    ballot > promises.get(document_id)[0]
+                    and document_id not in replica.votes.open
                     and replica.records.get_including_uncommitted(document_id) is None
-                    and replica.votes.cast(document_id, fingerprint, counts=True) == fingerprint
+                    and not replica.format5_votes.has_vote(document_id)
                 )
             except CorruptRecord:
                 # The full election encounters the same corruption, and reports it.
-                has_vote = False
-            if not has_vote:
+                is_unused = False
+            if is_unused:
+                promises.put(document_id, ballot, None)
+            else:
                 contested.append(position)
         return contested
 
-    def vote_and_merge(self, pairs: list[tuple[bytes, bytes]], done: MergeDoneCallback) -> None:
-        """Vote on the idempotency keys of new records, and store the accepted records in one step.
+    def accept_for_unused_keys(
+        self,
+        epoch: int,
+        ballot: int,
+        pairs: Sequence[tuple[bytes, bytes]],
+        done: ResponseFieldsCallback,
+    ) -> None:
+        """Promise and vote for the first documents of keys, and report those that got no vote."""
+        replica = self._replica
+        contested = self.promise_for_unused_keys(epoch, ballot, pairs)
+        for position, (document_id, encoded) in enumerate(pairs):
+            if position not in contested:
+                header = replica.votes.put(document_id, encode_first_vote(ballot, encoded))
+                replica.promises.put(document_id, ballot, header)
+        replica.when_durable(partial(done, [contested]), deferrable=False)
 
-        A record is rejected if this replica already has a record or another vote for its key, or
-        cannot vote now. ``done`` is called once the votes and records are durable. See
-        ``kvnode.coordinator.fast_election``.
+    def accept_own_proposals(
+        self, epoch: int, ballot: int, pairs: Sequence[tuple[bytes, bytes]]
+    ) -> list[int]:
+        """Vote for this node's own proposals, where ``promise_for_unused_keys`` still holds.
 
-        Raises:
-            Overloaded, CorruptRecord, UnsupportedFormat: no record was stored.
+        Returns the positions of the other pairs. No vote is stored. Instead the caller must store
+        the records before its next ``await``.
         """
-        for pair in pairs:
-            verify(*pair)
-        self._replica.require_write_capacity(pairs)
-        contested = self.vote_for_new_records(pairs)
-        if not contested:
-            self._replica.merge_all(pairs, done, checked=True)
-            return
-        error = IdempotencyVoteNotGranted(
-            "this replica did not vote for the record: it already has a record or another vote "
-            "for the idempotency key, or cannot vote now"
-        )
-        discrepancies: LocalMergeDiscrepancies = dict.fromkeys(contested, error)
-        elected = [position for position in range(len(pairs)) if position not in discrepancies]
+        replica, promises, contested = self._replica, self._replica.promises, []
+        self._require_voting_right(epoch, [document_id for document_id, _ in pairs])
+        self._require_space_for_votes(pairs)
+        for position, (document_id, encoded) in enumerate(pairs):
+            if promises.get(document_id)[0] == ballot and document_id not in replica.votes.open:
+                promises.put(document_id, ballot, header_of(encoded))
+            else:
+                contested.append(position)
+        return contested
 
-        def on_merged(merge_discrepancies: LocalMergeDiscrepancies) -> None:
-            done(
-                discrepancies
-                | {elected[index]: held for index, held in merge_discrepancies.items()}
+    def _require_voting_right(self, epoch: int, document_ids: Sequence[bytes]) -> None:
+        replica = self._replica
+        self._cluster_format.require(KEY_GENERATIONS_FORMAT, "an election with ballots")
+        if epoch < self._get_layout_epoch():
+            raise NotPartitionOwner("the coordinator's layout is outdated")
+        for document_id in document_ids:
+            partition = partition_of(document_id, self._partitions)
+            if not replica.owns(partition):
+                raise NotPartitionOwner("this node is not a replica of the partition")
+            if not replica.is_readable(partition):
+                raise ReplicaFenced(
+                    "this replica is being rebuilt, or the other replicas have not yet confirmed "
+                    "that its data is up to date"
+                )
+            if partition in replica.probation:
+                raise ReplicaFenced(describe_probation(["this replica"]))
+        replica.require_disk_space()
+
+    def _require_space_for_votes(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+        replica = self._replica
+        if replica.disk_low:
+            raise DiskLow("this replica's free space is below storage.disk_low_bytes")
+        replica.require_write_capacity(pairs)
+        replica.votes.require_space(len(pairs))
+
+    def _require_format5_elections_ended(self) -> None:
+        self.poll_cluster_format()
+        if self._now_s() < self._format5_elections_end_s:
+            raise ReplicaFenced(
+                "an election from before `stele upgrade finalize` may still be running for this key"
             )
-
-        self._replica.merge_all([pairs[position] for position in elected], on_merged, checked=True)
 
 
 class KeyVoterHandlers:
-    """Validates VOTE and VOTE_MERGE requests from peers, and passes them to the voter."""
+    """Validates PREPARE, ACCEPT and ACCEPT_FIRST requests, and passes them to the voter."""
 
-    def __init__(self, key_voter: KeyVoter, capacity: Capacity) -> None:
-        self._key_voter, self._capacity = key_voter, capacity
+    def __init__(self, voter: KeyVoter, capacity: Capacity) -> None:
+        self._voter, self._capacity = voter, capacity
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.VOTE: self._handle_vote, Op.VOTE_MERGE: self._handle_vote_and_merge}
+        return {
+            Op.PREPARE: self._handle_prepare,
+            Op.ACCEPT: self._handle_accept,
+            Op.ACCEPT_FIRST: self._handle_accept_first,
+        }
 
-    def _handle_vote(
+    def _handle_prepare(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        document_id, fingerprint = fields
-        check_raw_document_id(document_id)
-        if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
-            raise TypeError(
-                "invalid request to vote on an idempotency key (VOTE request): the hash of the "
-                f"request body (fingerprint) must be {FINGERPRINT_BYTES} bytes"
-            )
-        voted = partial(_reply_with_vote, connection, request_id)
-        self._key_voter.vote_on_idempotency_key(document_id, fingerprint, voted)
+        document_id, epoch, ballot, header = fields
+        if not isinstance(header, bytes | None):
+            raise TypeError("the record header in a PREPARE request must be bytes or None")
+        self._voter.prepare(
+            check_raw_document_id(document_id),
+            _check_number(epoch),
+            _check_number(ballot),
+            header,
+            partial(_reply, connection, request_id, None),
+        )
 
-    def _handle_vote_and_merge(
+    def _handle_accept(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        hint_for, _deferrable, sender_purged, flat = fields
-        if hint_for is not None or sender_purged is not None or not isinstance(flat, list):
-            raise TypeError(
-                "invalid replica write (VOTE_MERGE request): the fields 'hint_for' and "
-                "'sender_purged' must be None, and the records must be a list"
-            )
+        document_id, epoch, vote = fields
+        if not isinstance(vote, bytes):
+            raise TypeError("the vote in an ACCEPT request must be bytes")
+        done = partial(_reply, connection, request_id, self._capacity.count_record(len(vote)))
+        self._voter.accept(check_raw_document_id(document_id), _check_number(epoch), vote, done)
+
+    def _handle_accept_first(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
+        epoch, ballot, flat = fields
         pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
-        merged = new_merge_reply_callback(connection, request_id, self._capacity, flat)
-        self._key_voter.vote_and_merge(pairs, merged)
+        for document_id, encoded in pairs:
+            verify(document_id, encoded)
+            if has_tombstone(encoded) or generation_of(encoded):
+                raise ValueError("an ACCEPT_FIRST request may only have first documents of keys")
+        memory = self._capacity.count_record(sum(map(len, flat)))
+        done = partial(_reply, connection, request_id, memory)
+        self._voter.accept_for_unused_keys(_check_number(epoch), _check_number(ballot), pairs, done)
 
 
-def _reply_with_vote(
-    connection: Responder, request_id: int, voted: bytes, held: bytes | None
-) -> None:
-    connection.reply(request_id, [voted, held], len(held) if held else 0)
+def _check_number(number: object) -> int:
+    if not (isinstance(number, int) and 0 <= number < BALLOT_LIMIT):
+        raise ValueError(f"an epoch or a ballot must be an integer below 2**63, not {number!r:.30}")
+    return number
+
+
+def _reply(connection: Responder, request_id: int, _memory: object, fields: Fields) -> None:
+    """Send a response. The request's memory is released together with this callback."""
+    size_bytes = sum(len(field) for field in fields if isinstance(field, bytes))
+    connection.reply(request_id, fields, size_bytes)

@@ -17,7 +17,8 @@ Rules for incoming records
    purged. If this node lacks such a document, it consults the other replicas before it merges an
    incoming copy (MAYBE_PURGED). The check is skipped for a *vouched* copy: one from a replica that
    has compared the whole partition with this node. A comparison is valid only until either node's
-   purge mark changes, because the document may be purged then.
+   purge mark changes, because the document may be purged then. If this node has a much later
+   document with the same key, it ignores the copy.
 3. A tombstone may arrive after the replicas have agreed to purge its bucket, because the only node
    that held it was down.
    - If the deleted document is still live, the tombstone gets a new purge time, so that all
@@ -202,18 +203,19 @@ class ExpiryAndPurgePolicy:
         is_live = lifetime.family is not DELETED
         return has_purged and is_live and self._clock_guard.is_in_future(lifetime.created_at_ms)
 
-    def reuses_id_of_expired_record(self, later: Record, earlier: Record) -> bool:
-        """Return whether ``earlier`` has expired, and ``later`` is a new document with its id.
+    def was_purged_before_reuse(self, partition: int, old: Record, new: Record) -> bool:
+        """Return whether ``old`` is a stale copy of a purged document, whose key ``new`` reuses.
 
-        Replicas remove an expired record at different times. Without this check, ``merge`` would
-        prefer the expired record on the replicas that still have it.
+        ``merge`` would prefer the old document, because it is the earlier one or has a higher
+        generation. Two creates of a key can also conflict, but not a whole retention period apart.
         """
-        if earlier.create is None or earlier.tombstone is not None or later.create is None:
-            return False
-        expires_at_ms = earlier.create.expires_at_ms
-        if expires_at_ms == NEVER_EXPIRES_MS or later.create.created_at_ms < expires_at_ms:
-            return False
-        return expires_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
+        state = self._purge_states[partition]
+        return (
+            state.purged_up_to_bucket > 0
+            and old.tombstone is None
+            and old.created_at_ms <= state.newest_purged_deletion_ms + self.clock_skew_max_ms
+            and old.created_at_ms + self.retention_ms <= new.created_at_ms
+        )
 
     def content_expiry_ms(self, record: Record) -> int | None:
         """Return when a record's content must be dropped, or None if there is no such time.

@@ -42,6 +42,7 @@ from kvnode.codec import (
     decode,
     decode_without_verifying,
     encode,
+    generation_of,
     has_tombstone,
     header_of,
     is_erased,
@@ -58,14 +59,16 @@ from kvnode.errors import (
     StoreError,
     UnsupportedFormat,
 )
+from kvnode.generations import may_have_successor, tombstone_of_expired
 from kvnode.ports import Clock
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.record import Create, Record, Tombstone, merge, supersedes
 from kvnode.replica.conflicts import (
     IdempotencyConflict,
     IdempotencyConflictLog,
     without_fingerprints,
 )
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.replica.format5_votes import Format5Votes
 from kvnode.replica.freshness import Freshness
 from kvnode.replica.hints import Hints
 from kvnode.replica.lifecycle import (
@@ -79,7 +82,7 @@ from kvnode.replica.outbox import Outbox
 from kvnode.replica.probation import Probation
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
-from kvnode.replica.votes import IdempotencyKeyVotes
+from kvnode.replica.votes import KeyVotes, Promises
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT, check_time_bucket_number, check_timestamp_ms
 from kvnode.rpc.operations import FetchCaveat, FetchResult
 from kvnode.storage.commit import Engine
@@ -90,7 +93,7 @@ from kvnode.storage.keys import (
     purge_state_key,
     scan_prefix,
 )
-from kvnode.topology.ids import partition_of
+from kvnode.topology.ids import is_derived_from_key, partition_of
 from kvnode.topology.settings import ClusterSettings
 
 #: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
@@ -164,7 +167,10 @@ class Replica:
         clock_guard = node_state.clock_guard
         self.lifecycle = ExpiryAndPurgePolicy(clock_guard, settings.lifecycle, partitions)
         self.records = RecordStore(engine, erasure_marks, partitions, self.lifecycle.bucket_ms)
-        self.votes = IdempotencyKeyVotes(engine, erasure_marks, clock_guard)
+        self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
+        self.promises = Promises(engine, clock)
+        self.votes = KeyVotes(engine, erasure_marks, clock, self._on_vote_lost)
+        self.format5_votes = Format5Votes(engine, erasure_marks, clock_guard)
         self.quarantine = Quarantine(engine, erasure_marks, clock)
         self.conflicts = IdempotencyConflictLog(engine, erasure_marks, clock)
         self.freshness = Freshness(clock, partitions)
@@ -245,6 +251,19 @@ class Replica:
             return FetchResult.SAME, None
         return FetchResult.FOUND, encoded
 
+    def is_finally_deleted(self, document_id: bytes, record: Record | None) -> bool:
+        """Return whether one replica's record proves that no other has a later, live document."""
+        if record is None or record.tombstone is None:
+            return False
+        if not (is_derived_from_key(document_id) and self._node_state.format.allows_generations):
+            return True
+        now_ms = self._node_state.clock_guard.latest_possible_now_ms()
+        return not may_have_successor(
+            record,
+            now_ms + self.lifecycle.clock_skew_max_ms,
+            reuses_deleted_keys=self._reuses_deleted_keys,
+        )
+
     def record_from_hints(self, partition: int, document_id: bytes) -> bytes | None:
         """Merge this node's hints for a document into one record. Returns None if there are none.
 
@@ -316,6 +335,10 @@ class Replica:
         others = self._merge_fast_path(
             pairs, is_verified=checked, vouched=sender_purged is not None
         )
+        if self.votes.open:
+            for position, pair in enumerate(pairs):
+                if pair[0] in self.votes.open and position not in others:
+                    self.votes.drop_if_covered(*pair)
         if others:
             batch = _MergeBatch(pairs, discrepancies, done, sender_purged, deferrable, checked)
             self._merge_until_commit_is_full(batch, others)
@@ -414,6 +437,13 @@ class Replica:
             raise NotPartitionOwner("this node is not a replica of the partition")
         if self.fenced[partition] and not vouched:
             raise ReplicaFenced("this replica is being rebuilt")
+        held = self._merge_into_stored(partition, document_id, encoded, vouched=vouched)
+        self.votes.drop_if_covered(document_id, held or encoded)
+        return held
+
+    def _merge_into_stored(
+        self, partition: int, document_id: bytes, encoded: bytes, *, vouched: bool
+    ) -> bytes | None:
         try:
             stored = self.records.get_including_uncommitted(document_id)
             if stored is None:
@@ -430,16 +460,6 @@ class Replica:
             self.probation.start(partition)
             return None
         theirs = decode_without_verifying(encoded)
-        if ours.create is not None and theirs.create is not None:
-            if self.lifecycle.reuses_id_of_expired_record(theirs, ours):
-                self.records.remove(document_id, stored)
-                self.votes.delete_vote(
-                    document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(stored))
-                )
-                self._store_new_record(partition, document_id, encoded, vouched=vouched)
-                return None
-            if self.lifecycle.reuses_id_of_expired_record(ours, theirs):
-                return stored
         merged = self._merge_records(partition, document_id, ours, theirs, vouched=vouched)
         held = stored if merged is ours else self._replace_record(document_id, stored, ours, merged)
         # The sender of a delete does not need the deleted content back.
@@ -462,16 +482,30 @@ class Replica:
 
     def _delete_key_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
         if is_erased(encoded):
-            self.votes.delete_vote(
-                document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
-            )
+            self._delete_format5_vote(document_id, encoded)
+
+    def _delete_format5_vote(self, document_id: bytes, ended: bytes) -> None:
+        until_ms = self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(ended))
+        self.format5_votes.delete_vote(document_id, until_ms)
+
+    def _on_vote_lost(self, document_id: bytes | None) -> None:
+        for partition in filter(self._owns_partition, range(self._partitions)):
+            if document_id is None or partition == partition_of(document_id, self._partitions):
+                self.probation.start(partition)
 
     def _merge_records(
         self, partition: int, document_id: bytes, ours: Record, theirs: Record, *, vouched: bool
     ) -> Record:
         """Merge two records, handling idempotency key conflicts and tombstones that arrive late."""
+        lifecycle = self.lifecycle
+        if not vouched and lifecycle.was_purged_before_reuse(partition, theirs, ours):
+            return ours
+        if self.fenced[partition] and lifecycle.was_purged_before_reuse(partition, ours, theirs):
+            return theirs
         merged = merge(ours, theirs)
-        if ours.create is not None and theirs.create is not None:
+        if supersedes(theirs, ours):
+            self._delete_format5_vote(document_id, encode(document_id, ours))
+        elif ours.create and theirs.create and not supersedes(ours, theirs):
             self._record_conflict(document_id, merged, ours.create, theirs.create)
         if merged.tombstone is not None:
             if ours.tombstone is None:
@@ -507,13 +541,22 @@ class Replica:
             self._delete_key_vote_if_erased(document_id, encoded)
         elif admission is IncomingRecordDecision.MAYBE_PURGED:
             self.quarantine.add(document_id, encoded)
+            # No election could ever store the document, so a vote for it would block the key.
+            self.votes.drop_if_covered(document_id, encoded)
             raise StaleCopy(
                 "this copy of the document is so old that the document may have been deleted and "
                 "purged since, so the copy was quarantined instead of stored"
             )
+        elif lifetime.family is EXPIRING and generation_of(encoded):
+            expired = tombstone_of_expired(
+                decode_without_verifying(encoded), self.lifecycle.retention_ms
+            )
+            self._store_new_record(
+                partition, document_id, encode(document_id, expired), vouched=vouched
+            )
         else:
             # This replica may have voted on the document and then missed the write.
-            self.votes.delete_vote(document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime))
+            self._delete_format5_vote(document_id, encoded)
 
     def erase_stored_record(self, document_id: bytes, tombstone: Tombstone) -> bool:
         """Erase the content of a document's stored record, if any, by merging in ``tombstone``.
@@ -535,7 +578,8 @@ class Replica:
         """Delete an expired or purged record that the expiry index lists in ``bucket``.
 
         If the record is gone, has moved to a later bucket, or was written by a later release, only
-        its index entry is deleted.
+        its index entry is deleted. An expired generation above 0 is replaced by a tombstone
+        (``kvnode.record``, rule 8).
 
         A corrupt record is deleted rather than repaired. Its index entry shows that it is due for
         removal, so the other replicas no longer have a copy to repair it from.
@@ -553,7 +597,9 @@ class Replica:
                 verify(document_id, stored)
         except CorruptRecord:
             self.records.remove_corrupt(document_id, bucket)
-            self.votes.delete_vote(document_id, (bucket.number + 1) * self.lifecycle.bucket_ms)
+            self.format5_votes.delete_vote(
+                document_id, (bucket.number + 1) * self.lifecycle.bucket_ms
+            )
             return True
         except UnsupportedFormat:
             stored = None
@@ -565,9 +611,13 @@ class Replica:
         is_obsolete = (lifetime.family is EXPIRING and number < expiring) or (
             lifetime.family is DELETED and number < deleted
         )
-        if is_obsolete:
+        if is_obsolete and lifetime.family is EXPIRING and generation_of(stored):
+            ours = decode_without_verifying(stored)
+            expired = tombstone_of_expired(ours, self.lifecycle.retention_ms)
+            self._replace_record(document_id, stored, ours, expired)
+        elif is_obsolete:
             self.records.remove(document_id, stored)
-            self.votes.delete_vote(document_id, self.lifecycle.earliest_key_reuse_time_ms(lifetime))
+            self._delete_format5_vote(document_id, stored)
         return is_obsolete
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
@@ -577,6 +627,10 @@ class Replica:
             self._engine.put(purge_state_key(partition), state.encode())
             if state.fenced:
                 self.probation.start(partition)
+                # A vote may be for a document that has been deleted and purged since.
+                for document_id in list(self.votes.open):
+                    if partition_of(document_id, self._partitions) == partition:
+                        self.votes.drop(document_id)
 
     def purged_up_to_bucket(self, document_id: bytes) -> int:
         """Return the time bucket up to which tombstones are purged in a document's partition."""
@@ -692,6 +746,9 @@ class Replica:
         self.erasure_marks.load_from_disk()
         self.hints.load_from_disk()
         self.probation.load_from_disk()
+        self.promises.load_from_disk()
+        self.votes.load_from_disk()
+        self.format5_votes.load_from_disk()
         self.quarantine.load_from_disk()
         self.conflicts.load_from_disk()
         return self.records.load_from_disk()

@@ -7,6 +7,8 @@ tombstone with CONSUME, or gives up with RELEASE. Each replica's response to CON
 Rules
 -----
 1. A replica reserves a document for one take at a time, and only while it has no tombstone for it.
+   If the key may have been reused, the tombstone may be that of an earlier generation. The replica
+   then reserves the key, but votes only for the take of a later document.
 2. A replica votes for a take if the take still holds its reservation when the tombstone becomes
    durable. Every later RESERVE then finds the tombstone, so a replica votes for at most one take of
    a document. It does not matter which message brought the tombstone: read repair may be faster
@@ -28,7 +30,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvnode.codec import has_tombstone, verify
+from msgspec.structs import replace
+
+from kvnode.codec import decode_without_verifying, has_tombstone, verify
 from kvnode.errors import (
     CorruptRecord,
     NotPartitionOwner,
@@ -37,11 +41,12 @@ from kvnode.errors import (
     UnsupportedFormat,
 )
 from kvnode.ports import Clock
+from kvnode.record import Record, supersedes
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_raw_document_id
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import FetchResult, Fields, Op, ReserveResult
-from kvnode.topology.ids import partition_of
+from kvnode.topology.ids import is_derived_from_key, partition_of
 
 #: The time limit of a take, and therefore of a reservation.
 TAKE_TIMEOUT_MAX_S: Final = 5.0
@@ -53,6 +58,8 @@ class _Reservation(NamedTuple):
     token: bytes
     #: A reading of ``Clock.monotonic_with_suspend_s``.
     expires_at_s: float
+    #: A key's record at the time of the reservation, without its content.
+    record: Record | None
 
 
 class TakeReservations:
@@ -91,18 +98,27 @@ class TakeReservations:
                 "this replica cannot read the document reliably: the replica is being rebuilt, "
                 "its data is not yet confirmed to be up to date, or the record is unreadable"
             )
-        found = header if result is FetchResult.SAME else encoded
-        if (found is not None and has_tombstone(found)) or not self._may_vote(partition):
+        found, record = header if result is FetchResult.SAME else encoded, None
+        if found is not None and (has_tombstone(found) or is_derived_from_key(document_id)):
+            record = self._stored_record(document_id, encoded)
+        if replica.is_finally_deleted(document_id, record) or not self._may_vote(partition):
             return ReserveResult.REFUSED, encoded
         if self._reservation_token(document_id) not in (None, token):
             return ReserveResult.BUSY, None
         # A replica that could not store the tombstone must fail now, before anything is lost.
         replica.require_disk_space()
         replica.require_write_capacity()
-        self._add(
-            document_id, _Reservation(token, self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S))
-        )
+        expires_at_s = self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S)
+        self._add(document_id, _Reservation(token, expires_at_s, record))
         return ReserveResult.GRANTED, encoded
+
+    def _stored_record(self, document_id: bytes, encoded: bytes | None) -> Record | None:
+        """Return a document's record without its content. It may be known as ``encoded``."""
+        encoded = encoded or self._replica.fetch(document_id, None)[1]
+        record = None if encoded is None else decode_without_verifying(encoded)
+        if record is None or record.create is None:
+            return record
+        return Record(replace(record.create, content=b""), record.tombstone)
 
     def store_tombstone_and_vote(
         self, document_id: bytes, token: bytes, tombstone: bytes, done: Callable[[bool], None]
@@ -115,7 +131,7 @@ class TakeReservations:
         Raises:
             Overloaded: nothing was stored.
         """
-        stored = partial(self._report_vote, document_id, token, done)
+        stored = partial(self._report_vote, document_id, token, tombstone, done)
         self._replica.merge_all([(document_id, tombstone)], stored)
 
     def release(self, document_id: bytes, token: bytes) -> None:
@@ -123,15 +139,22 @@ class TakeReservations:
             del self._reservations[document_id]
 
     def _report_vote(
-        self, document_id: bytes, token: bytes, done: Callable[[bool], None], _: object
+        self,
+        document_id: bytes,
+        token: bytes,
+        tombstone: bytes,
+        done: Callable[[bool], None],
+        _: object,
     ) -> None:
+        taken = decode_without_verifying(tombstone)
         is_held = self._reservation_token(document_id) == token
+        is_first = is_held and not _has_ended(taken, self._reservations[document_id].record)
         self.release(document_id, token)
         may_vote = self._may_vote(self._partition_of(document_id))
-        done(is_held and may_vote and self._is_deleted(document_id))
+        done(is_first and may_vote and self._is_deleted(document_id, taken))
 
-    def _is_deleted(self, document_id: bytes) -> bool:
-        """Return whether the document has a durable tombstone.
+    def _is_deleted(self, document_id: bytes, taken: Record) -> bool:
+        """Return whether the taken document has a durable tombstone or a successor.
 
         Merging a tombstone does not guarantee that, because the replica may ignore a tombstone that
         is older than the document.
@@ -140,7 +163,7 @@ class TakeReservations:
             held = self._replica.get(document_id)
         except (CorruptRecord, UnsupportedFormat):
             return False
-        return held is not None and held[0].tombstone is not None
+        return held is not None and _has_ended(taken, held[0])
 
     def _may_vote(self, partition: int) -> bool:
         return (
@@ -217,6 +240,13 @@ class TakeReservations:
         document_id, token = fields
         self.release(check_raw_document_id(document_id), _check_reservation_token(token))
         connection.reply(request_id, [], 0)
+
+
+def _has_ended(taken: Record, held: Record | None) -> bool:
+    """Return whether ``held`` shows that the document which ``taken`` names is gone."""
+    if held is None or supersedes(taken, held):
+        return False
+    return held.tombstone is not None or (taken.created_at_ms > 0 and supersedes(held, taken))
 
 
 def _check_reservation_token(token: object) -> bytes:

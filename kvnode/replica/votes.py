@@ -1,118 +1,221 @@
-"""Stores this replica's votes on which request body wins an idempotency key.
+"""Stores this replica's promises and votes in the elections of keys.
 
-Two creates may use the same key with different bodies. The replicas then elect one body, and each
-replica has one vote (``kvnode.coordinator.idempotency``).
+The replica is an acceptor in the sense of Paxos; ``kvnode.coordinator.election`` has the protocol.
 
-Rules
------
-1. A replica votes for the first body that it sees, and does not change its vote while the key's
-   document may exist. Otherwise two bodies could both be elected.
-2. A vote is dropped when its document is removed, so that the key can be reused.
-3. A key may be reused while its old record is still being removed. Removing the old record must not
-   drop a vote that the election for the new document has counted. To recognise such a vote, a
-   second row stores when a coordinator last counted the vote. A vote is counted only while the
-   replica has no record for the key. A vote without that row, such as one from an older release,
-   belongs to the old record.
-4. A vote contains a hash of the content, so it is dropped as soon as its document is erased. From
-   then on, the tombstone decides every election.
-5. When a partition moves to other nodes, this node drops its votes for that partition. It no longer
-   receives the partition's deletes, which would otherwise drop them. If the partition returns, this
-   node starts without votes, like any new replica.
+Rules for votes
+---------------
+1. A vote is durable, and contains the proposed document, so that any node can finish its election.
+   A key has at most one vote: that with the highest ballot.
+2. A vote is deleted in the batch that stores a record which covers it (``kvnode.generations``).
+   From then on the record speaks for the vote, so a key without an election in flight has no vote.
+3. A replica that cannot read a vote has lost data, and goes on probation
+   (``kvnode.replica.probation``).
+
+Rules for promises
+------------------
+4. Promises are kept in memory. The *floor* is a promise for all keys, which is at least as high as
+   every promise that was evicted or lost in a restart. Promising too much is always safe.
+5. After a restart, the floor is the *ceiling*: a durable number that is raised ahead of the
+   promises, so that most of them need not wait for the disk.
+6. Ballots follow the wall clock, so that the ballots of an idle node are still above its peers'
+   floors. Safety does not depend on the clock.
 """
 
 from collections.abc import Callable
-from typing import Final
+from functools import partial
+from math import inf
+from typing import Final, NamedTuple
 
-from kvnode.clocks.guard import ClockGuard
-from kvnode.errors import CorruptRecord
+import msgspec
+
+from kvnode.codec import decode, decode_without_verifying, encode, header_of
+from kvnode.errors import CorruptRecord, Overloaded
+from kvnode.generations import Proposal
+from kvnode.ports import Clock
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
-    IDEMPOTENCY_VOTE_PREFIX,
-    MERKLE_LEAF_COUNT,
-    idempotency_vote_key,
-    idempotency_vote_time_key,
-    prefix_end_key,
+    BALLOT_CEILING_KEY,
+    KEY_VOTE_PREFIX,
+    document_id_of,
+    key_vote_key,
+    scan_prefix_skipping_corruption,
 )
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.topology.ids import creation_time_ms
 
-_VOTE_TIME_ROW: Final = FixedSizeRowStruct(">Q")
-_DELETES_PER_BATCH_MAX: Final = 500
+OPEN_VOTES_MAX: Final = 65_536
+#: Ballots and the ceiling are stored in eight bytes.
+BALLOT_LIMIT: Final = 1 << 63
+_BALLOTS_PER_MS: Final = 1 << 16
+#: The ceiling is raised whenever a promise comes this close to it, by twice this much.
+_CEILING_MARGIN: Final = 2000 * _BALLOTS_PER_MS
+#: Promises are evicted in groups of this size, once as many newer ones exist.
+_PROMISES_PER_GROUP: Final = 16_384
+#: ballot, is_global, the predecessor's end (0 for none). The record follows.
+_VOTE_ROW_HEADER: Final = FixedSizeRowStruct(">Q?Q")
+_CEILING_ROW: Final = FixedSizeRowStruct(">Q")
 
 
-class IdempotencyKeyVotes:
-    """The durable store of this replica's votes on which body wins an idempotency key."""
+class Vote(msgspec.Struct, frozen=True, gc=False):
+    """A proposal with its ballot."""
 
-    def __init__(self, engine: Engine, erasure_marks: ErasureMarks, guard: ClockGuard) -> None:
+    ballot: int
+    #: Whether the election needs a majority in every region, and not only in the voter's.
+    is_global: bool
+    proposal: Proposal
+
+    def encode(self, document_id: bytes) -> bytes:
+        """Encode this vote as it is stored and sent."""
+        ends_at_ms = self.proposal.predecessor_ends_at_ms
+        header = _VOTE_ROW_HEADER.pack(
+            self.ballot, self.is_global, 0 if ends_at_ms == inf else ends_at_ms
+        )
+        return header + encode(document_id, self.proposal.record)
+
+
+def decode_vote(document_id: bytes, encoded: bytes) -> Vote:
+    """Verify and decode a vote. Raises CorruptRecord or UnsupportedFormat."""
+    ballot, is_global, ends_at_ms = _VOTE_ROW_HEADER.unpack_from(encoded)
+    record = decode(document_id, encoded[_VOTE_ROW_HEADER.size :])
+    if record.create is None or record.tombstone is not None or ballot >= BALLOT_LIMIT:
+        raise CorruptRecord("a vote must have a valid ballot and a live document")
+    return Vote(ballot, is_global, Proposal(record.create, ends_at_ms or inf))
+
+
+def encode_first_vote(ballot: int, encoded_record: bytes) -> bytes:
+    """Encode a regional vote for a key's first document, without decoding that document."""
+    return _VOTE_ROW_HEADER.pack(ballot, False, 0) + encoded_record
+
+
+class _OpenVote(NamedTuple):
+    #: The header of the proposed record.
+    header: bytes
+    #: Since when the key has had some vote, as a reading of ``Clock.monotonic_s``.
+    since_s: float
+
+
+class Promises:
+    """The highest ballot that this replica has promised for each key, and its next own ballot."""
+
+    def __init__(self, engine: Engine, clock: Clock) -> None:
+        self._engine = engine
+        self._wall_ms = clock.wall_ms
+        #: By id, the ballot and the header of the record for which this replica last voted.
+        self._newer: dict[bytes, tuple[int, bytes | None]] = {}
+        self._older: dict[bytes, tuple[int, bytes | None]] = {}
+        self._floor = self._highest_seen = self._ceiling = 0
+        #: A promise up to this ballot outlasts a restart.
+        self.durable_ceiling = 0
+
+    def load_from_disk(self) -> None:
+        stored = self._engine.get(BALLOT_CEILING_KEY)
+        if stored is not None:
+            (ceiling,) = _CEILING_ROW.unpack(stored)
+            self._floor = self._highest_seen = self._ceiling = self.durable_ceiling = ceiling
+
+    def new_ballot(self) -> int:
+        """Return a ballot above all that this node has seen. Another node may choose it too."""
+        self._highest_seen = max(self._highest_seen + 1, self._wall_ms() * _BALLOTS_PER_MS)
+        return self._highest_seen
+
+    def observe(self, ballot: int) -> None:
+        self._highest_seen = max(self._highest_seen, ballot)
+
+    def get(self, document_id: bytes) -> tuple[int, bytes | None]:
+        """Return the promised ballot, and the header of the last vote's record if it is known."""
+        return self._newer.get(document_id) or self._older.get(document_id) or (self._floor, None)
+
+    def put(self, document_id: bytes, ballot: int, voted_header: bytes | None) -> None:
+        """Promise a ballot. The promise may be reported once the pending writes are durable."""
+        if len(self._newer) >= _PROMISES_PER_GROUP:
+            self._floor = max([self._floor, *(promised for promised, _ in self._older.values())])
+            self._newer, self._older = {}, self._newer
+        self._newer[document_id] = ballot, voted_header
+        if ballot > self._highest_seen:  # noqa: PLR1730 (half the time of a call)
+            self._highest_seen = ballot
+        if ballot + _CEILING_MARGIN > self._ceiling:
+            self._ceiling = ceiling = ballot + 2 * _CEILING_MARGIN
+            self._engine.put(BALLOT_CEILING_KEY, _CEILING_ROW.pack(ceiling))
+            self._engine.call_when_durable(partial(setattr, self, "durable_ceiling", ceiling))
+
+
+class KeyVotes:
+    """This replica's open votes.
+
+    Args:
+        on_lost: Called with the id of a vote that cannot be read, or with None if that is unknown.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        erasure_marks: ErasureMarks,
+        clock: Clock,
+        on_lost: Callable[[bytes | None], None],
+    ) -> None:
         self._engine = engine
         self._erasure_marks = erasure_marks
-        self._clock_guard = guard
+        self._now_s = clock.monotonic_s
+        self._on_lost = on_lost
+        #: By id, oldest first.
+        self.open: dict[bytes, _OpenVote] = {}
 
-    def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
-        """Vote for the body with ``fingerprint``, unless this replica has already voted.
+    def load_from_disk(self) -> None:
+        gaps: list[tuple[bytes, bytes]] = []
+        for key, row in scan_prefix_skipping_corruption(self._engine, KEY_VOTE_PREFIX, gaps):
+            header = header_of(row[_VOTE_ROW_HEADER.size :])
+            self.open[document_id_of(key)] = _OpenVote(header, self._now_s())
+        if gaps:
+            self._on_lost(None)
 
-        Returns the fingerprint that this replica voted for, now or earlier. Pass ``counts=True`` if
-        the coordinator will count this vote. The current time is then stored with the vote, so that
-        removing an older document with the same idempotency key does not drop the vote
-        (module rule 3).
-        """
-        key = idempotency_vote_key(document_id)
-        voted = self._engine.get_including_uncommitted(key)
-        if voted is None:
-            voted = fingerprint
-            self._engine.put(key, voted)
-        if counts:
-            self._engine.put(
-                idempotency_vote_time_key(document_id),
-                _VOTE_TIME_ROW.pack(self._clock_guard.latest_possible_now_ms()),
+    def require_space(self, count: int) -> None:
+        """Raise Overloaded unless ``count`` more votes can be stored."""
+        if len(self.open) + count > OPEN_VOTES_MAX:
+            raise Overloaded(
+                f"the limit of {OPEN_VOTES_MAX} concurrent creates with a key was reached: retry "
+                "shortly"
             )
-        return voted
 
-    def drop_for_unowned_partitions(self, partitions: int, owned: Callable[[int], bool]) -> bool:
-        """Delete a batch of votes from partitions that this node no longer owns.
+    def put(self, document_id: bytes, encoded_vote: bytes) -> bytes:
+        """Store a verified vote in the current batch, and return the header of its record."""
+        header = header_of(encoded_vote[_VOTE_ROW_HEADER.size :])
+        replaced = self.open.get(document_id)
+        if replaced is not None:
+            self._erasure_marks.mark_range_for_rewrite(KEY_VOTE_PREFIX)
+        since_s = self._now_s() if replaced is None else replaced.since_s
+        self.open[document_id] = _OpenVote(header, since_s)
+        self._engine.put(key_vote_key(document_id), encoded_vote)
+        return header
 
-        Returns whether any were deleted.
-        """
-        start, stop = IDEMPOTENCY_VOTE_PREFIX, prefix_end_key(IDEMPOTENCY_VOTE_PREFIX)
-        while first := self._engine.scan_skipping_corruption(start, stop, 1).key_value_pairs:
-            partition = int.from_bytes(first[0][0][1:3], "big") * partitions // MERKLE_LEAF_COUNT
-            tail = (partition + 1) * MERKLE_LEAF_COUNT // partitions
-            partition_stop = (
-                IDEMPOTENCY_VOTE_PREFIX + tail.to_bytes(2, "big")
-                if tail < MERKLE_LEAF_COUNT
-                else stop
-            )
-            if not owned(partition):
-                for key, _ in self._engine.scan_skipping_corruption(
-                    start, partition_stop, _DELETES_PER_BATCH_MAX
-                ).key_value_pairs:
-                    self._engine.delete(key)
-                self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
-                return True
-            start = partition_stop
-        return False
-
-    def delete_vote(self, document_id: bytes, until_ms: int) -> bool:
-        """Delete the idempotency vote of a removed or erased document. Returns whether it did.
-
-        A vote that was counted after ``until_ms`` is kept, because it belongs to the next document
-        with the same idempotency key.
-        """
-        if creation_time_ms(document_id):
-            # The id is not derived from a key, so it has no vote.
-            return False
+    def get(self, document_id: bytes) -> Vote | None:
+        """Return a key's vote, durable or not. An unreadable vote is dropped (rule 3)."""
+        if document_id not in self.open:
+            return None
         try:
-            if self._engine.get_including_uncommitted(idempotency_vote_key(document_id)) is None:
-                return False
-            row = self._engine.get_including_uncommitted(idempotency_vote_time_key(document_id))
-            (counted_ms,) = _VOTE_TIME_ROW.unpack(row) if row is not None else (0,)
+            row = self._engine.get_including_uncommitted(key_vote_key(document_id))
+            return decode_vote(document_id, row or b"")
         except CorruptRecord:
-            # Keeping a vote is always safe, and the document must still be removed.
-            return False
-        if counted_ms > until_ms and not self._clock_guard.is_in_future(counted_ms):
-            return False
-        self._engine.delete(idempotency_vote_key(document_id))
-        self._engine.delete(idempotency_vote_time_key(document_id))
-        self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
-        return True
+            self.drop(document_id)
+            self._on_lost(document_id)
+            return None
+
+    def drop_if_covered(self, document_id: bytes, encoded: bytes) -> None:
+        """Delete a key's vote if it is covered by a verified record that this replica received."""
+        vote = self.open.get(document_id)
+        if vote is None:
+            return
+        if vote.header == header_of(encoded) or (
+            (stored := self.get(document_id)) is not None
+            and stored.proposal.is_covered_by(decode_without_verifying(encoded))
+        ):
+            self.drop(document_id)
+
+    def drop(self, document_id: bytes) -> None:
+        del self.open[document_id]
+        self._engine.delete(key_vote_key(document_id))
+        self._erasure_marks.mark_range_for_rewrite(KEY_VOTE_PREFIX)
+
+    def ids_open_for(self, duration_s: float) -> list[bytes]:
+        """Return the ids of the keys that have had a vote for at least this long."""
+        until_s = self._now_s() - duration_s
+        return [document_id for document_id, vote in self.open.items() if vote.since_s <= until_s]

@@ -42,7 +42,7 @@ _COORDINATOR_OPS: Final = (Op.CREATE, Op.READ, Op.READ_HERE, Op.DELETE, Op.WRITE
 #: other regions.
 _TRACEABLE_OPS: Final = (
     *(*_COORDINATOR_OPS, Op.MERGE, Op.FETCH, Op.VOTE, Op.SHIP),
-    *(Op.RESERVE, Op.CONSUME, Op.RELEASE),
+    *(Op.PREPARE, Op.ACCEPT, Op.RESERVE, Op.CONSUME, Op.RELEASE),
 )
 
 #: The fields of a response, and their approximate size.

@@ -15,11 +15,12 @@ Rules
 
 from collections.abc import Mapping
 from enum import IntEnum, unique
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
+from msgspec import Meta
 
-from kvnode.codec import decode, encode
+from kvnode.codec import HEADER_BYTES, decode, encode
 from kvnode.record import Record
 from kvnode.store import ReadResult, TakeResult, WriteResult
 
@@ -47,10 +48,19 @@ class Op(IntEnum):
     MERGE = 16
     #: Reads one record from a replica.
     FETCH = 17
+
+    # The election of a key's document (kvnode.replica.key_voter). Only in cluster format 6.
+    #: Requests a promise for a ballot, and the replica's record and vote.
+    PREPARE = 65
+    #: Requests a vote for a document.
+    ACCEPT = 66
+    #: PREPARE and ACCEPT in one request, for several unused keys.
+    ACCEPT_FIRST = 67
+
+    # That election in earlier formats (kvnode.coordinator.format5).
     #: Asks a replica to vote on which content is stored for an idempotency key.
     VOTE = 20
-    #: VOTE and MERGE in one request (kvnode.coordinator.fast_election). It is sent only to nodes
-    #: with the feature "vote-merge".
+    #: VOTE and MERGE in one request. It is sent only to nodes with the feature "vote-merge".
     VOTE_MERGE = 64
 
     # Read-once (kvnode.replica.reservations). Only in cluster format 5, as is TAKE.
@@ -212,9 +222,31 @@ class _FetchResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True
     caveat: int = 0
 
 
-_WRITE_RESPONSE_TYPE: Final = _define_response_struct(
-    record=bytes, acked=int, required=int, copies=int, hints=int
-)
+class PrepareResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """A replica's response to PREPARE."""
+
+    #: The highest ballot that the replica had promised. If that is lower, it has promised this one.
+    promised_before: int
+    #: The key's record; None if there is none, or the requester has it, or there is a vote.
+    record: bytes | None
+    #: Whether the record has the header that was in the request.
+    has_known_record: bool
+    vote: bytes | None
+    #: The header of the record for which the replica last voted, if it still knows that.
+    voted_header: Annotated[bytes, Meta(min_length=HEADER_BYTES, max_length=HEADER_BYTES)] | None
+    has_format5_vote: bool
+
+
+class _WriteResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    record: bytes
+    acked: int
+    required: int
+    copies: int
+    hints: int
+    #: Sent only in cluster format 6, because older releases reject it.
+    replayed: bool = False
+
+
 _READ_RESPONSE_TYPE: Final = _define_response_struct(
     record=bytes | None, answered=int, required=int, copies=int
 )
@@ -223,6 +255,9 @@ _READ_RESPONSE_TYPE: Final = _define_response_struct(
 RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.FETCH: _FetchResponse,
     Op.VOTE: _define_response_struct(fingerprint=bytes, record=bytes | None),
+    Op.PREPARE: PrepareResponse,
+    Op.ACCEPT: _define_response_struct(is_accepted=bool),
+    Op.ACCEPT_FIRST: _define_response_struct(rejected=list[int]),
     Op.RESERVE: _define_response_struct(state=int, record=bytes | None),
     Op.CONSUME: _define_response_struct(vote=bool),
     Op.PROMISE: _define_response_struct(veto=str | None, absent=list[str]),
@@ -241,9 +276,9 @@ RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
     ),
     Op.FORMAT: _define_response_struct(number=int),
     Op.ACCESS_PAGE: _define_response_struct(rows=list[tuple[bytes, bytes]]),
-    Op.CREATE: _WRITE_RESPONSE_TYPE,
-    Op.DELETE: _WRITE_RESPONSE_TYPE,
-    Op.WRITE_HERE: _WRITE_RESPONSE_TYPE,
+    Op.CREATE: _WriteResponse,
+    Op.DELETE: _WriteResponse,
+    Op.WRITE_HERE: _WriteResponse,
     Op.TAKE: _define_response_struct(
         won=bytes | None, record=bytes | None, acked=int, required=int, copies=int
     ),
@@ -280,8 +315,8 @@ def encode_write_response(document_id: bytes, stored: WriteResult) -> tuple[Fiel
 
 
 def decode_write_response(document_id: bytes, fields: Fields) -> WriteResult:
-    encoded, acked, required, copies, hints = fields
-    return WriteResult(decode(document_id, encoded), acked, required, copies, hints)
+    encoded, *counts_and_replayed = fields
+    return WriteResult(decode(document_id, encoded), *counts_and_replayed)
 
 
 def encode_read_response(document_id: bytes, fetched: ReadResult) -> tuple[Fields, int]:

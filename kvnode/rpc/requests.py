@@ -113,8 +113,13 @@ async def request_with_failover(
     deadline_s: float,
     fields: Fields,
     size_bytes: int,
+    repeat: Fields | None,
 ) -> FailoverResult:
-    """Try each node in turn until one responds. Each attempt gets part of the remaining time."""
+    """Try each node in turn until one responds. Each attempt gets part of the remaining time.
+
+    Args:
+        repeat: The fields to send once a node may have executed the request, or None to stop then.
+    """
     loop = asyncio.get_running_loop()
     lost = RpcFailure("unreachable", "no node can be reached", may_have_executed=False)
     maybe_applied = False
@@ -122,7 +127,7 @@ async def request_with_failover(
         now_s = clock.monotonic_s()
         if now_s >= deadline_s:
             break
-        until_s = attempt_deadline_s(now_s, deadline_s)
+        until_s = deadline_s if repeat is None else attempt_deadline_s(now_s, deadline_s)
         outcome: asyncio.Future[ResponseOrFailure] = loop.create_future()
         done = callback_that_resolves_future(outcome)
         request_with_tracing(
@@ -133,4 +138,8 @@ async def request_with_failover(
             return FailoverResult(result, maybe_applied)
         maybe_applied = maybe_applied or result.may_have_executed
         lost = result
+        if maybe_applied:
+            if repeat is None:
+                break
+            fields = repeat
     return FailoverResult(lost, maybe_applied)

@@ -33,6 +33,10 @@ class TimeBucket(msgspec.Struct, frozen=True, order=True):
 
 
 RECORD_PREFIX: Final = b"r"
+KEY_VOTE_PREFIX: Final = b"V"
+#: A ballot above all that this replica has promised (``kvnode.replica.votes``).
+BALLOT_CEILING_KEY: Final = b"B"
+#: The votes of cluster formats below 6.
 IDEMPOTENCY_VOTE_PREFIX: Final = b"v"
 HINT_PREFIX: Final = b"h"
 PENDING_REPAIR_PREFIX: Final = b"x"
@@ -68,11 +72,16 @@ def record_key(document_id: bytes) -> bytes:
     return b"r" + document_id[14:] + document_id[:14]
 
 
+def key_vote_key(document_id: bytes) -> bytes:
+    """Return the database key of this replica's vote in a key's election."""
+    return KEY_VOTE_PREFIX + document_id[14:] + document_id[:14]
+
+
 def idempotency_vote_key(document_id: bytes) -> bytes:
     """Return the database key of this replica's vote on a document.
 
     If several creates use the same idempotency key, the replicas vote on which request body is
-    stored (``kvnode.replica.votes``).
+    stored (``kvnode.replica.format5_votes``).
     """
     return IDEMPOTENCY_VOTE_PREFIX + document_id[14:] + document_id[:14]
 
@@ -81,7 +90,7 @@ def idempotency_vote_time_key(document_id: bytes) -> bytes:
     """Return the database key that stores when this replica's vote was last counted.
 
     If several creates use the same idempotency key, the replicas vote on which request body is
-    stored (``kvnode.replica.votes``).
+    stored (``kvnode.replica.format5_votes``).
     """
     return idempotency_vote_key(document_id) + b"t"
 

@@ -5,7 +5,7 @@ counts the runs that show each defect. Each defect also has a strict expected fa
 ``test_random_histories``, which demands that its entry is deleted once it is fixed.
 """
 
-from docservice.keys import KeyClaimed
+from docservice.format5 import KeyClaimed
 from kvnode.errors import IdempotencyKeyDeleted
 from kvnode.storage.keys import idempotency_vote_key, record_key
 

@@ -11,7 +11,7 @@ from itertools import product
 import pytest
 
 from docservice.documents import CreateSuccess
-from docservice.keys import KeyClaimed, redis_quorums
+from docservice.keys import redis_quorums
 from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
@@ -21,7 +21,6 @@ from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge
-from tests.simulation.known_defects import BLOCKED_KEY
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import ending, purged
 from tests.simulation.test_takes import intercept
@@ -85,7 +84,6 @@ async def test_create_that_failed_without_a_majority_does_not_block_its_key(clus
     assert await attempt(cluster, first, BODIES[1]) == "created"
 
 
-@pytest.mark.xfail(strict=True, raises=KeyClaimed, reason=BLOCKED_KEY)
 @simulated(settings_of(5))
 async def test_key_is_usable_after_a_set_nx_that_never_finishes(cluster):
     """Its coordinator dies after the vote, and nobody can repeat a body that has a nonce."""

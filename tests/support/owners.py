@@ -8,9 +8,9 @@ from functools import wraps
 import msgpack
 
 from kvnode.codec import encode
+from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.errors import StoreError
 from kvnode.replica.handlers import ReplicaHandlers
-from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
@@ -69,7 +69,7 @@ class Owner:
             **ReplicaHandlers(
                 self.replica, node_state_of(self.replica).format, new_capacity()
             ).handlers(),
-            **KeyVoterHandlers(KeyVoter(self.replica), new_capacity()).handlers(),
+            **Format5VoterHandlers(Format5Voter(self.replica, node_state_of(self.replica).format), new_capacity()).handlers(),
             **MerkleTreeReader(self.replica).handlers(),
         }
 

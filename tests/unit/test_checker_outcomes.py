@@ -7,7 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
-from docservice.keys import KeyClaimed, UnchangedPutResult
+from docservice.format5 import KeyClaimed
+from docservice.keys import UnchangedPutResult
 from kvnode.codec import encode
 from kvnode.errors import (
     IdempotencyKeyDeleted,

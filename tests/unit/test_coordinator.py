@@ -20,6 +20,7 @@ from kvnode.codec import encode
 from kvnode.coordinator import batching, coordinator, handlers, write, writes
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.coordinator import Coordinator
+from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.write import DocumentWrite, Write
@@ -36,7 +37,6 @@ from kvnode.errors import (
     WriteTimeout,
 )
 from kvnode.record import Create, Record, Tombstone, VersionSeenByClient, merge
-from kvnode.replica.key_voter import KeyVoter
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.storage.keys import hint_key, record_key
@@ -983,7 +983,7 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     region.begin()
     for owner in OWNERS:
         replica = region.nodes[owner].replica
-        KeyVoter(replica).vote_on_idempotency_key(
+        Format5Voter(replica, node_state_of(replica).format).vote_on_idempotency_key(
             region.id, LIVE.create.fingerprint, lambda *_: None
         )
     await region.settled()

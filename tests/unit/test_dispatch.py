@@ -11,13 +11,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvnode.codec import encode
+from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavailable
 from kvnode.record import DEFAULT_CONTENT_BYTES_MAX, Create, Record, Tombstone, VersionSeenByClient
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
 from kvnode.replica.handlers import DocumentInspection, ReplicaHandlers, decode_inspect_response
-from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import TakeReservations
 from kvnode.replica.watermarks import Watermarks
@@ -174,7 +174,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         requests = RequestTasks()
         handlers = {
             **ReplicaHandlers(replica, node_state_of(replica).format, new_capacity()).handlers(),
-            **KeyVoterHandlers(KeyVoter(replica), new_capacity()).handlers(),
+            **Format5VoterHandlers(Format5Voter(replica, node_state_of(replica).format), new_capacity()).handlers(),
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
             **gossip.handlers(),
             **lease_manager.handlers(),

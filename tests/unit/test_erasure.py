@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.codec import encode
+from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.errors import Overloaded
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.replica.hashtree import digest_of
-from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.services.removal import receipts
 from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
@@ -84,7 +84,7 @@ class Node:
         await self.replica.wait_until_durable()
 
     async def vote(self):
-        KeyVoter(self.replica).vote_on_idempotency_key(ID, SECRET.fingerprint, lambda *_: None)
+        Format5Voter(self.replica, node_state_of(self.replica).format).vote_on_idempotency_key(ID, SECRET.fingerprint, lambda *_: None)
         await self.replica.wait_until_durable()
 
     async def work(self, after_s=DAY_S / 2):

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.errors import IdempotencyKeyReused, StoreError
-from kvnode.replica.key_voter import KeyVoter
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import idempotency_vote_key
 from kvnode.store import WriteOptions, WriteResult
@@ -28,7 +28,7 @@ MAJORITY = WriteOptions(2, sloppy=True, has_idempotency_key=True)
 
 async def vote_for_another_body(region, *owners):
     for owner in owners:
-        KeyVoter(region.nodes[owner].replica).vote_on_idempotency_key(
+        Format5Voter(region.nodes[owner].replica, node_state_of(region.nodes[owner].replica).format).vote_on_idempotency_key(
             region.id, FIRST.create.fingerprint, lambda *_: None
         )
     await asyncio.sleep(0.1)

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from kvnode.codec import encode
+from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.record import Create, Record
-from kvnode.replica.key_voter import KeyVoter
 from kvnode.storage.keys import (
     IDEMPOTENCY_VOTE_PREFIX,
     idempotency_vote_key,
@@ -33,7 +33,7 @@ class Voter:
 
     async def vote(self, fingerprint):
         voted = asyncio.get_running_loop().create_future()
-        KeyVoter(self.replica).vote_on_idempotency_key(
+        Format5Voter(self.replica, node_state_of(self.replica).format).vote_on_idempotency_key(
             ID, fingerprint, lambda vote, _: voted.set_result(vote)
         )
         return await voted

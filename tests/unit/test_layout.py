@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from kvnode.coordinator.idempotency import election_verdict
+from kvnode.coordinator.format5.election import election_verdict
 from kvnode.coordinator.quorum import QuorumState
 from kvnode.rpc.frames import FRAME_BYTES_MAX
 from kvnode.topology.claim import assign_owners

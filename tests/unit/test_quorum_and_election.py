@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvnode.codec import encode
-from kvnode.coordinator.idempotency import election_verdict, hold_election
+from kvnode.coordinator.format5.election import election_verdict, hold_election
 from kvnode.coordinator.quorum import QuorumState, ReadTally, WriteTally
 from kvnode.coordinator.regions import EachQuorumCoordinator
 from kvnode.errors import Overloaded, Unavailable
@@ -166,7 +166,7 @@ class Voters:
         self.node = NodeId("a1")
         self.clock = SystemClock()
         self.counts = CoordinatorCounts()
-        self.key_voter = SimpleNamespace(vote_on_idempotency_key=self._vote)
+        self.format5_voter = SimpleNamespace(vote_on_idempotency_key=self._vote)
         self.peers = SimpleNamespace(request=self.request, connected=lambda _: True)
         self.assume_voter_down_until_s = -1.0
         self.waiting = []
@@ -213,7 +213,7 @@ async def test_tied_vote_between_creates_gets_a_winner_only_if_the_partition_is_
     monkeypatch,
 ):
     """Rule 3: a replica that takes over the partition later was not asked to vote."""
-    monkeypatch.setattr("kvnode.coordinator.idempotency._request_first_vote", AsyncMock())
+    monkeypatch.setattr("kvnode.coordinator.format5.election._request_first_vote", AsyncMock())
     for moved in (None, 1, 0):
         moves = {} if moved is None else {moved: MovingPartitionOwners(OWNERS, ())}
         answer, voters = await election(ring=Ring(1, 2, 3, (OWNERS, OWNERS), moves))

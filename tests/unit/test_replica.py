@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvnode.codec import LifetimeFamily, decode, encode, header_of, lifetime_of
 from kvnode.coordinator.context import CoordinatorContext
+from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
 from kvnode.errors import (
@@ -24,7 +25,6 @@ from kvnode.errors import (
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.hints import decode_hint
-from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineTracker
@@ -116,7 +116,7 @@ class Life:
 
     def vote(self, document_id, body):
         calls = []
-        KeyVoter(self.replica).vote_on_idempotency_key(
+        Format5Voter(self.replica, node_state_of(self.replica).format).vote_on_idempotency_key(
             document_id, body, lambda voted, held: calls.append((voted, held))
         )
         return calls
@@ -211,7 +211,7 @@ class ReplicaLife(RuleBasedStateMachine):
             if held is not None:
                 assert self.life.stored(document_id) is not None
 
-        KeyVoter(self.life.replica).vote_on_idempotency_key(document_id, body, answered)
+        Format5Voter(self.life.replica, node_state_of(self.life.replica).format).vote_on_idempotency_key(document_id, body, answered)
 
     @rule(steps=st.integers(1, 4))
     def run(self, steps):
@@ -575,7 +575,7 @@ def test_rpc_handlers_report_the_size_of_each_response(life):
     replica, capacity = life.replica, new_capacity()
     handlers = {
         **ReplicaHandlers(replica, node_state_of(replica).format, capacity).handlers(),
-        **KeyVoterHandlers(KeyVoter(replica), capacity).handlers(),
+        **Format5VoterHandlers(Format5Voter(replica, node_state_of(replica).format), capacity).handlers(),
     }
     questions = [(Op.FETCH, [ID, None]), (Op.VOTE, [ID, BODIES[0]])]
     for op, fields in (

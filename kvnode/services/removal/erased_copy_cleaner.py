@@ -107,7 +107,7 @@ class ErasedCopyCleaner(ServiceBase):
     def _drop_unowned_idempotency_votes(self) -> bool:
         # A layout change may still be reverted, and then the votes count again.
         is_stable = self._rings.layouts[self._region].is_stable
-        return is_stable and self._replica.votes.drop_for_unowned_partitions(
+        return is_stable and self._replica.format5_votes.drop_for_unowned_partitions(
             self._rings.partitions, self._replica.owns
         )
 

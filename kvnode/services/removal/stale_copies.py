@@ -8,7 +8,8 @@ Rules
 -----
 1. If any replica has a record of the document, that record shows whether the document is live or
    deleted. So the stale copy is merged with the replicas' records first, and only the result is
-   stored. If the result is a tombstone that has already been purged, nothing is stored.
+   stored. If the result is a tombstone that has already been purged, nothing is stored. The copy is
+   left out if its key has been reused since the purge.
 2. If every other replica confirms that it has no record, the copy is marked as an *orphan*. An
    operator must then decide whether to keep it.
 3. The query is repeated later in two cases. (a) No replica returned a record, but some could not
@@ -28,6 +29,7 @@ from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
 from kvnode.services.service import RunOutcome
+from kvnode.topology.ids import partition_of
 
 #: Copies examined per call of ``run_once``.
 _COPIES_PER_RUN: Final = 64
@@ -71,11 +73,13 @@ class StaleCopyResolver(ServiceBase):
         known = [record for record in map(record_from_response, outcomes) if record is not None]
         try:
             if known:
-                copies = [
-                    decode(copy.document_id, encoded) for encoded in (copy.encoded_record, *known)
-                ]
-                merged = encode(copy.document_id, reduce(merge, copies))
-                self._replica.merge_verified(copy.document_id, merged, vouched=True)
+                document_id = copy.document_id
+                stale = decode(document_id, copy.encoded_record)
+                merged = reduce(merge, (decode(document_id, encoded) for encoded in known))
+                partition = partition_of(document_id, self._rings.partitions)
+                if not self._replica.lifecycle.was_purged_before_reuse(partition, stale, merged):
+                    merged = merge(merged, stale)
+                self._replica.merge_verified(document_id, encode(document_id, merged), vouched=True)
         except StoreError:
             # A copy is corrupt, or the partition has been fenced. The replicas are queried again
             # later.

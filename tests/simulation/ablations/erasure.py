@@ -9,12 +9,12 @@ from functools import partial
 
 from kvnode.replica.conflicts import IdempotencyConflictLog
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.replica.format5_votes import Format5Votes
 from kvnode.replica.hints import Hints
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
 from kvnode.replica.replica import Replica
-from kvnode.replica.votes import IdempotencyKeyVotes
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from tests.simulation import test_antientropy, test_erasure
 from tests.simulation.ablations import ablation, played
@@ -73,12 +73,12 @@ def expired_corrupt_record_not_marked(patch):
 
 @_unmarked("v", played(random_keys, 0))
 def deleted_vote_not_marked(patch):
-    _skip_marks(patch, IdempotencyKeyVotes.delete_vote)
+    _skip_marks(patch, Format5Votes.delete_vote)
 
 
 @_unmarked("v", partial(test_erasure.test_former_owner_erases_its_vote, 0))
 def vote_of_a_former_owner_not_marked(patch):
-    _skip_marks(patch, IdempotencyKeyVotes.drop_for_unowned_partitions)
+    _skip_marks(patch, Format5Votes.drop_for_unowned_partitions)
 
 
 @_unmarked("h", played(random_keys, 1))

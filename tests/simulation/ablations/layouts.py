@@ -5,7 +5,7 @@ from functools import partial
 import msgspec
 
 from kvnode.coordinator.coordinator import Coordinator
-from kvnode.coordinator.idempotency import election_verdict
+from kvnode.coordinator.format5.election import election_verdict
 from kvnode.replica.replica import Replica
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
@@ -119,7 +119,7 @@ def ties_decided_while_voters_change(patch):
     def decided(fingerprint, votes, voters, **_):
         return election_verdict(fingerprint, votes, voters)
 
-    patch.setattr("kvnode.coordinator.idempotency.election_verdict", decided)
+    patch.setattr("kvnode.coordinator.format5.election.election_verdict", decided)
 
 
 def _without_work(patch, phase):

@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 
 from kvnode.codec import decode
+from kvnode.coordinator.format5.election import hold_election
 from kvnode.coordinator.handlers import CoordinatorHandlers
-from kvnode.coordinator.idempotency import hold_election
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator, _RegionResult
 from kvnode.coordinator.write import Write
 from kvnode.replica.access import AccessRegistry

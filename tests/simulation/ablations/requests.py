@@ -14,7 +14,8 @@ import kvnode.node
 import kvnode.replica.replica
 from docservice.client import AsyncClient, wire
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.coordinator.fast_election import OneRoundKeyElection
+from kvnode.coordinator.format5.fast_election import OneRoundKeyElection
+from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.placement import Placement
 from kvnode.coordinator.quorum import ReadTally, WriteTally
@@ -22,10 +23,9 @@ from kvnode.coordinator.read import Read
 from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.errors import Unavailable
 from kvnode.record import merge
+from kvnode.replica.format5_votes import Format5Votes
 from kvnode.replica.hints import Hints
-from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.replica import Replica
-from kvnode.replica.votes import IdempotencyKeyVotes
 from kvnode.rpc import liveness
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineTracker
@@ -201,7 +201,10 @@ _RACE = partial(
 
 
 @instead(
-    KeyVoter, "vote_for_new_records", "I8: |I9: |I12: |'created', 'created'", first_failing(_RACE)
+    Format5Voter,
+    "vote_for_new_records",
+    "I8: |I9: |I12: |'created', 'created'",
+    first_failing(_RACE),
 )
 def fast_election_ignores_other_votes(self, original, pairs):
     """A peer stores the record of a fast election although it voted for different content."""
@@ -237,7 +240,7 @@ async def failed_fast_election_reported_as_not_applied(self, *arguments):
 
 
 @instead(
-    IdempotencyKeyVotes,
+    Format5Votes,
     "cast",
     r"heard \['created', 'created'\]",
     first_failing(
@@ -280,7 +283,7 @@ def deadlines_not_enforced(self):
 @ablation("DID NOT RAISE Unavailable", partial(test_reads.test_corrupt_records_are_never_served, 0))
 def record_checksums_not_verified(patch):
     """Record checksums are not verified."""
-    for module in (kvnode.codec, kvnode.replica.replica, kvnode.replica.key_voter):
+    for module in (kvnode.codec, kvnode.replica.replica, kvnode.coordinator.format5.voter):
         patch.setattr(module, "verify", lambda document_id, encoded: None)
 
 

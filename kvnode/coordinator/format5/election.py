@@ -10,7 +10,7 @@ acknowledged body, because ``merge`` keeps the earlier of two creates.
 Rules
 -----
 1. A replica votes for the first body that is proposed to it. It stores its vote durably, and keeps
-   it until the key's document is removed (``kvnode.replica.votes``).
+   it until the key's document is removed (``kvnode.replica.format5_votes``).
 2. Only the partition's N replicas vote; fallback nodes do not. A body wins with a majority of N.
 3. If all N have voted and no body has a majority, the body with the most votes wins. A tie goes to
    the body with the smaller hash (its *fingerprint*). The votes are final, so every coordinator
@@ -35,6 +35,7 @@ from typing import Final
 
 from kvnode.codec import decode
 from kvnode.coordinator.context import CoordinatorContext
+from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.coordinator.quorum import QuorumState
 from kvnode.errors import (
     CorruptRecord,
@@ -136,7 +137,6 @@ async def hold_election(
             if held is not None or verdict is QuorumState.REACHED:
                 result.set_result(held)
             elif verdict is QuorumState.LOST:
-                context.counts.idempotency_key_conflicts += 1
                 result.set_exception(IdempotencyKeyReused("this key was used with another body"))
         if pending_count == 0:
             fail_as_undecided("too few replicas could vote")
@@ -156,6 +156,22 @@ async def hold_election(
         return await result
     finally:
         timer.cancel()
+
+
+async def hold_election_in_each_region(
+    context: CoordinatorContext, document_id: bytes, fingerprint: bytes, deadline_s: float
+) -> Record | None:
+    """Like ``hold_election``, but the body must win in every active region.
+
+    The regions vote one after the other, in the order of the cluster file. A body that loses in the
+    first region therefore gets no votes in the others.
+    """
+    for region, ring in context.rings.by_region.items():
+        if not context.node_state.region_states.is_gone(region):
+            held = await hold_election(context, ring, document_id, fingerprint, deadline_s)
+            if held is not None:
+                return held
+    return None
 
 
 def _are_all_voters_available(context: CoordinatorContext, voters: tuple[NodeId, ...]) -> bool:
@@ -214,7 +230,7 @@ def _request_vote(
         request_with_tracing(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
         return
     try:
-        context.key_voter.vote_on_idempotency_key(
+        Format5Voter(context.replica, context.node_state.format).vote_on_idempotency_key(
             document_id, fingerprint, lambda *vote: on_outcome([*vote])
         )
     except StoreError as error:

@@ -1,0 +1,243 @@
+"""``Ballot`` is one round of a key's election: its messages to the voters, and their responses.
+
+``kvnode.coordinator.election`` decides what to propose, and what the responses mean.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from kvnode.capacity.capacity import MemoryReservation
+from kvnode.codec import decode, encode, header_of
+from kvnode.coordinator.context import CoordinatorContext
+from kvnode.coordinator.voters import electorate_of
+from kvnode.errors import CorruptRecord, ShortOfMemory, StoreError, Unavailable, UnsupportedFormat
+from kvnode.generations import Proposal
+from kvnode.record import Record, merge
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
+from kvnode.replica.votes import BALLOT_LIMIT, Vote, decode_vote
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.merges import MergeResponseFuture
+from kvnode.rpc.operations import Fields, Op, PrepareResponse
+from kvnode.rpc.requests import request_with_tracing
+from kvnode.topology.ids import NodeId
+from kvnode.topology.ring import ReplicaTarget
+from kvnode.tracing import CURRENT_SPAN
+
+#: The time limit of a ballot. Probation and layout changes wait this long for earlier ones to end.
+BALLOT_TIMEOUT_MAX_S: Final = TAKE_TIMEOUT_MAX_S
+_TIMER_RESOLUTION_S: Final = 0.002
+
+
+class Ballot:
+    """One ballot for one key.
+
+    Args:
+        is_global: Whether it needs a majority in every region, and not only in this one.
+    """
+
+    def __init__(
+        self, context: CoordinatorContext, document_id: bytes, deadline_s: float, *, is_global: bool
+    ) -> None:
+        self._context = context
+        self._document_id = document_id
+        self._span = CURRENT_SPAN.get()
+        self.started_s = context.clock.monotonic_with_suspend_s()
+        self.deadline_s = min(deadline_s, context.clock.monotonic_s() + BALLOT_TIMEOUT_MAX_S)
+        self.is_global = is_global
+        self.electorate = electorate_of(context, document_id, is_global=is_global)
+        self._number = context.replica.promises.new_ballot()
+        #: The record of each voter that has responded to PREPARE, whether it has promised or not.
+        self.records: dict[NodeId, Record | None] = {}
+        #: The merge of those records.
+        self.record: Record | None = None
+        self.votes: list[Vote] = []
+        #: The header of the record for which each of those voters last voted, where it is known.
+        self.voted_headers: list[bytes] = []
+        self.has_format5_vote = False
+        self.promised_by: list[NodeId] = []
+        self.accepted_by: list[NodeId] = []
+        #: Whether a voter has, or may have, voted for the proposal.
+        self.may_have_vote = False
+        #: Why voters could not take part.
+        self._failures: list[str] = []
+        self._local: tuple[Record, bytes] | None = None
+        self._memory: list[MemoryReservation | None] = []
+        self._is_short_of_memory = False
+        self._pending: list[NodeId] = []
+        self._changed: asyncio.Future[None] | None = None
+
+    async def prepare(self, *, awaits_all: bool) -> None:
+        """Request promises, and wait until a majority has responded.
+
+        Args:
+            awaits_all: Whether to wait briefly for the other voters too.
+
+        Raises:
+            Unavailable: No majority has responded.
+            ShortOfMemory: The key's documents do not fit in memory.
+        """
+        context, is_majority = self._context, self.electorate.is_majority
+        if context.clock.monotonic_s() >= self.deadline_s:
+            raise self.build_error((), "the replicas could not agree on the key's document in time")
+        with suppress(CorruptRecord, UnsupportedFormat):
+            self._local = context.replica.get(self._document_id)
+        header = None
+        if self._local is not None:
+            self._memory.append(context.capacity.reserve_for_record(len(self._local[1])))
+            header = header_of(self._local[1])
+        self._send(Op.PREPARE, context.key_voter.prepare, [self._number, header], self._on_promise)
+        await self._wait_until(partial(self._is_decided, self.records), self.deadline_s)
+        if is_majority(self.records):
+            await self._wait_until(
+                lambda: not awaits_all and self._is_decided(self.promised_by),
+                context.straggler_deadline_s(self.deadline_s),
+            )
+        # Later responses would change the state on which the caller has based its decision.
+        self._pending = []
+        if self._is_short_of_memory:
+            raise ShortOfMemory
+        if not is_majority(self.records):
+            raise self.build_error(self.records, "too few replicas could vote on the key")
+
+    async def accept(self, proposal: Proposal) -> bool:
+        """Request votes for a proposal, and return whether a majority has voted for it in time."""
+        context = self._context
+        vote = Vote(self._number, self.is_global, proposal).encode(self._document_id)
+        self._memory.append(context.capacity.count_record(2 * len(vote)))
+        self._send(Op.ACCEPT, context.key_voter.accept, [vote], self._on_vote)
+        await self._wait_until(partial(self._is_decided, self.accepted_by), self.deadline_s)
+        if not (self.may_have_vote or self.electorate.is_majority(self.accepted_by)):
+            # If all voters reject the proposal, its request has certainly changed nothing.
+            await self._wait_until(lambda: False, context.straggler_deadline_s(self.deadline_s))
+        self.may_have_vote |= bool(self._pending)
+        # Time during which this machine was suspended counts too.
+        age_s = context.clock.monotonic_with_suspend_s() - self.started_s
+        return self.electorate.is_majority(self.accepted_by) and age_s <= BALLOT_TIMEOUT_MAX_S
+
+    async def write_back(self, is_enough: Callable[[Collection[NodeId]], bool]) -> list[NodeId]:
+        """Send the merged record to the voters that lack it, unless enough have it.
+
+        Returns the voters that are then known to have it. Only those that responded are considered.
+        """
+        context, record = self._context, self.record
+        assert record is not None
+        holders = [
+            node
+            for node, held in self.records.items()
+            if held is not None and merge(held, record) is held
+        ]
+        if is_enough(holders):
+            return holders
+        flat, writes = [self._document_id, encode(self._document_id, record)], {}
+        for node in self.records:
+            if node not in holders:
+                target, response = ReplicaTarget(node), MergeResponseFuture()
+                writes[node] = response.result_future
+                if node == context.node:
+                    context.merge_locally(flat, target, response, self._span)
+                else:
+                    context.merges.send(
+                        [target], flat, self.deadline_s, response, awaited=1, span=self._span
+                    )
+        if writes:
+            timeout_s = self.deadline_s - context.clock.monotonic_s()
+            await asyncio.wait(writes.values(), timeout=timeout_s)
+        return holders + [
+            node
+            for node, write in writes.items()
+            if write.done() and not isinstance(write.result(), RpcFailure)
+        ]
+
+    def build_error(self, counted: Collection[NodeId], why: str) -> Unavailable:
+        return self.electorate.build_error(Unavailable, counted, why, *self._failures)
+
+    def _is_decided(self, counted: Collection[NodeId]) -> bool:
+        """Return whether ``counted`` is a majority, or can no longer become one."""
+        is_majority = self.electorate.is_majority
+        return is_majority(counted) or not is_majority([*counted, *self._pending])
+
+    def _send(
+        self,
+        op: Op,
+        call_locally: Callable[..., None],
+        fields: Fields,
+        on_response: Callable[[NodeId, ResponseOrFailure], None],
+    ) -> None:
+        context, voters = self._context, self.electorate.voters_with_epochs
+        self._pending = pending = [node for node, _ in voters]
+        size_bytes = _size_of(fields)
+
+        def on_outcome(node: NodeId, outcome: ResponseOrFailure) -> None:
+            if pending is self._pending:
+                pending.remove(node)
+                if isinstance(outcome, RpcFailure):
+                    self._failures.append(f"{node}: {outcome.detail}")
+                on_response(node, outcome)
+                self._wake_waiter()
+
+        for node, epoch in voters:
+            done, request = partial(on_outcome, node), [self._document_id, epoch, *fields]
+            if node != context.node:
+                request_with_tracing(
+                    self._span, context.peers, node, op, self.deadline_s, request, size_bytes, done
+                )
+                continue
+            try:
+                call_locally(*request, done)
+            except StoreError as error:
+                done(RpcFailure(error.code, str(error), may_have_executed=False))
+
+    def _on_promise(self, node: NodeId, outcome: ResponseOrFailure) -> None:
+        if isinstance(outcome, RpcFailure):
+            return
+        context, document_id, response = self._context, self._document_id, PrepareResponse(*outcome)
+        record = self._local[0] if response.has_known_record and self._local else None
+        try:
+            self._memory.append(context.capacity.reserve_for_record(_size_of(outcome)))
+            record = record if response.record is None else decode(document_id, response.record)
+            self.votes += [] if response.vote is None else [decode_vote(document_id, response.vote)]
+        except ShortOfMemory:
+            self._is_short_of_memory = True
+            return
+        except (CorruptRecord, UnsupportedFormat) as error:
+            self._failures.append(f"{node}: {error}")
+            return
+        self.records[node] = record
+        if record is not None:
+            self.record = record if self.record is None else merge(self.record, record)
+        if response.voted_header is not None:
+            self.voted_headers.append(response.voted_header)
+        self.has_format5_vote |= response.has_format5_vote
+        if response.promised_before < self._number:
+            self.promised_by.append(node)
+        elif response.promised_before < BALLOT_LIMIT:
+            context.replica.promises.observe(response.promised_before)
+
+    def _on_vote(self, node: NodeId, outcome: ResponseOrFailure) -> None:
+        if isinstance(outcome, RpcFailure):
+            self.may_have_vote |= outcome.may_have_executed
+        elif outcome[0]:
+            self.may_have_vote = True
+            self.accepted_by.append(node)
+
+    def _wake_waiter(self) -> None:
+        if self._changed is not None and not self._changed.done():
+            self._changed.set_result(None)
+
+    async def _wait_until(self, is_met: Callable[[], bool], until_s: float) -> None:
+        """Wait until a condition holds, all voters have responded, or the time is ``until_s``."""
+        loop, now_s = self._context.loop, self._context.clock.monotonic_s
+        while self._pending and not is_met() and (left_s := until_s - now_s()) > 0:
+            self._changed = loop.create_future()
+            timer = loop.call_later(max(left_s, _TIMER_RESOLUTION_S), self._wake_waiter)
+            try:
+                await self._changed
+            finally:
+                timer.cancel()
+
+
+def _size_of(fields: Iterable[object]) -> int:
+    return sum(len(field) for field in fields if isinstance(field, bytes))

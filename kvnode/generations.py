@@ -1,0 +1,81 @@
+"""The rules by which a key passes from one document to the next.
+
+``kvnode.record`` defines generations, and how their records merge. This module decides when a key
+is free, builds its next document, and decides when a vote for such a document is settled.
+
+Rules
+-----
+1. A live document is never replaced. A key is *reusable* once its document has expired. If the
+   setting ``documents.reuse_deleted_keys`` is on, it is also reusable after a delete or a take.
+2. One replica's record of a dead document does not prove that the key has no value, unless the key
+   cannot have been reused yet.
+3. A record *covers* a proposal if it shows that the proposal's election is over. That is so if it
+   has at least the proposal's generation, or if it was created after the end of the document that
+   the proposal was to follow. In the second case, the key's generations have restarted.
+"""
+
+from math import inf
+
+import msgspec
+from msgspec.structs import replace
+
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, supersedes
+
+
+class Proposal(msgspec.Struct, frozen=True, gc=False):
+    """A document that is proposed as a key's next generation."""
+
+    create: Create
+    #: When the key's previous record may be removed; inf if there is none.
+    predecessor_ends_at_ms: float = inf
+
+    @property
+    def record(self) -> Record:
+        return Record(self.create)
+
+    def is_covered_by(self, record: Record | None) -> bool:
+        """Return whether a committed record shows that this proposal's election is over."""
+        return record is not None and (
+            record.created_at_ms >= self.predecessor_ends_at_ms
+            or not supersedes(self.record, record)
+        )
+
+
+def is_reusable(record: Record, now_ms: int, *, reuses_deleted_keys: bool) -> bool:
+    """Return whether a key with this record may get its next document (rule 1)."""
+    is_dead = record.status(now_ms) is not Status.ACTIVE
+    return is_dead and (reuses_deleted_keys or record.has_expired(now_ms))
+
+
+def may_have_successor(record: Record, latest_now_ms: int, *, reuses_deleted_keys: bool) -> bool:
+    """Return whether a key may have a later document than the dead one in ``record`` (rule 2).
+
+    ``latest_now_ms`` is the latest time that any node's clock may show.
+    """
+    tombstone = record.tombstone
+    return (
+        reuses_deleted_keys
+        or tombstone is None
+        or record.has_expired(latest_now_ms)
+        or latest_now_ms >= min(tombstone.purge_at_ms, record.ends_at_ms)
+    )
+
+
+def propose_successor(wanted: Create, previous: Record) -> Proposal:
+    """Propose a document as the generation after ``previous``, and as created later than that."""
+    created_at_ms = max(wanted.created_at_ms, previous.created_at_ms + 1)
+    create = replace(wanted, created_at_ms=created_at_ms, generation=previous.generation + 1)
+    purge_at_ms = inf if previous.tombstone is None else previous.tombstone.purge_at_ms
+    return Proposal(create, min(previous.ends_at_ms, purge_at_ms))
+
+
+def is_removed_only_by_purge(record: Record) -> bool:
+    """Return whether a key keeps some record until all replicas have agreed to purge it."""
+    return record.generation > 0 or record.expires_at_ms == NEVER_EXPIRES_MS
+
+
+def tombstone_of_expired(record: Record, retention_ms: int) -> Record:
+    """Return the tombstone that an expired generation above 0 becomes. All replicas agree on it."""
+    expired_at_ms = record.expires_at_ms
+    tombstone = Tombstone(expired_at_ms, expired_at_ms + retention_ms, erased=True)
+    return Record(tombstone=tombstone.naming(record))

@@ -1,0 +1,132 @@
+"""Stores the votes on keys that this replica has cast while the cluster's format was below 6.
+
+Two creates may use the same key with different bodies. The replicas then elect one body, and each
+replica has one vote (``kvnode.coordinator.format5.election``).
+
+Rules
+-----
+1. A replica votes for the first body that it sees, and does not change its vote while the key's
+   document may exist. Otherwise two bodies could both be elected.
+2. A vote is dropped when its document is removed, so that the key can be reused.
+3. A key may be reused while its old record is still being removed. Removing the old record must not
+   drop a vote that the election for the new document has counted. To recognise such a vote, a
+   second row stores when a coordinator last counted the vote. A vote is counted only while the
+   replica has no record for the key. A vote without that row, such as one from an older release,
+   belongs to the old record.
+4. A vote contains a hash of the content, so it is dropped as soon as its document is erased. From
+   then on, the tombstone decides every election.
+5. When a partition moves to other nodes, this node drops its votes for that partition. It no longer
+   receives the partition's deletes, which would otherwise drop them. If the partition returns, this
+   node starts without votes, like any new replica.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from kvnode.clocks.guard import ClockGuard
+from kvnode.errors import CorruptRecord
+from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.storage.commit import Engine
+from kvnode.storage.keys import (
+    IDEMPOTENCY_VOTE_PREFIX,
+    MERKLE_LEAF_COUNT,
+    idempotency_vote_key,
+    idempotency_vote_time_key,
+    prefix_end_key,
+)
+from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.topology.ids import creation_time_ms
+
+_VOTE_TIME_ROW: Final = FixedSizeRowStruct(">Q")
+_DELETES_PER_BATCH_MAX: Final = 500
+
+
+class Format5Votes:
+    """The durable store of this replica's votes on which body wins an idempotency key."""
+
+    def __init__(self, engine: Engine, erasure_marks: ErasureMarks, guard: ClockGuard) -> None:
+        self._engine = engine
+        self._erasure_marks = erasure_marks
+        self._clock_guard = guard
+        #: False saves a disk read for each new key, in a cluster that never had format 5.
+        self._may_have_votes = False
+
+    def load_from_disk(self) -> None:
+        stop = prefix_end_key(IDEMPOTENCY_VOTE_PREFIX)
+        self._may_have_votes |= any(
+            self._engine.scan_skipping_corruption(IDEMPOTENCY_VOTE_PREFIX, stop, 1)
+        )
+
+    def has_vote(self, document_id: bytes) -> bool:
+        """Return whether this replica has a vote for the key. Raises CorruptRecord."""
+        return self._may_have_votes and bool(
+            self._engine.get_including_uncommitted(idempotency_vote_key(document_id))
+        )
+
+    def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
+        """Vote for the body with ``fingerprint``, unless this replica has already voted.
+
+        Returns the fingerprint that this replica voted for, now or earlier. Pass ``counts=True`` if
+        the coordinator will count this vote. The current time is then stored with the vote, so that
+        removing an older document with the same idempotency key does not drop the vote
+        (module rule 3).
+        """
+        key = idempotency_vote_key(document_id)
+        voted = self._engine.get_including_uncommitted(key)
+        if voted is None:
+            voted, self._may_have_votes = fingerprint, True
+            self._engine.put(key, voted)
+        if counts:
+            self._engine.put(
+                idempotency_vote_time_key(document_id),
+                _VOTE_TIME_ROW.pack(self._clock_guard.latest_possible_now_ms()),
+            )
+        return voted
+
+    def drop_for_unowned_partitions(self, partitions: int, owned: Callable[[int], bool]) -> bool:
+        """Delete a batch of votes from partitions that this node no longer owns.
+
+        Returns whether any were deleted.
+        """
+        start, stop = IDEMPOTENCY_VOTE_PREFIX, prefix_end_key(IDEMPOTENCY_VOTE_PREFIX)
+        while first := self._engine.scan_skipping_corruption(start, stop, 1).key_value_pairs:
+            partition = int.from_bytes(first[0][0][1:3], "big") * partitions // MERKLE_LEAF_COUNT
+            tail = (partition + 1) * MERKLE_LEAF_COUNT // partitions
+            partition_stop = (
+                IDEMPOTENCY_VOTE_PREFIX + tail.to_bytes(2, "big")
+                if tail < MERKLE_LEAF_COUNT
+                else stop
+            )
+            if not owned(partition):
+                for key, _ in self._engine.scan_skipping_corruption(
+                    start, partition_stop, _DELETES_PER_BATCH_MAX
+                ).key_value_pairs:
+                    self._engine.delete(key)
+                self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
+                return True
+            start = partition_stop
+        return False
+
+    def delete_vote(self, document_id: bytes, until_ms: int) -> bool:
+        """Delete the idempotency vote of a removed or erased document. Returns whether it did.
+
+        A vote that was counted after ``until_ms`` is kept, because it belongs to the next document
+        with the same idempotency key.
+        """
+        if creation_time_ms(document_id):
+            # The id is not derived from a key, so it has no vote.
+            return False
+        try:
+            if self._engine.get_including_uncommitted(idempotency_vote_key(document_id)) is None:
+                return False
+            row = self._engine.get_including_uncommitted(idempotency_vote_time_key(document_id))
+            (counted_ms,) = _VOTE_TIME_ROW.unpack(row) if row is not None else (0,)
+        except CorruptRecord:
+            # Keeping a vote is always safe, and the document must still be removed.
+            return False
+        if counted_ms > until_ms and not self._clock_guard.is_in_future(counted_ms):
+            return False
+        self._engine.delete(idempotency_vote_key(document_id))
+        self._engine.delete(idempotency_vote_time_key(document_id))
+        self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_VOTE_PREFIX)
+        return True

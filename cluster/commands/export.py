@@ -31,7 +31,10 @@ from kvnode.views.formatting import format_count
 
 def parse_time_ms(text: str) -> int:
     """Parse an ISO 8601 time as a Unix time. Without a zone, it is in UTC."""
-    at = datetime.fromisoformat(text)
+    try:
+        at = datetime.fromisoformat(text)
+    except ValueError:
+        raise typer.BadParameter(f"{text} is not a time such as 2026-12-31T23:59.") from None
     return round((at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() * 1000)
 
 

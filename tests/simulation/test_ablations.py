@@ -7,6 +7,7 @@ from tests.simulation.ablations import (
     ABLATIONS,
     clocks,
     erasure,
+    exports,
     layouts,
     lifetimes,
     regions,
@@ -19,6 +20,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
+    exports,
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
 )
 # In an order that doesn't depend on who imports them.

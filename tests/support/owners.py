@@ -69,7 +69,9 @@ class Owner:
             **ReplicaHandlers(
                 self.replica, node_state_of(self.replica).format, new_capacity()
             ).handlers(),
-            **Format5VoterHandlers(Format5Voter(self.replica, node_state_of(self.replica).format), new_capacity()).handlers(),
+            **Format5VoterHandlers(
+                Format5Voter(self.replica, node_state_of(self.replica).format), new_capacity()
+            ).handlers(),
             **MerkleTreeReader(self.replica).handlers(),
         }
 

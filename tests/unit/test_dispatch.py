@@ -174,7 +174,9 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         requests = RequestTasks()
         handlers = {
             **ReplicaHandlers(replica, node_state_of(replica).format, new_capacity()).handlers(),
-            **Format5VoterHandlers(Format5Voter(replica, node_state_of(replica).format), new_capacity()).handlers(),
+            **Format5VoterHandlers(
+                Format5Voter(replica, node_state_of(replica).format), new_capacity()
+            ).handlers(),
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
             **gossip.handlers(),
             **lease_manager.handlers(),

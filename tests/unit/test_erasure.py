@@ -84,7 +84,9 @@ class Node:
         await self.replica.wait_until_durable()
 
     async def vote(self):
-        Format5Voter(self.replica, node_state_of(self.replica).format).vote_on_idempotency_key(ID, SECRET.fingerprint, lambda *_: None)
+        Format5Voter(self.replica, node_state_of(self.replica).format).vote_on_idempotency_key(
+            ID, SECRET.fingerprint, lambda *_: None
+        )
         await self.replica.wait_until_durable()
 
     async def work(self, after_s=DAY_S / 2):

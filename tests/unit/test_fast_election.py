@@ -28,9 +28,9 @@ MAJORITY = WriteOptions(2, sloppy=True, has_idempotency_key=True)
 
 async def vote_for_another_body(region, *owners):
     for owner in owners:
-        Format5Voter(region.nodes[owner].replica, node_state_of(region.nodes[owner].replica).format).vote_on_idempotency_key(
-            region.id, FIRST.create.fingerprint, lambda *_: None
-        )
+        Format5Voter(
+            region.nodes[owner].replica, node_state_of(region.nodes[owner].replica).format
+        ).vote_on_idempotency_key(region.id, FIRST.create.fingerprint, lambda *_: None)
     await asyncio.sleep(0.1)
 
 

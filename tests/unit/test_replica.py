@@ -211,7 +211,9 @@ class ReplicaLife(RuleBasedStateMachine):
             if held is not None:
                 assert self.life.stored(document_id) is not None
 
-        Format5Voter(self.life.replica, node_state_of(self.life.replica).format).vote_on_idempotency_key(document_id, body, answered)
+        Format5Voter(
+            self.life.replica, node_state_of(self.life.replica).format
+        ).vote_on_idempotency_key(document_id, body, answered)
 
     @rule(steps=st.integers(1, 4))
     def run(self, steps):
@@ -575,7 +577,9 @@ def test_rpc_handlers_report_the_size_of_each_response(life):
     replica, capacity = life.replica, new_capacity()
     handlers = {
         **ReplicaHandlers(replica, node_state_of(replica).format, capacity).handlers(),
-        **Format5VoterHandlers(Format5Voter(replica, node_state_of(replica).format), capacity).handlers(),
+        **Format5VoterHandlers(
+            Format5Voter(replica, node_state_of(replica).format), capacity
+        ).handlers(),
     }
     questions = [(Op.FETCH, [ID, None]), (Op.VOTE, [ID, BODIES[0]])]
     for op, fields in (

@@ -18,6 +18,8 @@ Rules
    dropped some of its fields. The user must first delete the incomplete document.
 7. The nodes apply a document's expiry time, so neither a retry nor this machine's clock can extend
    it.
+8. A key whose document has expired is free, but a deleted key is not. A create requests that only
+   after it has been rejected, because nodes of release 0.2 do not know the field.
 """
 
 import asyncio
@@ -243,8 +245,10 @@ class Loader:
         for document in documents:
             self.rejections.add(RejectedInput(document.position, reason))
 
-    async def _store_batch(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
-        batch = await self._without_documents_of_release_0_2(client, batch)
+    async def _create(
+        self, client: stele.AsyncClient, batch: Sequence[Document]
+    ) -> list[stele.CreatedDocument | stele.SteleError]:
+        """Create documents, also under keys that have expired. Returns a result for each."""
         new_documents = [
             stele.NewDocument(
                 document.content,
@@ -256,6 +260,20 @@ class Loader:
             for document in batch
         ]
         results = await client.create_many(new_documents, concurrency=1, how=self.consistency)
+        retries = {
+            at: msgspec.structs.replace(new_documents[at], reuse_expired_key=True)
+            for at, result in enumerate(results)
+            if _api_error_code(result) in ("key-reused", "deleted")
+        }
+        retried = await client.create_many(retries.values(), concurrency=1, how=self.consistency)
+        for at, result in zip(retries, retried, strict=True):
+            if _api_error_code(result) != "invalid-document":
+                results[at] = result
+        return results
+
+    async def _store_batch(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
+        batch = await self._without_documents_of_release_0_2(client, batch)
+        results = await self._create(client, batch)
         stored: dict[str, tuple[Document, stele.CreatedDocument]] = {}
         conflicts: list[tuple[Document, stele.SteleError]] = []
         for document, result in zip(batch, results, strict=True):

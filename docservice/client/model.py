@@ -143,6 +143,8 @@ class NewDocument(msgspec.Struct, frozen=True):
     #: The Unix time at which the document expires, if that is before the end of its TTL. If that
     #: time has passed, the create fails with ``Deleted``.
     expires_at_ms: int | None = None
+    #: Whether to create the document even if its key had another one, which has expired.
+    reuse_expired_key: bool = False
 
     def __post_init__(self) -> None:
         # Subclasses of str and int are replaced by plain values.
@@ -157,6 +159,7 @@ class NewDocument(msgspec.Struct, frozen=True):
             _set_frozen_field(self, "key", arguments.text(self.key, "key") or None)
         if self.ttl_seconds is not None:
             _set_frozen_field(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))
+        arguments.instance(self.reuse_expired_key, "reuse_expired_key", bool)
         if self.expires_at_ms is not None:
             expires_at_ms = arguments.whole(self.expires_at_ms, "expires_at_ms")
             _set_frozen_field(self, "expires_at_ms", expires_at_ms)

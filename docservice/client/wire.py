@@ -216,6 +216,8 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
         operation["ttl_seconds"] = ttl_seconds
     if document.expires_at_ms is not None:
         operation["expires_at_ms"] = document.expires_at_ms
+    if document.reuse_expired_key:
+        operation["reuse_expired_key"] = True
     return operation
 
 

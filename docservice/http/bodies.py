@@ -103,6 +103,10 @@ _IdempotencyKey = Annotated[
         extra_json_schema=_KEY_SCHEMA,
     ),
 ]
+_ReuseFlag = Annotated[
+    bool,
+    Meta(description="Create the document even if its key had another one, which has expired."),
+]
 _EraseFlag = Annotated[
     bool, Meta(description="Drop the content at once, so it cannot be recovered.")
 ]
@@ -134,6 +138,7 @@ class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
     """Create a document."""
 
     expires_at_ms: _ExpiresAtMs | UnsetType | None = UNSET
+    reuse_expired_key: _ReuseFlag | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_valid_key(self.idempotency_key)

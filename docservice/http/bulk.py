@@ -12,6 +12,8 @@ Rules
 5. To limit memory, a cluster that allows larger documents runs fewer operations at once. A response
    holds at most RESPONSE_BYTES_MAX of documents, and further gets fail as ``response-full``.
    Likewise, once a get has failed for lack of memory, further gets fail without being read.
+6. A create with ``reuse_expired_key`` may start its key's next generation, but never after a delete
+   or a take. Bulk requests are repeated, so it must not bring back the expired document either.
 """
 
 import asyncio
@@ -24,7 +26,8 @@ import msgspec
 from msgspec import UNSET
 
 from docservice.consistency import Quorums
-from docservice.documents import DocumentService, FoundDocument
+from docservice.creation import NewDocument, content_as_bytes
+from docservice.documents import DocumentDeleted, DocumentNotFound, DocumentService, FoundDocument
 from docservice.events import GetLogFields
 from docservice.http.bodies import (
     BULK_OPERATIONS_MAX,
@@ -234,18 +237,25 @@ class BulkRunner:
     async def _execute_creates(
         self, operations: Sequence[Any], request: BulkRequestState
     ) -> Sequence[_OperationResult]:
-        wanted, invalid = [], []
+        wanted: list[NewDocument] = []
+        invalid: list[tuple[int, Exception]] = []
+        options = request.quorums.write
+        if operations[0].reuse_expired_key:
+            options = msgspec.structs.replace(options, reuses_key=True)
         for at, operation in enumerate(operations):
             key, expires_at_ms = operation.idempotency_key, operation.expires_at_ms
             try:
-                wanted.append(to_new_document(operation, key or None, expires_at_ms or 0))
-            except RequestRefused as error:
+                new = to_new_document(operation, key or None, expires_at_ms or 0)
+                if options.reuses_key:
+                    await _reject_repeat_of_expired_document(new, request)
+                wanted.append(new)
+            except (RequestRefused, StoreError) as error:
                 invalid.append((at, error))
         encode = self._replies.body_writer.encode_bulk_create_result
         results: list[_OperationResult] = []
         for created in await request.caller.document_service.create_all(
             wanted,
-            request.quorums.write,
+            options,
             request.deadline_s,
             request.session,
             request.get_log_fields,
@@ -276,6 +286,22 @@ class BulkRunner:
         return encode_json(BulkResult(status=problem.status, problem=problem))
 
 
+async def _reject_repeat_of_expired_document(new: NewDocument, request: BulkRequestState) -> None:
+    """Raise DocumentDeleted if a create would restart the TTL of its key's expired document."""
+    if new.key is None or new.ttl_s is None or new.expires_at_ms:
+        return
+    documents = request.caller.document_service
+    document_id, options = documents.id_of_key(new.key), request.quorums.read
+    try:
+        await documents.read(document_id, options, request.deadline_s, Session())
+    except DocumentNotFound:
+        return
+    except DocumentDeleted as gone:
+        old = gone.stored_document
+        if old is not None and old.content == content_as_bytes(new.content):
+            raise
+
+
 def _raise_if_response_full(request: BulkRequestState) -> None:
     if request.returned_document_bytes > RESPONSE_BYTES_MAX:
         raise RequestRefused("response-full")
@@ -290,12 +316,18 @@ def _next_batchable_operations(
 
     The result is either consecutive creates, consecutive gets, or one operation of another type.
     """
-    if isinstance(operations[0], GetOperation):
+    first = operations[0]
+    if isinstance(first, GetOperation):
         return list(takewhile(lambda operation: isinstance(operation, GetOperation), operations))
+    if not isinstance(first, CreateOperation):
+        return [first]
     keys: set[str] = set()
     count = 0
     for operation in operations:
-        if not isinstance(operation, CreateOperation):
+        if (
+            not isinstance(operation, CreateOperation)
+            or operation.reuse_expired_key is not first.reuse_expired_key
+        ):
             break
         key = operation.idempotency_key or ""
         # Either all creates of a group have keys, or none has. A repeated key starts a new group,
@@ -305,7 +337,7 @@ def _next_batchable_operations(
         if key:
             keys.add(key)
         count += 1
-    return operations[: count or 1]
+    return operations[:count]
 
 
 def _target_document_id(

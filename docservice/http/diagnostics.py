@@ -43,7 +43,7 @@ _POSITIVE_INTEGER_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,14}")
 #: quotation mark after the name would be escaped there.
 _FIELD_NAME_PATTERN: Final = re.compile(
     rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase'
-    rb'|expires_at_ms)"\s*:'
+    rb'|expires_at_ms|reuse_expired_key)"\s*:'
 )
 
 
@@ -224,6 +224,7 @@ _FIELD_CHECKS_BY_OPERATION: Final[Mapping[str, Mapping[str, _FieldCheck]]] = {
     "create": {
         **_CREATE_FIELD_CHECKS,
         "expires_at_ms": partial(_check_number, "milliseconds", EXPIRES_AT_MS_MAX),
+        "reuse_expired_key": _check_boolean,
     },
     "get": _ID_OR_KEY_CHECKS,
     "delete": {**_ID_OR_KEY_CHECKS, "erase": _check_boolean},

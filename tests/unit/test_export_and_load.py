@@ -215,6 +215,30 @@ def test_expired_document_does_not_hide_the_next_one_of_its_key(target, tmp_path
     assert (loaded["expired"], target.content("k")) == (1, "new")
 
 
+@pytest.mark.parametrize(
+    ("fields", "content"),
+    [
+        ({"content": "new"}, "new"),
+        ({"content": "new", "ttl": 60}, "new"),
+        ({"content": "old"}, "old"),
+        ({"content": "old", "ttl": 60, "expires_at_ms": now_ms() + 24 * HOUR_MS}, "old"),
+        ({"content": "old", "ttl": 60}, None),
+    ],
+)
+def test_expired_key_is_free_except_for_a_repeated_load(target, tmp_path, fields, content):
+    target.create(NewDocument("old", 60, "k"))
+    target.urls[""].advance(61)
+    loaded = target.load(write_lines(tmp_path / "a.jsonl", {"key": "k"} | fields))
+    assert (target.content("k"), loaded["expired"]) == (content, int(content is None))
+
+
+def test_bulk_request_reuses_only_the_keys_whose_creates_request_it(target):
+    target.create(*(NewDocument("old", 60, key) for key in "abc"))
+    target.urls[""].advance(61)
+    target.create(*(NewDocument("new", key=key, reuse_expired_key=key != "b") for key in "abc"))
+    assert [target.content(key) for key in "abc"] == ["new", None, "new"]
+
+
 def test_live_or_deleted_key_is_never_replaced(export, target):
     expires_at_ms = now_ms() + HOUR_MS
     target.create(

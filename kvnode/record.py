@@ -73,8 +73,8 @@ class Create(msgspec.Struct, frozen=True, gc=False):
     created_at_ms: int
     expires_at_ms: int
     checksum: bytes
-    #: BLAKE2b of the checksum, the TTL and the attributes. All zero if the document has neither a
-    #: key nor attributes.
+    #: BLAKE2b of the checksum, the TTL and the attributes as cluster format 5 stores them. All
+    #: zero if the document has neither a key nor such attributes.
     fingerprint: bytes = bytes(FINGERPRINT_BYTES)
     #: The encoded ``kvnode.attributes.Attributes``, which replication never interprets. If this
     #: field is empty, the content is UTF-8 text.

@@ -267,10 +267,8 @@ def _to_importable_json(line: BackupLine, now_ms: int, origin: Origin) -> dict[s
     stored = decode_attributes(line.attributes)
     remaining_s = original_s = None
     if line.expires_at_ms:
-        remaining_s = min(max(1, (line.expires_at_ms - now_ms) // 1000), TTL_SECONDS_MAX)
-        original_s = min(
-            math.ceil((line.expires_at_ms - line.created_at_ms) / 1000), TTL_SECONDS_MAX
-        )
+        remaining_s = _valid_ttl_s((line.expires_at_ms - now_ms) // 1000)
+        original_s = _valid_ttl_s(math.ceil((line.expires_at_ms - line.created_at_ms) / 1000))
     return Document(
         FilePosition(""),
         line.content_bytes if line.encoding else line.content or "",
@@ -281,6 +279,10 @@ def _to_importable_json(line: BackupLine, now_ms: int, origin: Origin) -> dict[s
         expires_at_ms=line.expires_at_ms or None,
         original_ttl_seconds=original_s,
     ).as_json()
+
+
+def _valid_ttl_s(seconds: int) -> int:
+    return min(max(1, seconds), TTL_SECONDS_MAX)
 
 
 def _is_plain_text(line: BackupLine) -> bool:

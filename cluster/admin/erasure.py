@@ -44,20 +44,34 @@ class DocumentEraser:
                 self._has_only_old_nodes = True
         return self._look_up_through_old_node(selector)
 
-    def start(self, lookup: DocumentLookup) -> ErasureReceipt:
-        """Start erasing a document's id, whether or not the lookup has found the document."""
+    def start(self, lookup: DocumentLookup, generation: int | None = None) -> ErasureReceipt:
+        """Start erasing a document's id, whether or not the lookup has found the document.
+
+        Args:
+            generation: The generation of a key to erase. By default, this is its newest.
+        """
         # An old node rejects the field, and so leaves the request to a node that can mark the
         # tombstone as blind.
         missing_ok = lookup.state == "not_found" and not self._has_only_old_nodes
         request = EraseRequest(
-            lookup.id, None, lookup.tenant, getpass.getuser(), missing_ok=missing_ok
+            lookup.id,
+            None,
+            lookup.tenant,
+            getpass.getuser(),
+            missing_ok=missing_ok,
+            generation=generation,
         )
         return self._send(api.post("/admin/erase", ErasureReceipt, request))
 
     def poll(self, receipt: ErasureReceipt) -> ErasureReceipt:
         """Return the current state of the erasure that ``receipt`` describes."""
         request = EraseRequest(
-            receipt.id, None, receipt.tenant, receipt.requested_by, receipt.erased_at_ms
+            receipt.id,
+            None,
+            receipt.tenant,
+            receipt.requested_by,
+            receipt.erased_at_ms,
+            generation=receipt.generation,
         )
         return self._send(api.post("/admin/erase", ErasureReceipt, request))
 

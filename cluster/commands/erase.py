@@ -17,8 +17,8 @@ from cluster.terminal import escape_control_characters
 from kvnode.views.erasure import (
     ERASURE_RESULTS,
     DocumentLookup,
-    DocumentSelector,
     ErasureReceipt,
+    LookupRequest,
     NodeErasureReceipt,
 )
 from kvnode.views.formatting import format_count, format_size
@@ -43,6 +43,15 @@ def erase(
         ),
     ] = 600.0,
     missing_ok: MissingOkOption = False,
+    generation: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            metavar="NUMBER",
+            help="Erase only this generation of the key and earlier ones. Use it to repeat an "
+            "erasure, because the key may have a new document by then.",
+        ),
+    ] = None,
 ) -> None:
     """Erase a document from every node's files now, and print a receipt.
 
@@ -51,19 +60,30 @@ def erase(
 
     The receipt's result is erased, already erased or not found. Exits with code 1 if the document
     is not found, or if some node has not confirmed the erasure. It is safe to run the command
-    again.
+    again, but pass the receipt's --generation if the key can be reused.
     """
     check_id_or_key(document, key)
     eraser = DocumentEraser(call.settings.node)
-    lookup = eraser.look_up(DocumentSelector(document or None, key or None, tenant))
+    lookup = eraser.look_up(
+        LookupRequest(document or None, key or None, tenant, with_generation=True)
+    )
     if lookup.is_certainly_missing and not missing_ok:
         _report_nothing_erased(call, lookup)
         return
-    receipt = _wait_for_nodes(eraser, eraser.start(lookup), timeout_s)
+    # The request may be repeated on another node, and must not erase the key's next document then.
+    receipt = eraser.start(lookup, lookup.generation if generation is None else generation)
+    if receipt.result == "already_erased":
+        # The lookup may have found a later generation.
+        lookup.state = "erased"
+    receipt = _wait_for_nodes(eraser, receipt, timeout_s)
     is_found = missing_ok or lookup.state != "not_found"
     is_complete = is_found and all(node.state == "confirmed" for node in receipt.nodes)
     pending = [] if is_found else [advice_if_not_found(call.settings)]
     pending += [line for node in receipt.nodes for line in _describe_manual_cleanup_steps(node)]
+    if is_found and not is_complete and receipt.generation is not None:
+        pending.append(
+            f"Repeat with --generation {receipt.generation} to spare the key's next document."
+        )
     pending.append(_backups_keep_document_warning(receipt))
     call.print_final_result(
         msgspec.to_builtins(receipt) | _json_summary(lookup, pending, is_complete=is_complete),
@@ -157,6 +177,9 @@ def _format_facts(
 ) -> list[str]:
     facts = {
         "document": lookup.id,
+        "generation": ""
+        if receipt is None or receipt.generation is None
+        else str(receipt.generation),
         "tenant": lookup.tenant or ("(default)" if call.settings.secure else ""),
         "result": ERASURE_RESULTS[lookup.state].replace("_", " "),
         "cluster": call.settings.cluster_id,

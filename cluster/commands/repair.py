@@ -230,7 +230,7 @@ def recover(
     """Copy a deleted document's content into a new document, and print the new id.
 
     This works only until the deleted content is erased. The setting lifecycle.recovery_window_s
-    specifies how long that content is kept.
+    specifies how long that content is kept. Reusing a key erases its deleted document.
 
     Without an ID or --key, the command recovers whole databases instead, and then starts the
     cluster. You need this only after a power cut under an older release, which could mistake a
@@ -245,6 +245,8 @@ def recover(
     )
     call.write(recovered, recovered.id)
     if not call.is_json:
+        if recovered.generation:
+            document = f"generation {recovered.generation} of {document}"
         print_stderr(f"{recovered.id} has the content of {document}, which stays deleted.")
 
 

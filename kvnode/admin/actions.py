@@ -7,14 +7,14 @@ from kvnode.admin import reports
 from kvnode.admin.access import access_routes
 from kvnode.admin.erasure import erase
 from kvnode.admin.listener import Route, RouteResult
-from kvnode.admin.lookup import look_up
+from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused
 from kvnode.node import Node
 from kvnode.services.jobs import Job
 from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.backup import RestoreBatch
-from kvnode.views.erasure import DocumentSelector, EraseRequest
+from kvnode.views.erasure import EraseRequest, LookupRequest
 from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
     RegionsView,
@@ -65,7 +65,7 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
             bytes,
             True,
         ),
-        Route("POST", "lookup", partial(look_up, node), DocumentSelector),
+        Route("POST", "lookup", partial(serve_lookup, node), LookupRequest),
         Route("POST", "erase", partial(erase, node), EraseRequest, True),
         Route("POST", "backup", background.backup_reader.handle_encoded_request, bytes),
         Route("POST", "restore", background.restorer.restore_batch, RestoreBatch),

@@ -13,6 +13,9 @@ erasure, or by reporting its progress (``kvnode.services.removal.receipts``).
 
 This node keeps no state between requests, so any node can serve the next poll. Instead, each poll
 includes the erasure's timestamp, from which the node rebuilds the tombstone for the RPC.
+
+A key's tombstone names the newest generation that any node has. The key may get its next document
+while the nodes are still erasing, so a poll also includes the generation.
 """
 
 from datetime import UTC, datetime
@@ -20,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.admin.lookup import look_up, selected_document_id
+from kvnode.admin.lookup import fetch_newest_record, has_generations, look_up, selected_document_id
 from kvnode.codec import encode
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.node import Node
@@ -67,15 +70,23 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
             "not within the last day; omit erased_at_ms to start a new erasure"
         )
     tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
+    newest = Record()
+    if has_generations(node, stored_id):
+        newest = await fetch_newest_record(node, stored_id)
+        tombstone = _name_generation(tombstone, newest, request)
+    elif request.generation:
+        raise _unknown_generation_error(request.generation, 0)
     id_text, result = format_document_id(document_id), None
     try:
         node.state.format.require(ERASURE_FORMAT, "erasure")
         if request.erased_at_ms is None:
             result = await _store_tombstone_if_needed(node, request, stored_id, tombstone)
-            tenant_field = {"tenant": request.tenant} if request.tenant else {}
-            node.log.info(
-                "erasure.requested", document=id_text, by=by, result=result, **tenant_field
-            )
+            if tombstone.generation < newest.generation:
+                # The lookup has found the document that replaced this one.
+                result = "already_erased"
+            optional = {"tenant": request.tenant, "generation": tombstone.generation}
+            fields = {name: value for name, value in optional.items() if value}
+            node.log.info("erasure.requested", document=id_text, by=by, result=result, **fields)
     except StoreError as error:
         raise AdminRequestRefused(f"{id_text} could not be erased: {error}") from error
     outcomes = await _send_erase_to_all_nodes(node, stored_id, tombstone)
@@ -92,6 +103,33 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
         ],
         last_backup_at=_iso_time(backed_up_s * 1000) if backed_up_s else None,
         result=result,
+        generation=tombstone.generation if tombstone.is_named else None,
+    )
+
+
+def _name_generation(tombstone: Tombstone, newest: Record, request: EraseRequest) -> Tombstone:
+    """Return a key's tombstone, named for the generation to erase. Raises AdminRequestRefused."""
+    is_poll, generation = request.erased_at_ms is not None, request.generation
+    # The erasure has reached the replicas before any poll, so other content is a later document.
+    may_be_later = is_poll and not (newest.tombstone and newest.tombstone.erased)
+    if generation is None:
+        generation = max(0, newest.generation - may_be_later)
+    if generation > newest.generation and not is_poll:
+        raise _unknown_generation_error(generation, newest.generation)
+    if generation != newest.generation:
+        return msgspec.structs.replace(tombstone.naming(None), generation=generation)
+    if may_be_later and newest.created_at_ms > tombstone.deleted_at_ms:
+        raise AdminRequestRefused(
+            "cannot report the progress of this erasure, because the key has a newer document with "
+            f"the same generation ({generation}); to erase that document, omit erased_at_ms"
+        )
+    return tombstone.naming(newest)
+
+
+def _unknown_generation_error(generation: int, newest: int) -> AdminRequestRefused:
+    return AdminRequestRefused(
+        f"nothing was erased, because no responding node has generation {generation}; the newest "
+        f"is {newest}, so check the number on the earlier receipt"
     )
 
 

@@ -31,17 +31,20 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.services.delivery import record_from_response
+from kvnode.services.integrity import is_record_valid
 from kvnode.topology.ids import (
     DocumentId,
     NodeId,
     format_document_id,
     id_from_idempotency_key,
+    is_derived_from_key,
     parse_document_id,
     partition_of,
 )
 from kvnode.views.erasure import (
     DocumentLookup,
     DocumentSelector,
+    LookupRequest,
     has_content,
     unchecked_nodes,
 )
@@ -51,6 +54,15 @@ _KEY_BYTES_MAX: Final = 255
 _OTHER_TENANTS_MAX: Final = 1000
 #: How many tenants are searched at once. Each response may have a whole document.
 _TENANTS_PER_BATCH: Final = 32
+
+
+async def serve_lookup(node: Node, request: LookupRequest) -> DocumentLookup:
+    """Look up a document, and its key's generation if requested. Raises MalformedAdminRequest."""
+    lookup = await look_up(node, request)
+    stored_id = node.tenant_scoped_document_id(selected_document_id(node, request), request.tenant)
+    if request.with_generation and has_generations(node, stored_id):
+        lookup.generation = (await fetch_newest_record(node, stored_id)).generation
+    return lookup
 
 
 async def look_up(node: Node, selector: DocumentSelector) -> DocumentLookup:
@@ -83,6 +95,22 @@ async def look_up(node: Node, selector: DocumentSelector) -> DocumentLookup:
         unchecked,
         others,
     )
+
+
+def has_generations(node: Node, stored_id: DocumentId) -> bool:
+    return is_derived_from_key(stored_id) and node.state.format.allows_generations
+
+
+async def fetch_newest_record(node: Node, stored_id: DocumentId) -> Record:
+    """Return the merge of the readable records and hints that all nodes have for an id."""
+    requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
+    responses = await requester.send_all(node.all_peers(), Op.FETCH, [stored_id, None])
+    own: ResponseOrFailure = list(node.replica.fetch(stored_id, None))
+    found = filter(None, map(record_from_response, [own, *dict(responses).values()]))
+    records = [
+        decode(stored_id, encoded) for encoded in found if is_record_valid(stored_id, encoded)
+    ]
+    return reduce(merge, records, Record())
 
 
 def selected_document_id(node: Node, selector: DocumentSelector) -> DocumentId:

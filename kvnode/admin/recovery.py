@@ -6,17 +6,21 @@ Rules
    stays deleted: clients may have observed the delete, and a deleted document must never reappear.
 2. Repeating the request creates no second document, because the new id is derived from an
    idempotency key that contains the original id. Clients cannot use that key.
+3. Only a key's newest document can be recovered, because reusing a key erases the earlier one. The
+   key stays with the original id.
 """
 
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from kvnode.admin.listener import decode_body
+from kvnode.attributes import decode_attributes, encode_attributes
 from kvnode.codec import decode
 from kvnode.errors import AdminRequestRefused, IdempotencyKeyDeleted, StoreError
 from kvnode.node import Node
-from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
+from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Create, Record, Status
 from kvnode.services.backup.lines import line_to_record
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import DocumentId, format_document_id, id_from_idempotency_key
@@ -50,17 +54,17 @@ async def recover_deleted_document(
     """
     request = decode_body(body or b"{}", _RecoveryRequest)
     now_ms, id_text = node.clock.wall_ms(), format_document_id(document_id)
-    original = await _fetch_deleted_content(
+    record = await _fetch_recoverable_record(
         node, node.tenant_scoped_document_id(document_id, tenant), id_text, now_ms
     )
     cluster_id = bytes.fromhex(node.settings.cluster_id)
-    new_id = id_from_idempotency_key(
-        cluster_id, tenant, f"{_RECOVERY_IDEMPOTENCY_KEY_PREFIX}{id_text}"
-    )
+    recovery_key = f"{_RECOVERY_IDEMPOTENCY_KEY_PREFIX}{id_text}"
+    if record.tombstone is not None and record.tombstone.is_named:
+        # All documents of a key have the same id, and generations restart after a purge.
+        recovery_key += f" {record.created_at_ms}"
+    new_id = id_from_idempotency_key(cluster_id, tenant, recovery_key)
     new_id_text = format_document_id(new_id)
-    # The fingerprint is needed only to cover attributes.
-    fingerprint = original.fingerprint if original.attributes else bytes(FINGERPRINT_BYTES)
-    create = msgspec.structs.replace(original, created_at_ms=now_ms, fingerprint=fingerprint)
+    create = _copy_without_key(record, now_ms)
     options = WriteOptions(node.coordinator.copies // 2 + 1, sloppy=False, has_idempotency_key=True)
     deadline_s = node.clock.monotonic_s() + _RECOVERY_TIMEOUT_S
     try:
@@ -80,13 +84,28 @@ async def recover_deleted_document(
     node.log.info(
         "document.recovered", document=new_id_text, deleted=id_text, by=by, **tenant_field
     )
-    return RecoveredDocumentView(id=new_id_text, deleted_id=id_text)
+    return RecoveredDocumentView(id=new_id_text, deleted_id=id_text, generation=record.generation)
 
 
-async def _fetch_deleted_content(
+def _copy_without_key(record: Record, now_ms: int) -> Create:
+    """Return a record's document as a new one, which keeps its tenant but has no key."""
+    original = record.create
+    assert original is not None
+    attributes = replace(decode_attributes(original.attributes), key=None)
+    return replace(
+        original,
+        created_at_ms=now_ms,
+        # The fingerprint is needed only to cover attributes.
+        fingerprint=original.fingerprint if original.attributes else bytes(FINGERPRINT_BYTES),
+        attributes=encode_attributes(attributes),
+        generation=0,
+    )
+
+
+async def _fetch_recoverable_record(
     node: Node, stored_id: DocumentId, id_text: str, now_ms: int
-) -> Create:
-    """Fetch a deleted document's content from any replica, or raise AdminRequestRefused."""
+) -> Record:
+    """Fetch a deleted document's record with its content, or raise AdminRequestRefused."""
     rows = await node.background.backup_reader.handle_decoded_request(
         RecordsByIdRequest([stored_id])
     )
@@ -99,21 +118,27 @@ async def _fetch_deleted_content(
             f"{id_text} {never_existed_or_unknown}: no responding replica has a record of it"
         )
     record = decode(*line_to_record(msgspec.json.decode(rows.rows[0].json_line, type=BackupLine)))
-    if record.tombstone is not None and record.tombstone.erased:
-        raise AdminRequestRefused(f"{id_text} cannot be recovered: its content was erased")
+    if problem := _why_not_recoverable(node, record, now_ms):
+        if record.generation:
+            problem += (
+                f". That is generation {record.generation} of its key, and reusing the key has "
+                "erased the earlier documents"
+            )
+        raise AdminRequestRefused(f"{id_text} {problem}")
+    return record
+
+
+def _why_not_recoverable(node: Node, record: Record, now_ms: int) -> str:
+    """Return why a record's document cannot be recovered, or "" if it can."""
+    if record.status(now_ms) is Status.ACTIVE:
+        return "is not deleted"
+    if record.tombstone is not None and record.tombstone.erased and not record.has_expired(now_ms):
+        return "cannot be recovered: its content was erased"
+    if NEVER_EXPIRES_MS != record.expires_at_ms <= now_ms:
+        return "cannot be recovered: its TTL has passed"
     if record.create is None:
-        raise AdminRequestRefused(
-            f"{id_text} cannot be recovered: no responding replica has its content"
-        )
-    if record.tombstone is None and record.status(now_ms) is Status.ACTIVE:
-        raise AdminRequestRefused(f"{id_text} is not deleted")
-    if Record(record.create).status(now_ms) is not Status.ACTIVE:
-        raise AdminRequestRefused(f"{id_text} cannot be recovered: its TTL has passed")
-    recoverable_until_ms = node.replica.lifecycle.content_expiry_ms(record)
-    if (
-        recoverable_until_ms is not None
-        and recoverable_until_ms <= now_ms
-        and node.state.format.allows_erasure
-    ):
-        raise AdminRequestRefused(f"{id_text} cannot be recovered: its recovery window has passed")
-    return record.create
+        return "cannot be recovered: no responding replica has its content"
+    until_ms = node.replica.lifecycle.content_expiry_ms(record)
+    if until_ms is not None and until_ms <= now_ms and node.state.format.allows_erasure:
+        return "cannot be recovered: its recovery window has passed"
+    return ""

@@ -26,6 +26,8 @@ class Eraser:
     def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
         """Erase a document for an operator, even if this node does not serve its partition.
 
+        A key's later generation is left alone, and so is a vote for one.
+
         Returns the kinds of rows that held the content or a hash of it: any of "record", "vote" and
         "conflict". The caller must erase the copies in hints, the outbox and the quarantine
         (``kvnode.replica.copies``). Raises UnsupportedFormat.
@@ -36,6 +38,9 @@ class Eraser:
         had_vote = replica.format5_votes.delete_vote(
             document_id, replica.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
         )
+        if document_id in replica.votes.open:
+            replica.votes.drop_if_covered(document_id, encoded)
+            had_vote |= document_id not in replica.votes.open
         try:
             had_content = replica.erase_stored_record(document_id, tombstone)
         except CorruptRecord:

@@ -561,7 +561,7 @@ class Replica:
     def erase_stored_record(self, document_id: bytes, tombstone: Tombstone) -> bool:
         """Erase the content of a document's stored record, if any, by merging in ``tombstone``.
 
-        Returns whether the record had content. Raises CorruptRecord or UnsupportedFormat.
+        Returns whether content was dropped. Raises CorruptRecord or UnsupportedFormat.
         """
         stored = self.records.get_including_uncommitted(document_id)
         if stored is None:
@@ -570,7 +570,7 @@ class Replica:
         merged = merge(ours, Record(tombstone=tombstone))
         if merged is not ours:
             self._replace_record(document_id, stored, ours, merged)
-        return ours.create is not None
+        return ours.create is not None and merged.create is None
 
     def remove_if_expired_or_purged(
         self, document_id: bytes, bucket: TimeBucket, *, expiring: int, deleted: int

@@ -1,7 +1,7 @@
 """The requests and responses of ``POST /admin/lookup`` and ``POST /admin/erase``."""
 
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 
@@ -20,11 +20,18 @@ ERASURE_RESULTS: Final[dict[DocumentState, ErasureResult]] = {
 
 
 class DocumentSelector(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """Body of ``POST /admin/lookup``. It must have exactly one of ``id`` and ``key``."""
+    """Selects a document. It must have exactly one of ``id`` and ``key``."""
 
     id: str | None = None
     key: str | None = None
     tenant: str = ""
+
+
+class LookupRequest(DocumentSelector, forbid_unknown_fields=True, omit_defaults=True):
+    """Body of ``POST /admin/lookup``."""
+
+    #: Whether to report a key's newest generation, which means waiting for every node.
+    with_generation: bool = False
 
 
 class DocumentLookup(msgspec.Struct):
@@ -40,6 +47,8 @@ class DocumentLookup(msgspec.Struct):
     unchecked_nodes: dict[str, str] = {}
     #: Other tenants that have a document with this id or key. The default tenant is "".
     other_tenants: list[str] = []
+    #: The key's newest generation, if it was requested and the id has generations.
+    generation: int | None = None
 
     @property
     def is_certainly_missing(self) -> bool:
@@ -85,6 +94,8 @@ class EraseRequest(DocumentSelector, forbid_unknown_fields=True, omit_defaults=T
     erased_at_ms: int | None = None
     #: Erase the id even if no node has the document. Release 0.2 rejects this field.
     missing_ok: bool = False
+    #: The generation of a key to erase, instead of its newest. A poll takes it from the receipt.
+    generation: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] | None = None
 
 
 class NodeErasureReceipt(msgspec.Struct):
@@ -121,3 +132,6 @@ class ErasureReceipt(msgspec.Struct):
     last_backup_at: str | None
     #: What the erasure found. None in the response to a poll, and from release 0.2.
     result: ErasureResult | None = None
+    #: The key's generation that was erased, with all earlier ones. None if the document has no
+    #: key, or before cluster format 6.
+    generation: int | None = None

@@ -419,6 +419,8 @@ class RecoveredDocumentView(msgspec.Struct):
     id: str
     #: The id of the deleted document, which stays deleted.
     deleted_id: str = msgspec.field(name="deleted")
+    #: The generation of the deleted document, if its key had earlier ones.
+    generation: int = 0
 
 
 class AdminJobProgress(msgspec.Struct):

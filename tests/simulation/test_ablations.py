@@ -2,7 +2,13 @@
 
 import pytest
 
-from tests.simulation import test_backup, test_backup_generations, test_crash_points, test_leveldb
+from tests.simulation import (
+    test_backup,
+    test_backup_generations,
+    test_crash_points,
+    test_erasing_generations,
+    test_leveldb,
+)
 from tests.simulation.ablations import (
     ABLATIONS,
     clocks,
@@ -22,6 +28,7 @@ REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
     exports,
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
+    test_erasing_generations,
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

@@ -38,7 +38,7 @@ def not_copied(copies, kind):
 
 
 def moved_to_new_id(copies, kind):
-    """Only the id and the creation time change."""
+    """Only the id and the creation time change, and a key starts again at generation 0."""
     before = copies.before[kind.name]
     expected = {request: _with_new_identity(response) for request, response in before.items()}
     return expected | {"by id": _NOT_FOUND, "by new id": expected["by id"]}
@@ -51,13 +51,19 @@ def recovered_under_new_id(copies, kind):
 
 
 def _with_new_identity(response):
-    return response | {name: ANY for name in _FIELDS_OF_IDENTITY if name in response}
+    changed = {name: ANY for name in _FIELDS_OF_IDENTITY if name in response}
+    if "etag" in response:
+        changed["etag"] = response["etag"].replace('-1"', '"')
+    if "generation" in response:
+        changed |= {"generation": None, "content-length": ANY}
+    return response | changed
 
 
+_RESTORES = paths.restore_like, paths.restore_fresh
 #: The paths, the kinds, and what clients see. The first matching row applies, or else
 #: ``unchanged``. The differences are documented in docs/backup.md and docs/import-export.md.
 INTENDED = [
-    ((paths.restore_like, paths.restore_fresh), lambda kind: kind.end == "expired", not_copied),
+    (_RESTORES, lambda kind: kind.end == "expired" and not kind.is_reused, not_copied),
     ((paths.restore_fresh,), lambda kind: kind.tenant, not_copied),
     ((paths.export_and_load, paths.export_and_load_with_ids), lambda kind: kind.end, not_copied),
     ((paths.export_and_load,), lambda _: True, moved_to_new_id),
@@ -116,7 +122,8 @@ def _check_original(copies, kind, *, is_live):
     original, before = copies.when_created[kind.name], copies.before[kind.name]
     content = original["content"].encode()
     assert (b64decode(content) if "encoding" in original else content) == kind.content
-    assert original["etag"] == f'"{hashlib.sha256(kind.content).hexdigest()}"'
+    generation = "-1" if kind.is_reused else ""
+    assert original["etag"] == f'"{hashlib.sha256(kind.content).hexdigest()}{generation}"'
     assert original.get("attributes", {}) == kind.attributes
     assert (original["delete_at"] is None) == (kind.ttl_s is None)
     for request in ("by id", "by key") if kind.key else ("by id",):

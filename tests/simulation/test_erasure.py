@@ -95,7 +95,7 @@ async def with_copies_pending(cluster, **options):
     created = await cluster.create(holder, "a secret", key="k", write=2, **options)
     await asyncio.sleep(0.5)
     found = traces(cluster.alive(), created)
-    assert {(holder, "h"), (holder, "w"), (owners[1], "r"), (owners[1], "v")} <= set(found)
+    assert {(holder, "h"), (holder, "w"), (owners[1], "r"), (owners[1], "V")} <= set(found)
     return created, owners[1]
 
 
@@ -145,6 +145,12 @@ async def test_erase_receipt_confirms_a_node_only_after_the_content_is_gone_from
 
 @simulated(erasing(4))
 async def test_former_owner_erases_its_vote(cluster):
+    """Only the votes of format 5 outlive their election."""
+    cluster.kill(*cluster.nodes)
+    for machine in cluster.nodes.values():
+        identity = decode_identity(machine.disk.values[IDENTITY_KEY])
+        machine.disk.values[IDENTITY_KEY] = replace(identity, format_version=5).encode()
+    await cluster.restart(*cluster.nodes)
     keep_old_values(cluster)
     key, machine = cluster.key_of("a2", "a3", "a4"), cluster.nodes["a4"]
     created = await cluster.create("a4", "a secret", key=key, write=3)

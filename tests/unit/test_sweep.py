@@ -281,9 +281,10 @@ BEFORE_MS = NOW_MS - 5_000
 CREATED_MS = NOW_MS - BUCKET_MS
 
 
-def held(created_at_ms, expires_at_ms=NEVER_EXPIRES_MS, *, deleted=False):
+def held(created_at_ms, expires_at_ms=NEVER_EXPIRES_MS, *, deleted=False, generation=0):
     tombstone = Tombstone(NOW_MS, NOW_MS) if deleted else None
-    record = Record(Create(b"x", created_at_ms, expires_at_ms, bytes(32)), tombstone)
+    create = Create(b"x", created_at_ms, expires_at_ms, bytes(32), generation=generation)
+    record = Record(create, tombstone)
     return lambda document_id: [FetchResult.FOUND, encode(document_id, record)]
 
 
@@ -334,6 +335,7 @@ IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]
         (LifetimeFamily.EXPIRING, held(CREATED_MS, BEFORE_MS), False),
         (LifetimeFamily.DELETED, held(BEFORE_MS + 1), False),
         (LifetimeFamily.EXPIRING, held(BEFORE_MS + 1, NOW_MS + 99), False),
+        (LifetimeFamily.EXPIRING, held(CREATED_MS, generation=1), False),
         # A replica that is not sure is queried again.
         (LifetimeFamily.DELETED, lambda _: [FetchResult.UNKNOWN, None], False),
         (LifetimeFamily.DELETED, lambda _: [FetchResult.FOUND, b"damaged"], False),

@@ -15,20 +15,22 @@ Rules
    Any other node queries the replicas in its region. If none of them responds, the round is
    repeated soon.
 3. A copy of an erased document is replaced by the tombstone, so that the copy's recipient still
-   learns of the delete.
+   learns of the delete. A document that its key's next generation has replaced counts as erased.
 4. A copy whose TTL has expired is dropped once it is so old that replicas would discard it on
-   arrival.
-5. An idempotency key can be reused after its tombstone's purge time. A copy that was created after
-   that time belongs to a new document with the same key, so the tombstone does not erase it.
+   arrival. A generation above 0 leaves a tombstone, which still replaces the earlier generations.
+5. A tombstone does not erase a copy of its key's next document: one with a higher generation, or
+   one that was created after the tombstone's purge time.
 """
 
 import asyncio
 from collections.abc import Iterator
 from math import inf
 
+from msgspec.structs import replace
+
 from kvnode.codec import decode, header_of
 from kvnode.errors import StoreError
-from kvnode.record import Record, Tombstone
+from kvnode.record import Record, Tombstone, supersedes
 from kvnode.replica.copies import (
     KEY_PREFIX_BY_COPY_LOCATION,
     PendingDocumentCopy,
@@ -121,8 +123,8 @@ class ErasedCopyCleaner(ServiceBase):
             responses = [await outcome for outcome in outcomes]
             self._round_has_checked_all_copies &= any(map(_is_conclusive_response, responses))
             for encoded in filter(None, map(record_from_response, responses)):
-                tombstone = _decode_record_or_empty(copy.document_id, encoded).tombstone
-                if tombstone is not None and self._drop_if_erased(copy, record, tombstone):
+                current = _decode_record_or_empty(copy.document_id, encoded)
+                if self._drop_if_erased(copy, record, current):
                     break
 
     def _drop_if_retention_ended(self, copy: PendingDocumentCopy, record: Record) -> bool:
@@ -139,24 +141,38 @@ class ErasedCopyCleaner(ServiceBase):
             tombstone is None
             and ends_ms // lifecycle.bucket_ms < lifecycle.first_retained_ttl_bucket()
         ):
-            self._drop_copy_content(copy, None, ends_ms)
-        elif tombstone is not None and self._node_state.format.allows_erasure:
-            erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)
+            erased = self._erasing_tombstone(record, ends_ms) if record.generation else None
             self._drop_copy_content(copy, erased, ends_ms)
+        elif tombstone is not None and self._node_state.format.allows_erasure:
+            self._drop_copy_content(copy, self._erasing_tombstone(record, ends_ms), ends_ms)
         else:
             return False
         return True
 
-    def _drop_if_erased(
-        self, copy: PendingDocumentCopy, record: Record, tombstone: Tombstone
-    ) -> bool:
+    def _drop_if_erased(self, copy: PendingDocumentCopy, record: Record, current: Record) -> bool:
+        """Remove a copy's content if a replica's record ``current`` erases or replaces it."""
         assert record.create is not None
-        if not tombstone.erased or tombstone.purge_at_ms <= record.create.created_at_ms:
+        tombstone = current.tombstone
+        if supersedes(current, record) and self._node_state.format.allows_generations:
+            ended_ms = current.created_at_ms
+            tombstone = self._erasing_tombstone(record, ended_ms)
+        elif (
+            tombstone is not None
+            and tombstone.erased
+            and tombstone.purge_at_ms > record.create.created_at_ms
+            and not supersedes(record, current)
+        ):
+            ended_ms = self._lifecycle.estimate_erasure_time_ms(record.create, tombstone)
+        else:
             return False
-        self._drop_copy_content(
-            copy, tombstone, self._lifecycle.estimate_erasure_time_ms(record.create, tombstone)
-        )
+        self._drop_copy_content(copy, tombstone, ended_ms)
         return True
+
+    def _erasing_tombstone(self, record: Record, ended_ms: int) -> Tombstone:
+        """Return the tombstone that erases a record. A key's live record ends at ``ended_ms``."""
+        purge_at_ms = ended_ms + self._lifecycle.retention_ms
+        tombstone = record.tombstone or Tombstone(ended_ms, purge_at_ms).naming(record)
+        return replace(tombstone, erased=True)
 
     def _drop_copy_content(
         self, copy: PendingDocumentCopy, tombstone: Tombstone | None, ended_ms: int

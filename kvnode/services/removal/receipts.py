@@ -3,7 +3,8 @@
 Rules
 -----
 1. An ERASE request carries the document's tombstone with the erased flag set, so it works on a node
-   that missed the delete.
+   that missed the delete. For a key, it erases the generation that the tombstone names and all
+   earlier ones, and leaves a later one alone.
 2. The node responds immediately with its progress, and the sender repeats the request until the
    work has finished. So a restart of either side loses nothing: the work simply starts again.
 3. The node reports success only when three conditions hold. The tombstone is durable. No database
@@ -19,10 +20,10 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import decode, is_erased
+from kvnode.codec import decode, decode_without_verifying, is_erased
 from kvnode.errors import Overloaded, StoreError
-from kvnode.record import Tombstone
-from kvnode.replica.copies import pages_of_pending_document_copies
+from kvnode.record import Record, Tombstone, supersedes
+from kvnode.replica.copies import PendingDocumentCopy, pages_of_pending_document_copies
 from kvnode.rpc.batches import check_raw_document_id
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
@@ -158,13 +159,13 @@ class EraseRequestQueue(ServiceBase):
             for place in self._eraser.erase(document_id, tombstone)
         ]
         await replica.wait_until_durable()
-        tombstones = dict(batch.keys())
+        # Erasing a key's latest generation also erases the earlier ones.
+        tombstones = dict(sorted(batch, key=lambda request: request[1].generation))
         for page in pages_of_pending_document_copies(replica):
             for copy in page:
-                if copy.document_id in tombstones and not _is_erased(
-                    copy.document_id, copy.encoded_record
-                ):
-                    copy.drop_content(tombstones[copy.document_id])
+                tombstone = tombstones.get(copy.document_id)
+                if tombstone is not None and _is_erased_by(copy, tombstone):
+                    copy.drop_content(tombstone)
                     found.append((copy.document_id, copy.location))
             await replica.wait_until_durable()
         for (document_id, _), progress in batch.items():
@@ -175,5 +176,10 @@ class EraseRequestQueue(ServiceBase):
         return bool(found)
 
 
-def _is_erased(document_id: bytes, encoded: bytes) -> bool:
-    return is_record_valid(document_id, encoded) and is_erased(encoded)
+def _is_erased_by(copy: PendingDocumentCopy, tombstone: Tombstone) -> bool:
+    """Return whether an erasing tombstone removes a copy. It does if the copy is corrupt."""
+    encoded = copy.encoded_record
+    if not is_record_valid(copy.document_id, encoded):
+        return True
+    is_later = supersedes(decode_without_verifying(encoded), Record(tombstone=tombstone))
+    return not (is_later or is_erased(encoded))

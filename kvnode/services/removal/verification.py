@@ -7,7 +7,7 @@ not removed, because it is evidence of a bug.
 
 from typing import Final
 
-from kvnode.codec import DELETED, LASTING, lifetime_of
+from kvnode.codec import DELETED, LASTING, LifetimeFamily, generation_of, lifetime_of
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
@@ -49,7 +49,7 @@ class RemovalVerifier(ServiceBase):
             live = [
                 node
                 for node, response in responses.items()
-                if self._has_surviving_copy(document_id, response, removal_time_ms)
+                if self._has_surviving_copy(family, document_id, response, removal_time_ms)
             ]
             if live:
                 self.surviving_copy_count += 1
@@ -62,12 +62,16 @@ class RemovalVerifier(ServiceBase):
         return RunOutcome.IDLE
 
     def _has_surviving_copy(
-        self, document_id: DocumentId, response: ResponseOrFailure, removal_time_ms: int
+        self,
+        family: LifetimeFamily,
+        document_id: DocumentId,
+        response: ResponseOrFailure,
+        removal_time_ms: int,
     ) -> bool:
         """Return whether a FETCH response has a live copy of a document that this node removed.
 
         A document created after ``removal_time_ms`` does not count, because it is a new one with
-        the same key.
+        the same key. After an expiry, nor does a later generation, which this node may have missed.
         """
         encoded = record_from_response(response)
         if encoded is None or not is_record_valid(document_id, encoded):
@@ -75,6 +79,8 @@ class RemovalVerifier(ServiceBase):
             return False
         lifetime = lifetime_of(encoded)
         if lifetime.family is DELETED or lifetime.created_at_ms > removal_time_ms:
+            return False
+        if family is not DELETED and generation_of(encoded):
             return False
         past_ms = max(removal_time_ms, self._replica.lifecycle.time_passed_on_all_clocks_ms())
         return lifetime.family is LASTING or lifetime.expires_or_purge_at_ms > past_ms

@@ -3,7 +3,7 @@
 import asyncio
 import json
 from base64 import b64encode
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 import aiohttp
@@ -37,6 +37,8 @@ class Kind:
     attributes: dict = field(default_factory=dict)
     #: What happens to it before it is copied: "deleted", "erased", "taken" or "expired".
     end: str = ""
+    #: Whether the key had an earlier document, which has expired.
+    is_reused: bool = False
 
     @property
     def key(self):
@@ -64,6 +66,9 @@ KINDS = [
     Kind("erased", "key", end="erased"),
     Kind("taken", "put", end="taken"),
     Kind("expired", "key", ttl_s=_SHORT_TTL_S, end="expired"),
+    Kind("reused", "put", is_reused=True),
+    Kind("reused-deleted", "put", end="deleted", is_reused=True),
+    Kind("reused-expired", "put", ttl_s=_SHORT_TTL_S, end="expired", is_reused=True),
 ]
 
 
@@ -79,6 +84,14 @@ class Client:
     def __init__(self, cluster, node):
         self._cluster = cluster
         self.url = f"http://{node}:{cluster.nodes[node].own.http_port}"
+
+    async def create_predecessors(self):
+        """Give each reused key its first document, and wait until that has expired."""
+        for kind in KINDS:
+            if kind.is_reused:
+                created = await self.create(replace(kind, content=b"replaced", ttl_s=1))
+                assert created["http status"] == 201, (kind.name, created)
+        await asyncio.sleep(2)
 
     async def create(self, kind):
         if kind.via in ("id", "key"):
@@ -135,7 +148,9 @@ class Client:
             seen[name]["visible to other tenants"] = statuses != [404] * len(others)
         # This comes last, because it may create a document.
         if kind.key:
-            seen["repeated create"] = await self.create(kind)
+            # Unlike a POST, a PUT would reuse an expired key.
+            via = "key" if kind.end == "expired" else kind.via
+            seen["repeated create"] = await self.create(replace(kind, via=via))
         return seen
 
     async def call(self, tenant, method, target, headers=None, **options):

@@ -72,6 +72,7 @@ class Copies:
 
     async def create(self, cluster):
         client = Client(cluster, "a1")
+        await client.create_predecessors()
         for kind in KINDS:
             created = await client.create(kind)
             assert created["http status"] == 201, (kind.name, created)
@@ -244,12 +245,23 @@ def recover(copies, _):
     _simulate(scenario, settings_of())
 
 
+def _on_probation(cluster):
+    partitions = range(cluster.settings.replication.partitions)
+    return [
+        node.name
+        for node in cluster.alive()
+        if any(partition in node.serving.replica.probation for partition in partitions)
+    ]
+
+
 async def _rebuild(cluster, *nodes):
     cluster.wipe(*nodes)
     _assert_empty(cluster, *nodes)
     await cluster.restart(*nodes)
     await cluster.until_none(lambda: fenced(cluster) + unlevel(cluster), _COPIED_WITHIN_S)
     assert all(cluster.nodes[node].events("node.fenced") for node in nodes)
+    # A replica on probation does not vote on keys.
+    await cluster.until_none(lambda: _on_probation(cluster), _COPIED_WITHIN_S)
     assert _delivered_hints(cluster) == 0
 
 

@@ -1,0 +1,150 @@
+"""``stele erase`` and ``stele recover`` act on one generation of a reused key."""
+
+import asyncio
+from functools import partial
+from itertools import cycle
+
+import pytest
+from msgspec.structs import replace
+
+from docservice.keys import redis_quorums
+from kvnode.admin import erasure
+from kvnode.admin.erasure import erase
+from kvnode.admin.lookup import serve_lookup
+from kvnode.admin.recovery import recover_deleted_document
+from kvnode.attributes import decode_attributes
+from kvnode.errors import AdminRequestRefused
+from kvnode.services.removal import erased_copy_cleaner, receipts
+from kvnode.topology.ids import parse_document_id
+from kvnode.topology.settings import DocumentSettings
+from kvnode.views.erasure import EraseRequest, LookupRequest
+from tests.simulation.ablations import instead
+from tests.simulation.clients import id_of_key
+from tests.simulation.run import simulated
+from tests.simulation.test_erasure import erasing, keep_old_values, on, traces
+from tests.unit import test_erasing_generations as unit
+
+SETTINGS = replace(
+    erasing(4, erasure_deadline_s=86_400.0), documents=DocumentSettings(reuse_deleted_keys=True)
+)
+KEY, ID = "code", id_of_key("code")
+QUORUMS = redis_quorums(SETTINGS)
+
+
+async def request_erasure(cluster, via="a2", **request):
+    return await on(cluster, via, lambda node: erase(node, EraseRequest(key=KEY, **request), ""))
+
+
+async def finish(cluster, receipt, **request):
+    """Poll an erasure through each node in turn, until no node is still running."""
+    for via in cycle(machine.name for machine in cluster.alive()):
+        receipt = await request_erasure(cluster, via, erased_at_ms=receipt.erased_at_ms, **request)
+        if all(node.state != "running" for node in receipt.nodes):
+            return receipt
+        await asyncio.sleep(0.1)
+    raise AssertionError
+
+
+async def value(cluster):
+    return (await cluster.get("a3", KEY, QUORUMS)).stored_document.content
+
+
+@pytest.mark.parametrize("poll", [{"generation": 1}, {}], ids=["this release", "older client"])
+@simulated(SETTINGS)
+async def test_erasure_covers_earlier_generations_and_spares_one_that_starts_meanwhile(
+    cluster, poll
+):
+    """One replica is down throughout, so it keeps generation 0, and hints hold generation 1."""
+    keep_old_values(cluster)
+    stale = "a4"
+    assert stale in cluster.owners(ID)
+    first = await cluster.put("a1", KEY, "first secret", QUORUMS)
+    await asyncio.sleep(0.5)
+    await cluster.lose(stale)
+    await cluster.delete_key("a1", KEY, QUORUMS)
+    second = await cluster.put("a1", KEY, "second secret", QUORUMS)
+    receipt = await request_erasure(cluster)
+    assert (receipt.result, receipt.generation) == ("erased", 1)
+    await cluster.put("a1", KEY, "third secret", QUORUMS)
+
+    receipt = await finish(cluster, receipt, **poll)
+    assert receipt.generation == 1
+    assert [node.node for node in receipt.nodes if node.state != "confirmed"] == [stale]
+    assert traces(cluster.alive(), first) == traces(cluster.alive(), second) == []
+    assert traces([cluster.nodes[stale]], first)
+
+    await cluster.restart(stale)
+    receipt = await request_erasure(cluster, generation=1)
+    assert receipt.result == "already_erased"
+    receipt = await finish(cluster, receipt, generation=1)
+    assert {node.state for node in receipt.nodes} == {"confirmed"}
+    assert traces(cluster.alive(), first) == traces(cluster.alive(), second) == []
+    assert await value(cluster) == b"third secret"
+
+
+@simulated(SETTINGS)
+async def test_erasure_of_a_generation_that_does_not_exist_yet_is_rejected(cluster):
+    await cluster.put("a1", KEY, "first", QUORUMS)
+    await cluster.take_key("a1", KEY)
+    await cluster.put("a1", KEY, "second", QUORUMS)
+    request = LookupRequest(key=KEY, with_generation=True)
+    assert (await on(cluster, "a4", lambda node: serve_lookup(node, request))).generation == 1
+    with pytest.raises(AdminRequestRefused, match="has generation 2; the newest is 1"):
+        await request_erasure(cluster, generation=2)
+    assert await value(cluster) == b"second"
+
+
+@simulated(SETTINGS)
+async def test_only_the_newest_generation_can_be_recovered(cluster):
+    async def recover():
+        view = await on(cluster, "a2", lambda node: recover_deleted_document(node, "", ID, b"", ""))
+        new_id = parse_document_id(view.id)
+        await asyncio.sleep(0.5)
+        return view, cluster.nodes[cluster.owners(new_id)[0]].stored(new_id).create
+
+    for generation, content in enumerate(("first", "second")):
+        await cluster.put("a1", KEY, content, QUORUMS)
+        reused = ".*generation 1 of its key, and reusing the key has erased" * generation
+        with pytest.raises(AdminRequestRefused, match=f"is not deleted{reused}"):
+            await recover()
+        await cluster.delete_key("a1", KEY, QUORUMS)
+        view, copy = await recover()
+        assert (view.generation, copy.content, copy.generation) == (generation, content.encode(), 0)
+        assert decode_attributes(copy.attributes).key is None
+        assert await recover() == (view, copy)
+
+
+@instead(
+    erasure,
+    "_name_generation",
+    "assert 2 == 1",
+    partial(
+        test_erasure_covers_earlier_generations_and_spares_one_that_starts_meanwhile, 0, poll={}
+    ),
+)
+def poll_erases_the_newest_generation(tombstone, newest, _):
+    return tombstone.naming(newest)
+
+
+@instead(
+    receipts,
+    "supersedes",
+    "written again during erasure",
+    lambda: asyncio.run(
+        unit.test_erase_request_removes_its_generation_and_earlier_ones_only(3, True)
+    ),
+)
+def copies_of_a_later_generation_erased(*_):
+    return False
+
+
+@instead(
+    erased_copy_cleaner,
+    "supersedes",
+    "'hqw' == ''",
+    lambda: asyncio.run(
+        unit.test_copies_of_a_replaced_generation_become_tombstones_that_spare_the_next(1, False)
+    ),
+)
+def copies_of_a_replaced_generation_kept(*_):
+    return False

@@ -1,0 +1,112 @@
+"""Erasure removes a generation and all earlier ones from a node, and never a later one."""
+
+import pytest
+from msgspec.structs import replace
+
+from kvnode.codec import decode, encode
+from kvnode.generations import Proposal
+from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.replica.copies import pages_of_pending_document_copies
+from kvnode.replica.votes import Vote
+from tests.unit.test_erasure import DAY_S, ERASED, ID, NOW_MS, Node
+
+
+def document(generation, expires_at_ms=0):
+    content, created_at_ms = b"secret %d" % generation, NOW_MS - 100 + generation
+    return Create(content, created_at_ms, expires_at_ms, bytes(32), generation=generation)
+
+
+def erased(generation):
+    return ERASED.naming(Record(document(generation)))
+
+
+async def node_with_copies(record, **lifecycle):
+    """Return a node that has a record in a hint, in its outbox and in its quarantine."""
+    node = Node(**lifecycle)
+    await node.hint(record.create, record.tombstone)
+    node.replica.outbox.append(ID, encode(ID, record))
+    node.replica.quarantine.add(ID, encode(ID, record))
+    await node.replica.wait_until_durable()
+    assert node.holds(record.create.content) == "hqw"
+    return node
+
+
+def copies(node):
+    pages = pages_of_pending_document_copies(node.replica)
+    return [decode(ID, copy.encoded_record) for page in pages for copy in page]
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+@pytest.mark.parametrize("stored", [0, 1, 2, 3])
+async def test_erase_request_removes_its_generation_and_earlier_ones_only(stored, is_owner):
+    record = Record(document(stored))
+    node = await node_with_copies(record)
+    await node.merge(record.create)
+    node.is_owner = is_owner
+    progress = node.requests.start_or_poll_erasure(ID, erased(2))
+    await node.requests.run_once()
+    assert progress.ended_at_ms is not None
+    assert progress.error_message == ""
+    if stored <= 2:
+        assert progress.locations_with_content == ["record", "hint", "outbox", "quarantine"]
+        assert node.holds(record.create.content) == ""
+    else:
+        assert progress.locations_with_content == []
+        assert [node.replica.get(ID)[0], *copies(node)] == [record] * 4
+
+
+async def test_concurrent_erase_requests_for_two_generations_both_take_effect():
+    node = await node_with_copies(Record(document(2)))
+    for generation in (2, 1):
+        node.requests.start_or_poll_erasure(ID, erased(generation))
+    await node.requests.run_once()
+    assert node.holds(document(2).content) == ""
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+@pytest.mark.parametrize("generation", [0, 1])
+async def test_copies_of_a_replaced_generation_become_tombstones_that_spare_the_next(
+    generation, is_deleted
+):
+    deleted = replace(erased(generation), erased=False) if is_deleted else None
+    node = await node_with_copies(Record(document(generation), deleted))
+    await node.merge(document(2))
+    await node.work()
+    assert node.holds(document(generation).content) == ""
+    assert [(copy.generation, copy.tombstone.erased) for copy in copies(node)] == [
+        (generation, True)
+    ] * 2
+    assert all(merge(copy, Record(document(2))) == Record(document(2)) for copy in copies(node))
+
+
+@pytest.mark.parametrize("tombstone", [ERASED, erased(0), erased(1)])
+async def test_erasure_of_an_earlier_generation_spares_the_copies_of_a_later_one(tombstone):
+    record = Record(document(2))
+    node = await node_with_copies(record)
+    await node.merge(tombstone=tombstone)
+    await node.work()
+    assert copies(node) == [record] * 3
+
+
+@pytest.mark.parametrize("ending", ["ttl", "recovery window"])
+async def test_copy_whose_content_is_due_still_replaces_earlier_generations(ending):
+    create = document(2, NOW_MS + 1000 if ending == "ttl" else 0)
+    deleted = Tombstone(NOW_MS, ERASED.purge_at_ms).naming(Record(create))
+    record = Record(create, None if ending == "ttl" else deleted)
+    node = await node_with_copies(record, recovery_window_s=1)
+    await node.work(DAY_S)
+    assert node.holds(create.content) == ""
+    assert [merge(Record(document(1)), copy).generation for copy in copies(node)] == [2, 2]
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+@pytest.mark.parametrize("voted", [1, 2, 3])
+async def test_erase_request_removes_open_votes_up_to_its_generation(voted, is_owner):
+    node, create = Node(), document(voted)
+    node.replica.votes.put(ID, Vote(1, False, Proposal(create)).encode(ID))
+    await node.replica.wait_until_durable()
+    node.is_owner = is_owner
+    progress = node.requests.start_or_poll_erasure(ID, erased(2))
+    await node.requests.run_once()
+    assert (progress.error_message, progress.locations_with_content) == ("", ["vote"] * (voted < 3))
+    assert node.holds(create.content) == "V" * (voted == 3)

@@ -55,6 +55,7 @@ from docservice.creation import (
     select_record_builder,
 )
 from docservice.events import DocumentEventLogger, GetLogFields
+from docservice.generations import WantedGeneration, require_generation
 from docservice.session import (
     Session,
     SessionEntry,
@@ -391,9 +392,7 @@ class DocumentService:
                 and not self._may_have_been_purged(entry)
                 and (not options.reuses_key or self._is_deletion_final(document_id, entry))
             ):
-                return IdempotencyKeyDeleted(
-                    deleted_or_expired_message(entry.id_reuse_cutoff_ms, self._clock.wall_ms())
-                )
+                return IdempotencyKeyDeleted(self._deleted_error_message(document_id, entry))
         return None
 
     async def _create_batch(
@@ -543,7 +542,7 @@ class DocumentService:
             )
         if record is None:
             if entry is not None and entry.deleted and not self._may_have_been_purged(entry):
-                reason = self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
+                reason = self._deleted_error_message(document_id, entry)
                 raise DocumentDeleted(reason, acked=acked, required=required)
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
@@ -551,7 +550,7 @@ class DocumentService:
         if create is None or forbidden or record.status(self._clock.wall_ms()) is not Status.ACTIVE:
             seen = self._session_entry_for_deletion(record)
             session.add_entry(document_id, seen)
-            reason = self._deleted_error_message(document_id, seen.id_reuse_cutoff_ms)
+            reason = self._deleted_error_message(document_id, seen)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         self._record_in_session(session, document_id, create, self._wall_ms())
         return FoundDocument(create, fetched)
@@ -566,6 +565,7 @@ class DocumentService:
         get_log_fields: GetLogFields = dict,
         *,
         erase: bool = False,
+        generation: WantedGeneration = None,
     ) -> WriteResult:
         """Delete a document by writing a tombstone, even if the document does not exist.
 
@@ -576,16 +576,26 @@ class DocumentService:
                 returns True. The predicate receives None if there is no document.
             erase: Drop the content immediately, so that it cannot be recovered. This also works if
                 the document is already deleted.
+            generation: Limits the delete to one generation (``docservice.generations``).
         """
         has_generations, found, is_confirmed = self._has_generations(document_id), None, True
+        is_live = False
         if condition is not None:
-            found = await self._check_delete_condition(
-                condition, document_id, quorums.read, deadline_s, session
+            strict = self._strict_majority(quorums.read)
+            found, is_live = await self._read_before_delete(
+                document_id, strict, deadline_s, session
             )
         elif has_generations:
             found, is_confirmed = await self._find_generation_to_delete(
                 document_id, quorums, deadline_s, session
             )
+        latest = found.generation if found is not None else 0
+        frees_key = has_generations and self._reuses_deleted_keys
+        require_generation(generation, latest, frees_key=frees_key, is_confirmed=is_confirmed)
+        if condition is not None:
+            _check_delete_condition(condition, found, is_live=is_live)
+        if found is not None and isinstance(generation, int) and generation < latest:
+            return WriteResult(found, 0, quorums.write.quorum, self.copies, 0)
         now_ms = self._clock.wall_ms()
         tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase)
         record = Record(tombstone=tombstone.naming(found) if has_generations else tombstone)
@@ -594,7 +604,7 @@ class DocumentService:
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
             if supersedes(stored.record, record):
-                if not is_confirmed:
+                if not is_confirmed and not isinstance(generation, int):
                     raise WriteTimeout(
                         "the key has a later document than the replicas that responded in time "
                         "knew of, and that one was not deleted",
@@ -645,7 +655,7 @@ class DocumentService:
         session.add_entry(document_id, seen)
         document = taken.taken_document
         if document is None or (entry is not None and entry.saw_deletion_of(document)):
-            reason = self._deleted_error_message(document_id, seen.id_reuse_cutoff_ms)
+            reason = self._deleted_error_message(document_id, seen)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         if self._events is not None:
             stored = WriteResult(record, acked, required, taken.copies, 0)
@@ -677,36 +687,6 @@ class DocumentService:
             if (await self._store.read(document_id, options, deadline_s)).record is not None:
                 return False
         return True
-
-    async def _check_delete_condition(
-        self,
-        condition: Callable[[Create | None], bool],
-        document_id: DocumentId,
-        options: ReadOptions,
-        deadline_s: float,
-        session: Session,
-    ) -> Record | None:
-        """Check a delete's condition with a majority read, and return the record that it read.
-
-        Raises ConditionFailed.
-        """
-        strict = self._strict_majority(options)
-        record, is_live = await self._read_before_delete(document_id, strict, deadline_s, session)
-        if record is None:
-            if not condition(None):
-                raise ConditionFailed("the condition failed because the document does not exist")
-        elif is_live:
-            if not condition(record.create):
-                raise ConditionFailed("the document does not match the condition")
-        # Nothing is left of an erased document to compare, and nothing to protect.
-        elif not (record.tombstone and record.tombstone.erased) and not (
-            condition(None) or condition(record.create)
-        ):
-            raise ConditionFailed(
-                "the document is already deleted, and the condition does not match the deleted "
-                "content"
-            )
-        return record
 
     async def _find_generation_to_delete(
         self, document_id: DocumentId, quorums: Quorums, deadline_s: float, session: Session
@@ -777,9 +757,7 @@ class DocumentService:
 
     def _raise_if_finally_deleted(self, document_id: DocumentId, entry: SessionEntry) -> None:
         if entry.deleted and self._is_deletion_final(document_id, entry):
-            raise DocumentDeleted(
-                self._deleted_error_message(document_id, entry.id_reuse_cutoff_ms)
-            )
+            raise DocumentDeleted(self._deleted_error_message(document_id, entry))
 
     def _record_in_session(
         self, session: Session, document_id: DocumentId, create: Create, now_ms: int
@@ -814,18 +792,39 @@ class DocumentService:
             clock_skew_ms=self._clock_skew_ms,
         )
 
-    def _deleted_error_message(self, document_id: DocumentId, until_ms: int) -> str:
+    def _deleted_error_message(self, document_id: DocumentId, entry: SessionEntry) -> str:
         """Return the error message for a request for a deleted document.
 
         If the document has an idempotency key, the message says when the key can be reused.
         """
         if not is_derived_from_key(document_id):
             return _DELETED_OR_EXPIRED_REASON
-        return deleted_or_expired_message(until_ms, self._clock.wall_ms())
+        return deleted_or_expired_message(
+            entry.id_reuse_cutoff_ms, self._wall_ms(), entry.generation
+        )
 
     def _may_have_been_purged(self, entry: SessionEntry) -> bool:
         """Whether the document in a session entry may have been purged from the replicas by now."""
         return self._clock.wall_ms() > entry.id_reuse_cutoff_ms + self._clock_skew_ms
+
+
+def _check_delete_condition(
+    condition: Callable[[Create | None], bool], record: Record | None, *, is_live: bool
+) -> None:
+    """Check a delete's condition against the record that a majority has. Raises ConditionFailed."""
+    if record is None:
+        if not condition(None):
+            raise ConditionFailed("the condition failed because the document does not exist")
+    elif is_live:
+        if not condition(record.create):
+            raise ConditionFailed("the document does not match the condition")
+    # Nothing is left of an erased document to compare, and nothing to protect.
+    elif not (record.tombstone and record.tombstone.erased) and not (
+        condition(None) or condition(record.create)
+    ):
+        raise ConditionFailed(
+            "the document is already deleted, and the condition does not match the deleted content"
+        )
 
 
 def _to_create_result(

@@ -33,15 +33,23 @@ class GenerationRequired(StoreError):
         self.generation = generation
 
 
-def require_generation(wanted: WantedGeneration, found: int, *, reuse_deleted_keys: bool) -> None:
-    """Check that a delete can proceed, given the generation that it has read.
+def require_generation(
+    wanted: WantedGeneration, found: int, *, frees_key: bool, is_confirmed: bool
+) -> None:
+    """Check that a delete can proceed. Raises GenerationRequired or Unavailable.
 
-    Raises GenerationRequired, or Unavailable if the wanted generation has not arrived.
+    Args:
+        found: The generation that the delete has read.
+        frees_key: Whether the key can be set again as soon as it is deleted.
+        is_confirmed: Whether a majority of the replicas responded to the read.
     """
-    if wanted == UNKNOWN_GENERATION and (found or reuse_deleted_keys):
+    if wanted == UNKNOWN_GENERATION and (found or frees_key):
+        if not is_confirmed:
+            # A delete of an outdated generation would succeed, and leave the key's document alone.
+            raise Unavailable("only a majority of the replicas can report the key's generation")
         raise GenerationRequired(found)
     if isinstance(wanted, int) and wanted > found:
         raise Unavailable(
             f"the delete is for generation {wanted}, but the replicas that responded have only "
-            f"generation {found}; retry, or check the number",
+            f"generation {found}; retry, or check the number"
         )

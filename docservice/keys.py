@@ -22,6 +22,7 @@ Rules
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import msgspec
 
@@ -38,13 +39,19 @@ from docservice.documents import (
 from docservice.events import GetLogFields
 from docservice.format5 import wait_for_winner
 from docservice.session import Session
-from kvnode.errors import IdempotencyKeyReused, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.ports import Clock
 from kvnode.record import Create
 from kvnode.store import ReadOptions, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import ClusterSettings, Quorum, resolve_quorum
 from kvnode.work import await_callback_result
+
+_REMEDY: Final = "To reuse deleted keys at once, set documents.reuse_deleted_keys = true"
+_REMEDY_BEFORE_FINALIZING: Final = (
+    "To reuse keys at once, run `stele upgrade finalize`; deleted keys also need "
+    "documents.reuse_deleted_keys = true"
+)
 
 
 class KeyNotFound(StoreError):
@@ -53,7 +60,9 @@ class KeyNotFound(StoreError):
     code = DocumentNotFound.code
 
     def __init__(self, cause: DocumentNotFound | DocumentDeleted) -> None:
-        super().__init__(str(cause))
+        # The time in the message of DocumentDeleted does not hold for puts.
+        is_absent = isinstance(cause, DocumentNotFound)
+        super().__init__(str(cause) if is_absent else "it was deleted or has expired")
         #: How many replicas responded, and how many responses were required.
         self.acked, self.required = cause.acked, cause.required
 
@@ -190,6 +199,9 @@ class KeyService:
             created: CreateSuccess = await await_callback_result(
                 partial(documents.create, new, options, deadline_s, session, get_log_fields)
             )
+        except IdempotencyKeyDeleted as deleted:
+            remedy = _REMEDY_BEFORE_FINALIZING if is_format5 else _REMEDY
+            raise IdempotencyKeyDeleted(f"{deleted}. {remedy}") from None
         except IdempotencyKeyReused:
             if not is_format5:
                 raise

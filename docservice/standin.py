@@ -207,7 +207,10 @@ class _PurgingStore(MemoryStore):
 
 @contextmanager
 def server(
-    *, secure: bool = False, content_bytes_max: int = DEFAULT_CONTENT_BYTES_MAX
+    *,
+    secure: bool = False,
+    content_bytes_max: int = DEFAULT_CONTENT_BYTES_MAX,
+    reuse_deleted_keys: bool = False,
 ) -> Iterator[Url]:
     """Run an in-memory server for the duration of a ``with`` block, and yield its URL.
 
@@ -217,13 +220,16 @@ def server(
     Args:
         secure: Reject requests without a token. Use ``url.token``.
         content_bytes_max: The size limit of a document, as ``documents.content_bytes_max``.
+        reuse_deleted_keys: Let a put set a deleted key again, as ``documents.reuse_deleted_keys``.
     """
     if not DEFAULT_CONTENT_BYTES_MAX <= content_bytes_max <= CONTENT_BYTES_MAX:
         raise ValueError(
             f"'content_bytes_max' is {content_bytes_max}; it must be from "
             f"{DEFAULT_CONTENT_BYTES_MAX} to {CONTENT_BYTES_MAX}"
         )
-    documents = DocumentSettings(content_bytes_max=content_bytes_max)
+    documents = DocumentSettings(
+        content_bytes_max=content_bytes_max, reuse_deleted_keys=reuse_deleted_keys
+    )
     started: Future[tuple[Url, Callable[[], object]]] = Future()
     serving = _serve_until_stopped(secure, documents, started)
     thread = Thread(target=asyncio.run, args=(serving,), name="stele-testing", daemon=True)

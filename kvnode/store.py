@@ -248,19 +248,21 @@ class CoordinatorCounts(msgspec.Struct):
     idempotency_key_conflicts: int = 0
 
 
-def deleted_or_expired_message(until_ms: int, now_ms: int) -> str:
+def deleted_or_expired_message(until_ms: int, now_ms: int, generation: int = 0) -> str:
     """Format the error message for a deleted or expired document.
 
-    The message states when the document's idempotency key can be used again.
+    The message states when a create can use the document's key again. A put may do so earlier.
 
     Args:
         until_ms: The tombstone's purge time, or the time at which the document expired.
+        generation: The document's generation. Any but the first leaves a tombstone when it expires.
     """
     if until_ms <= now_ms:
         return "it has expired; its key can be reused once it has been removed from disk"
     # Retention may have been set to thousands of years.
     until = datetime.fromtimestamp(min(until_ms // 1000, _LATEST_UNIX_TIME_S), UTC)
-    return f"a client removed it; its key can be reused after {until:%Y-%m-%dT%H:%M:%SZ}"
+    cause = "a client removed it, or it has expired" if generation else "a client removed it"
+    return f"{cause}; its key can be reused after {until:%Y-%m-%dT%H:%M:%SZ}"
 
 
 def check_repeated_idempotency_key(
@@ -276,7 +278,9 @@ def check_repeated_idempotency_key(
         IdempotencyKeyReused: The key's document has a different body.
     """
     if held.tombstone is not None:
-        raise IdempotencyKeyDeleted(deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms))
+        raise IdempotencyKeyDeleted(
+            deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms, held.generation)
+        )
     assert held.create is not None
     is_same_content = options.compares_only_content and held.create.checksum == wanted.checksum
     if held.create.fingerprint != wanted.fingerprint and not is_same_content:

@@ -135,12 +135,12 @@ def rm(
     With --erase, exits with code 1 if a document is not found. Otherwise it is not an error if a
     document is unknown or already deleted.
 
-    A deleted document's key cannot be reused for 30 days (by default). Without --erase, --key
-    blocks the key for that time even if no document has it.
+    A deleted document's key cannot be reused for 30 days (by default), unless the cluster has
+    documents.reuse_deleted_keys. Without --erase, --key blocks the key even if no document has it.
     """
     for document in documents or [""]:
         check_id_or_key(document, key)
-    with explain_client_errors("it is safe to repeat the command"):
+    with explain_client_errors("it is safe to repeat the command unless a key is set again"):
         deletes = {document_id: about("delete", document_id) for document_id in documents or []}
         if key:
             deletes = {key: about("delete", None, key)}

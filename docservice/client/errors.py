@@ -163,12 +163,14 @@ _ERROR_CATALOGUE_TEXT: Final = """
     format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
 409 object-conflict: The key already has different content
     Documents never change, so PUT /objects/KEY stores nothing if the key has other bytes, or had a
-    document that was deleted or expired recently. Use another key.
+    document that was deleted recently. Use another key. With documents.reuse_deleted_keys, a
+    deleted key can be set again at once.
 410 deleted: The document is deleted
     The document was deleted or its TTL has expired, and it never comes back. Reads and creates with
     its idempotency key return this error for lifecycle.tombstone_retention_s after a delete (30
     days by default), or for about lifecycle.purge_bucket_s after expiry (an hour by default).
-    After that, the key is not found and can be reused.
+    After that, the key is not found and can be reused. PUT /objects/KEY and Redis can set an
+    expired key at once, and with documents.reuse_deleted_keys a deleted key too.
 412 precondition-failed: A precondition of the request failed
     The condition in If-Match, If-Unmodified-Since or, on a delete, If-None-Match is false: the
     document has a different ETag or does not exist. Nothing was done.
@@ -221,7 +223,8 @@ _ERROR_CATALOGUE_TEXT: Final = """
 502 node-lost (retryable, unknown): The connection to the node was lost
     The load balancer sent the request to a node, and the connection broke before the response.
     The outcome is unknown.
-    Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
+    Repeat a create with the same idempotency key, or a delete that can't reach its key's next
+    document (Stele-Generation or If-Match). Do not repeat a take.
 503 unavailable (retryable): Too few replicas are available
     Fewer replicas are reachable than the request needs. Nothing was written. Retry after a moment,
     or request a lower consistency level.
@@ -244,12 +247,14 @@ _ERROR_CATALOGUE_TEXT: Final = """
     valid replicas.
 504 write-timeout (retryable, unknown): Too few replicas confirmed the write in time
     Some replicas may hold the write, so its outcome is unknown.
-    Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
+    Repeat a create with the same idempotency key, or a delete that can't reach its key's next
+    document (Stele-Generation or If-Match). Do not repeat a take.
 504 read-timeout (retryable): Too few replicas responded in time
     Too few replicas responded before the deadline. Retry, or request a lower consistency level.
 504 no-answer (retryable, unknown): No node responded in time
     The load balancer timed out while waiting for a node. The outcome is unknown.
-    Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
+    Repeat a create with the same idempotency key, or a delete that can't reach its key's next
+    document (Stele-Generation or If-Match). Do not repeat a take.
 505 http-version-not-supported: Only HTTP/1.1 and HTTP/1.0 are supported
     Send the request as HTTP/1.1.
 507 disk-low (retryable): The disk is nearly full

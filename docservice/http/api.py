@@ -36,12 +36,14 @@ from docservice.http.cors import resource_policy_header
 from docservice.http.creates import CreateApi
 from docservice.http.digests import verify_digests
 from docservice.http.headers import (
+    GENERATION_HEADER,
     IDEMPOTENCY_KEY,
     ORIGIN,
     SESSION_HEADER,
     extract_erase_parameter,
     extract_key_parameter,
     parse_consistency,
+    parse_generation,
     parse_session,
     parse_timeout_ms,
     request_log_fields,
@@ -80,6 +82,7 @@ from kvnode.work import await_callback_result
 
 _ID_OFFSET_IN_PATH: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
+_HEADERS_FORBIDDEN_IN_TAKES: Final = CONDITIONAL_HEADERS | {IDEMPOTENCY_KEY, GENERATION_HEADER}
 #: How many parsed query strings are cached. Clients use only a few different ones.
 _PARSED_QUERY_CACHE_SIZE: Final = 256
 
@@ -250,7 +253,14 @@ class DocumentApi:
             partial(request_log_fields, headers, request_id),
         )
         stored = await documents.delete(
-            document_id, quorums, deadline_s, session, condition, get_log_fields, erase=erase
+            document_id,
+            quorums,
+            deadline_s,
+            session,
+            condition,
+            get_log_fields,
+            erase=erase,
+            generation=parse_generation(headers),
         )
         return self.replies.deleted_response(stored, session, request_id)
 
@@ -277,9 +287,12 @@ class DocumentApi:
                 "Unexpected query parameter: /documents/take accepts only the 'key' parameter, "
                 "and /documents/{id}/take accepts no parameters",
             )
-        if IDEMPOTENCY_KEY in headers or not CONDITIONAL_HEADERS.isdisjoint(headers):
+        if not _HEADERS_FORBIDDEN_IN_TAKES.isdisjoint(headers):
             # Load balancers would retry a request that has an idempotency key.
-            detail = "A take can't be repeated or conditional; remove Idempotency-Key and If-*"
+            detail = (
+                "A take can't be repeated or conditional; remove Idempotency-Key, "
+                "Stele-Generation and If-*"
+            )
             raise RequestRefused("invalid-header", detail)
         if ORIGIN in headers:
             # Without this, any web page could send a take with no CORS preflight.

@@ -40,6 +40,7 @@ from docservice.http.bodies import (
     metadata_fields,
     to_new_document,
 )
+from docservice.http.headers import parse_generation
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
@@ -181,6 +182,9 @@ class BulkRunner:
             request.session,
             get_log_fields=request.get_log_fields,
             erase=first.erase is True,
+            generation=first.generation
+            if isinstance(first.generation, int)
+            else parse_generation(request.headers),
         )
         return [BulkResult(status=204, id=format_document_id(document_id) if first.key else UNSET)]
 

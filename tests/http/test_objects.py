@@ -68,7 +68,7 @@ async def test_put_is_idempotent_for_equal_bytes_and_conflicts_otherwise(served)
         served.store.writes.clear()
         assert (await put(served, "/objects/k", b"\xff", **headers)).status == 200
     # The first put may have reached one replica only, so the document is written again.
-    assert [write[0] for write in served.store.writes] == ["create", "create"]
+    assert [write[0] for write in served.store.writes] == ["create"]
     assert (await put(served, "/objects/k", b"\xfe")).problem.code == "object-conflict"
     assert served.store.records == before
 

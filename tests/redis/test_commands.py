@@ -55,13 +55,14 @@ async def test_a_ttl_is_rounded_up_to_seconds(served, wire):
 
 
 @pytest.mark.parametrize("options", [[], ["NX"]])
-async def test_a_deleted_or_expired_key_cannot_be_set(served, wire, options):
+async def test_an_expired_key_can_be_set_but_a_deleted_key_cannot(served, wire, options):
     await wire.pipeline([["SET", "gone", "v"], ["DEL", "gone"], ["SETEX", "old", 1, "v"]])
     served.http.clock.now_ms += 1000
-    for key, why in (("gone", b"a client removed it"), ("old", b"expired")):
-        reply = await wire.call("SET", key, "v", *options)
-        assert reply.startswith(b"-ERR Stele keys are write-once")
-        assert why in reply
+    assert await wire.call("SET", "old", "v", *options) == OK
+    reply = await wire.call("SET", "gone", "v", *options)
+    assert reply.startswith(b"-ERR Stele keys are write-once")
+    assert b"a client removed it" in reply
+    assert b"reuse_deleted_keys" in reply
 
 
 async def test_deleting_an_absent_key_writes_nothing(served, wire):
@@ -194,7 +195,12 @@ async def test_commands_use_the_configured_consistency_levels(regions, settings,
         assert store.asked == reads
         for name, each_region in zip(("SET", "SETNX"), everywhere, strict=True):
             await served.call(name, name, "v")
-            assert store.asked == WriteOptions(2, False, each_region, has_idempotency_key=True)
+            assert store.asked == WriteOptions(
+                *(2, False, each_region),
+                has_idempotency_key=True,
+                reuses_key=True,
+                compares_only_content=name == "SET",
+            )
         before = store.arrived
         assert await served.call("GET", "SET") == bulk("v")
         is_local = reads.quorum == 1 and served.http.own is not None

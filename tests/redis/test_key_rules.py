@@ -10,6 +10,7 @@ from kvnode.errors import IdempotencyKeyReused
 from kvnode.topology.settings import HttpSettings
 from tests.redis.support import NIL, OK, serving, until
 from tests.support.http import request
+from tests.support.stores import MemoryStore
 
 #: Each step is ``OPERATION [VALUE [TTL]] -> OUTCOME``. ``add`` is a create-only put.
 HISTORIES = {
@@ -24,7 +25,7 @@ HISTORIES = {
     "taken": "add a -> ok; take -> a; take -> absent; get -> absent; delete -> absent; "
     "put a -> used; add b -> used",
     "expired": "put a 1 -> ok; pass 1; get -> absent; delete -> absent; take -> absent; "
-    "put a 1 -> used; add b -> used",
+    "put a 1 -> ok; add b -> exists; pass 1; add b -> ok; get -> b",
 }
 #: A request that has lost the vote, the winner's value, and the outcome once that value is stored.
 RACES = [
@@ -110,6 +111,12 @@ async def test_history_has_the_same_outcomes_over_every_protocol(served, history
     assert "; ".join(seen) == history
 
 
+@pytest.fixture
+def format5(monkeypatch):
+    """A cluster whose upgrade is not finalized. A test must request this before its server."""
+    monkeypatch.setattr(MemoryStore, "cluster_format", lambda _: 5)
+
+
 def lose_next_vote(store):
     """Reject the next create as the replicas do if they have voted for another body."""
 
@@ -123,7 +130,7 @@ def lose_next_vote(store):
 @each_protocol
 @pytest.mark.parametrize(("loser", "winner", "outcome"), RACES)
 async def test_put_that_lost_a_race_waits_until_the_winner_is_readable(
-    served, send, loser, winner, outcome
+    format5, served, send, loser, winner, outcome
 ):
     store = served.http.store
     lose_next_vote(store)
@@ -138,7 +145,13 @@ async def test_put_that_lost_a_race_waits_until_the_winner_is_readable(
 
 @each_protocol
 @pytest.mark.parametrize("operation", ["put", "add"])
-async def test_put_may_be_retried_if_the_winner_never_becomes_readable(send, operation):
+async def test_put_may_be_retried_if_the_winner_never_becomes_readable(format5, send, operation):
     async with serving(http=HttpSettings(request_timeout_ms=20)) as served:
         lose_next_vote(served.http.store)
         assert await send(served, operation, "a") == "try again"
+
+
+async def test_error_for_a_used_key_advises_finalizing_the_upgrade(format5, served):
+    await served.call("SET", "k", "v")
+    await served.call("DEL", "k")
+    assert b"stele upgrade finalize" in await served.call("SET", "k", "v")

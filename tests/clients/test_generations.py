@@ -1,0 +1,121 @@
+"""No attempt of a client's delete removes a later generation of its key."""
+
+import re
+from contextlib import closing
+
+import pytest
+import stele.testing
+
+from docservice.client.session import BULK_KNOWN
+from scripts.stage.cluster import call
+from tests.clients.proxy import Hangup, Proxy, Request
+from tests.clients.test_conformance import driver, failure  # noqa: F401 (a fixture)
+
+# ruff: noqa: F811
+
+pytestmark = pytest.mark.xdist_group("client conformance")
+
+DELETES = {
+    "by key": lambda client, key, _: client.delete({"key": key}),
+    "by id": lambda client, _, stored: client.delete({"id": stored["id"]}, erase=True),
+    "if it exists": lambda client, key, _: client.delete({"key": key}, if_match="*"),
+    "in bulk": lambda client, _, stored: client.delete_many([stored["id"]])[0],
+}
+each_delete = pytest.mark.parametrize("delete", DELETES.values(), ids=DELETES)
+
+
+@pytest.fixture(scope="module")
+def reusing():
+    with stele.testing.server(reuse_deleted_keys=True) as url:
+        yield url
+
+
+@pytest.fixture
+def proxy(reusing):
+    with closing(Proxy(reusing)) as started:
+        yield started
+
+
+@pytest.fixture
+def client(driver, proxy):
+    driver.connect(proxy.url)
+    return driver
+
+
+def put(api, key, **headers):
+    """Store the same content every time. Returns the response."""
+    return call("PUT", f"{api}/objects/{key}", "same", headers)
+
+
+def status(api, key):
+    return call("GET", f"{api}/objects/{key}").status
+
+
+@pytest.fixture
+def name(request):
+    """A key that no other test uses."""
+    return re.sub(r"\W", "-", request.node.name)
+
+
+@each_delete
+@pytest.mark.parametrize("generation", [0, 2])
+def test_retry_spares_the_next_generation(reusing, client, proxy, name, delete, generation):
+    for _ in range(generation):
+        put(reusing, name)
+        call("DELETE", f"{reusing}/objects/{name}")
+    stored = put(reusing, name).json
+    refills = []
+
+    def set_again_and_lose_the_response(request):
+        response = request.forward()
+        if refills or status(reusing, name) == 200:
+            return response
+        refills.append(put(reusing, name).status)
+        raise Hangup
+
+    proxy.otherwise = set_again_and_lose_the_response
+    assert delete(client, name, stored) is None
+    assert (refills, status(reusing, name)) == ([201], 200)
+
+
+@each_delete
+@pytest.mark.parametrize("reuse_deleted_keys", [False, True])
+def test_late_attempts_spare_the_next_generation(driver, name, delete, reuse_deleted_keys):
+    with (
+        stele.testing.server(reuse_deleted_keys=reuse_deleted_keys) as api,
+        closing(Proxy(api)) as proxy,
+    ):
+        driver.connect(proxy.url)
+        stored = put(api, name, **{"Stele-TTL": "1"}).json
+        api.advance(2)
+        assert delete(driver, name, stored) is None
+        assert len(proxy.requests) == 1 + reuse_deleted_keys
+        assert put(api, name).status == 201
+        for late in proxy.requests:
+            Request.forward(late)
+        assert status(api, name) == 200
+        assert delete(driver, name, stored) is None
+        assert status(api, name) == 404
+
+
+def test_checksum_matches_any_generation_and_a_number_matches_one(reusing, client, name):
+    checksum = put(reusing, name).json["checksum"]
+    assert client.delete({"key": name}, generation=0) is None
+    put(reusing, name)
+    assert client.get({"key": name})["generation"] == 1
+    assert client.delete({"key": name}, generation=0) is None
+    assert failure(client.delete({"key": name}, if_match="0" * 64))[0] == "precondition-failed"
+    assert failure(client.delete({"key": name}, generation=-1))[0] == "argument"
+    assert status(reusing, name) == 200
+    assert client.delete({"key": name}, if_match=checksum) is None
+    assert status(reusing, name) == 404
+
+
+def test_session_accepts_the_next_generation_after_a_large_bulk_delete(reusing):
+    keys = [f"bulk-{number}" for number in range(BULK_KNOWN + 1)]
+    with stele.Client(reusing) as client:
+        for generation in range(3):
+            for key in keys:
+                put(reusing, key)
+            assert {found.generation for found in client.get_many(keys=keys)} == {generation}
+            assert client.delete_many(keys=keys) == [None] * len(keys)

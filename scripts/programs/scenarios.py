@@ -9,10 +9,11 @@ import re
 import secrets
 import shutil
 import subprocess
+import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from scripts.bench.peers.hosting import free_ports
@@ -20,6 +21,8 @@ from scripts.programs.setting import NODE_MODULES, PYTHON, Setting, environment,
 from scripts.stage.cluster import ClusterError, call, wait_until
 
 _CLIENTS: Final = Path(__file__).parent / "clients"
+_SCCACHE_TTL_S: Final = 4
+_SCCACHE_EXPIRIES: Final = 3
 
 
 def _expect(found: object, wanted: object, what: str) -> None:
@@ -59,6 +62,10 @@ def node_redis(setting: Setting) -> Iterator[str]:
 
 def django(setting: Setting) -> Iterator[str]:
     return _client(setting, PYTHON, _CLIENTS / "django_login.py")
+
+
+def django_cache_page(setting: Setting) -> Iterator[str]:
+    return _client(setting, PYTHON, _CLIENTS / "django_cache_page.py")
 
 
 def redis_cli(setting: Setting) -> Iterator[str]:
@@ -125,6 +132,48 @@ def ccache(setting: Setting) -> Iterator[str]:
     yield "objects from before and after the kill are remote cache hits"
 
 
+def sccache(setting: Setting) -> Iterator[str]:
+    if not shutil.which("sccache") or not re.search(r"Redis: +true", run("sccache", "--help")):
+        yield "sccache"
+        yield "NOT RUN; install a build with Redis support, such as conda-forge's (not Debian 12's)"
+        return
+    directory, (port,) = setting.directory("sccache"), free_ports(1)
+    (directory / "a.c").write_text("char a[50000] = {1};\n")
+
+    def command(*words: str) -> str:
+        return run(
+            *("sccache", *words),
+            cwd=directory,
+            SCCACHE_SERVER_PORT=str(port),
+            SCCACHE_REDIS_ENDPOINT=setting.redis_url,
+            SCCACHE_REDIS_EXPIRATION=str(_SCCACHE_TTL_S),
+        )
+
+    def statistics() -> dict[str, Any]:
+        found: dict[str, Any] = json.loads(command("--show-stats", "--stats-format=json"))["stats"]
+        return found
+
+    def expect_miss_and_hit() -> None:
+        # A new server sets a fixed key, and becomes read-only if that fails.
+        command("--start-server")
+        try:
+            command("cc", "-c", "a.c", "-o", "a.o")
+            wait_until(lambda: (now := statistics())["cache_writes"] or now["cache_write_errors"])
+            command("cc", "-c", "a.c", "-o", "a.o")
+            found = statistics()
+        finally:
+            command("--stop-server")
+        counts = [sum(found[name]["counts"].values()) for name in ("cache_misses", "cache_hits")]
+        _expect([*counts, found["cache_write_errors"]], [1, 1, 0], "misses, hits and write errors")
+
+    expect_miss_and_hit()
+    yield command("--version").strip()
+    for _ in range(_SCCACHE_EXPIRIES):
+        time.sleep(_SCCACHE_TTL_S)
+        expect_miss_and_hit()
+    yield f"an object is compiled once and then cached, after each of {_SCCACHE_EXPIRIES} expiries"
+
+
 def turborepo(setting: Setting) -> Iterator[str]:
     directory, turbo = setting.directory("turbo"), NODE_MODULES / ".bin/turbo"
     files = {
@@ -169,9 +218,11 @@ def turborepo(setting: Setting) -> Iterator[str]:
 SCENARIOS: Final[tuple[Callable[[Setting], Iterator[str]], ...]] = (
     snappass,
     ccache,
+    sccache,
     turborepo,
     redis_cli,
     django,
+    django_cache_page,
     node_redis,
     redis_py,
 )

@@ -28,6 +28,7 @@ resources:
   limits: {memory: 4Gi}
 
 # Settings in the cluster file's TOML syntax, such as "[http]\ntrusted_proxies = [\"10.0.0.9\"]".
+# To set deleted keys again at once, add "[documents]\nreuse_deleted_keys = true".
 # A change restarts the nodes one at a time. A setting that is removed reverts to its default.
 config: ""
 

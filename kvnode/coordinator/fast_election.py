@@ -11,7 +11,8 @@ Rules
    then completes the majority, so it stores the record in place of a vote.
 3. The other replicas get the record only once the coordinator's copy is durable. If that copy were
    lost in a crash, no majority would have voted for the record.
-4. Each key that meets any objection continues in a full election (``kvnode.coordinator.election``).
+4. If the peer fails, or is slower than usual, the other peer gets the same request.
+5. Each key that meets any objection continues in a full election (``kvnode.coordinator.election``).
 """
 
 import asyncio
@@ -23,12 +24,12 @@ from typing import Any, Final
 from kvnode.coordinator.ballot import BALLOT_TIMEOUT_MAX_S
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.election import KeyElection, result_of_commit
-from kvnode.coordinator.placement import WritePlan
+from kvnode.coordinator.placement import PeerLatencyEstimator, WritePlan
 from kvnode.coordinator.writes import WriteStarter
 from kvnode.errors import StoreError, WriteTimeout, with_unknown_outcome
 from kvnode.ports import Entropy
 from kvnode.record import Record
-from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.store import (
     EncodedRecords,
@@ -42,8 +43,6 @@ from kvnode.tracing import CURRENT_SPAN
 
 #: With more replicas, the coordinator and one peer are not a majority.
 _REPLICAS_MAX: Final = 3
-#: How long the fast path avoids a peer that has failed to vote.
-_FAILED_PEER_COOLDOWN_S: Final = 10.0
 
 
 def allows_fast_election(plan: WritePlan) -> bool:
@@ -61,7 +60,7 @@ class _Wait:
     def __init__(self, context: CoordinatorContext, deadline_s: float) -> None:
         self.deadline_s = deadline_s
         self.result: asyncio.Future[Any] = context.loop.create_future()
-        self._timers = context.write_timers
+        self._timers = context.hedge_timers
         self._timer_handle = self._timers.add(self)
 
     def expire(self) -> None:
@@ -83,7 +82,10 @@ class KeyElections:
         self.new_election: Callable[[bytes, float], KeyElection] = partial(
             KeyElection, context, writes, entropy
         )
-        self._avoid_peer_until_s: dict[NodeId, float] = {}
+        #: The peers' response times. They include an fsync, unlike those of reads.
+        self._latencies = PeerLatencyEstimator()
+        #: The peer that has last failed to respond in time, and is therefore tried last.
+        self._slow_peer: NodeId | None = None
 
     async def create(
         self,
@@ -113,7 +115,13 @@ class KeyElections:
         """
         context, flat = self._context, records.flat
         plan = self._writes.plan_for_document(flat[0], sloppy=options.sloppy)
-        if CURRENT_SPAN.get() is not None or (peer := self._choose_peer(plan, options)) is None:
+        if (
+            options.quorum_in_each_region
+            or CURRENT_SPAN.get() is not None
+            or not allows_fast_election(plan)
+            or context.clock_guard.is_wrong_or_jumped_back
+            or self._writes.admission_error(plan, options.quorum) is not None
+        ):
             return [None] * len(records)
         epoch, ballot = context.placement.ring.epoch, context.replica.promises.new_ballot()
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
@@ -122,34 +130,18 @@ class KeyElections:
         except StoreError:
             return [None] * len(records)
         if not used:
-            return await self._elect(peer, epoch, ballot, records, options, deadline_s)
+            return await self._elect(plan, epoch, ballot, records, options, deadline_s)
         unused = [position for position in range(len(pairs)) if position not in used]
         results: dict[int, WriteResultOrError] = {}
         if unused:
             subset = records.select(unused)
-            found = await self._elect(peer, epoch, ballot, subset, options, deadline_s)
+            found = await self._elect(plan, epoch, ballot, subset, options, deadline_s)
             results = dict(zip(unused, found, strict=True))
         return [results.get(position) for position in range(len(pairs))]
 
-    def _choose_peer(self, plan: WritePlan, options: WriteOptions) -> NodeId | None:
-        """Return the peer that is to vote, or None if the fast path is not possible now."""
-        context = self._context
-        if (
-            options.quorum_in_each_region
-            or not allows_fast_election(plan)
-            or context.clock_guard.is_wrong_or_jumped_back
-            or self._writes.admission_error(plan, options.quorum) is not None
-        ):
-            return None
-        now_s = context.clock.monotonic_s()
-        for target in plan.peer_targets:
-            if now_s >= self._avoid_peer_until_s.get(target.node, -inf):
-                return target.node
-        return None
-
     async def _elect(
         self,
-        peer: NodeId,
+        plan: WritePlan,
         epoch: int,
         ballot: int,
         records: EncodedRecords,
@@ -159,7 +151,7 @@ class KeyElections:
         """Elect and commit the documents of keys for which this node has promised ``ballot``."""
         everything = range(len(records))
         started_s = self._context.clock.monotonic_with_suspend_s()
-        rejected, was_sent = await self._request_votes(peer, epoch, ballot, records, deadline_s)
+        rejected, was_sent = await self._request_votes(plan, epoch, ballot, records, deadline_s)
         voted = [position for position in everything if position not in rejected]
         if self._context.clock.monotonic_with_suspend_s() - started_s > BALLOT_TIMEOUT_MAX_S:
             voted, was_sent = [], True
@@ -178,25 +170,45 @@ class KeyElections:
         return [results[position] for position in everything]
 
     async def _request_votes(
-        self, peer: NodeId, epoch: int, ballot: int, records: EncodedRecords, deadline_s: float
+        self, plan: WritePlan, epoch: int, ballot: int, records: EncodedRecords, deadline_s: float
     ) -> tuple[Sequence[int], bool]:
-        """Return the positions without the peer's vote, and whether it may have voted for those."""
-        context, everything = self._context, range(len(records))
-        # The full election can succeed even if this node's disk or this peer is stalled.
+        """Return the positions without a peer's vote, and whether one may have voted for those."""
+        context, now_s = self._context, self._context.clock.monotonic_s
+        # The full election can succeed even if this node's disk is stalled.
         until_s = context.straggler_deadline_s(deadline_s)
         if ballot > context.replica.promises.durable_ceiling:
             wait = _Wait(context, until_s)
             context.replica.when_durable(wait.finish, deferrable=False)
             if await wait.result is None:
-                return everything, False
-        wait, size_bytes = _Wait(context, until_s), sum(map(len, records.flat))
-        fields = [epoch, ballot, records.flat]
-        context.peers.request(peer, Op.ACCEPT_FIRST, deadline_s, fields, size_bytes, wait.finish)
-        outcome = await wait.result
-        if outcome is None or isinstance(outcome, RpcFailure):
-            self._avoid_peer_until_s[peer] = context.clock.monotonic_s() + _FAILED_PEER_COOLDOWN_S
-            return everything, outcome is None or outcome.may_have_executed
-        return outcome[0], False
+                return range(len(records)), False
+        peers = [target.node for target in plan.peer_targets]
+        if peers[0] == self._slow_peer:
+            peers.reverse()
+        fields, size_bytes = [epoch, ballot, records.flat], sum(map(len, records.flat))
+        pending, may_have_voted = set(), set()
+
+        def on_outcome(peer: NodeId, sent_s: float, outcome: ResponseOrFailure) -> None:
+            pending.discard(peer)
+            if not isinstance(outcome, RpcFailure):
+                self._latencies.add(peer, now_s() - sent_s)
+                wait.finish(outcome[0])
+                return
+            if not outcome.may_have_executed:
+                may_have_voted.discard(peer)
+            if not pending:
+                wait.finish(None)
+
+        for peer in peers:
+            hedge_s = inf if peer == peers[-1] else now_s() + self._latencies.hedge_delay_s(peer)
+            wait = _Wait(context, min(hedge_s, until_s))
+            pending.add(peer)
+            may_have_voted.add(peer)
+            done = partial(on_outcome, peer, now_s())
+            context.peers.request(peer, Op.ACCEPT_FIRST, deadline_s, fields, size_bytes, done)
+            if (rejected := await wait.result) is not None:
+                return rejected, len(may_have_voted) > 1
+            self._slow_peer = peer
+        return range(len(records)), bool(may_have_voted)
 
     async def _store_as_own_vote(
         self,

@@ -36,7 +36,11 @@ def sealed(document_id, body):
     return crc32c(body, crc32c(document_id)).to_bytes(4, "big") + body
 
 
-Create = namedtuple("Create", "content created_at_ms expires_at_ms checksum fingerprint attributes")
+Create = namedtuple(
+    "Create",
+    "content created_at_ms expires_at_ms checksum fingerprint attributes generation",
+    defaults=[0],
+)
 PreparedDocument = namedtuple(
     "PreparedDocument", "content attributes ttl_s key hashed_attributes expires_at_ms"
 )

@@ -11,6 +11,7 @@ from kvnode.codec import encode
 from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.errors import StoreError
 from kvnode.replica.handlers import ReplicaHandlers
+from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
@@ -54,7 +55,7 @@ class LoopClock:
 class Owner:
     """A replica, and its handlers for requests from other replicas."""
 
-    def __init__(self, clock, partitions, owned=lambda _: True, *, hints=None, regions=()):
+    def __init__(self, clock, partitions, owned=lambda _: True, **more):
         loop = asyncio.get_running_loop()
         self.disk = MemoryDisk()
         #: How long a commit takes.
@@ -62,15 +63,14 @@ class Owner:
         engine = MemoryEngine(
             self.disk, loop, commit_latency_s=lambda: self.commit_s, failed=disk_failed
         )
-        self.replica = new_replica(
-            engine, clock, partitions=partitions, owned=owned, hints=hints, regions=regions
-        )
+        self.replica = new_replica(engine, clock, partitions=partitions, owned=owned, **more)
+        cluster_format = node_state_of(self.replica).format
+        voter = KeyVoter(self.replica, cluster_format, clock, lambda: 0, request_timeout_s=5.0)
         self._handlers = {
-            **ReplicaHandlers(
-                self.replica, node_state_of(self.replica).format, new_capacity()
-            ).handlers(),
+            **KeyVoterHandlers(voter, new_capacity()).handlers(),
+            **ReplicaHandlers(self.replica, cluster_format, new_capacity()).handlers(),
             **Format5VoterHandlers(
-                Format5Voter(self.replica, node_state_of(self.replica).format), new_capacity()
+                Format5Voter(self.replica, cluster_format), new_capacity()
             ).handlers(),
             **MerkleTreeReader(self.replica).handlers(),
         }

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.settings import (
     ClusterSettings,
     HintSettings,
@@ -26,6 +27,7 @@ def new_replica(
     lifecycle=None,
     region="",
     regions=(),
+    cluster_format=NEWEST_FORMAT,
 ):
     """A replica, put together as in ``kvnode.node``. Its node's state is already loaded."""
     settings = ClusterSettings(
@@ -38,6 +40,7 @@ def new_replica(
     )
     node_state = NodeState(engine, clock, settings.lifecycle, region=region, regions=regions)
     node_state.load_from_disk()
+    node_state.format.number = min(node_state.format.number, cluster_format)
     return Replica(engine, clock, settings, node_state, owned, regions=regions)
 
 

@@ -35,7 +35,7 @@ CLUSTER_ID = "0123456789abcdef" * 2
 #: The settings of the release before this one.
 KNOWN_BEFORE = {
     "replication": "copies read_quorum write_quorum sloppy partitions",
-    "documents": "content_bytes_max object_ttl_s reuse_deleted_keys",
+    "documents": "content_bytes_max object_ttl_s",
     "storage": "fsync ballast_bytes disk_low_bytes",
     "hints": "window_s target_bytes_max total_bytes_max rate_bytes_per_s",
     "antientropy": "interval_s rate_bytes_per_s",

@@ -341,6 +341,9 @@ async def test_cancelled_call_does_not_close_the_connection():
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
     acceptor.layouts = rings.layout_versions
+    acceptor.answer = lambda connection, message: (
+        message[0] == Op.FORMAT and connection.reply(message[1], [6], 1)
+    )
     client = document_service(rings, address)
     record = Record(Create(b"x", 1, 0, bytes(32)))
 
@@ -382,6 +385,7 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     revoked = [b"tann", (1 << 40).to_bytes(8, "big")]
     answers = {
         Op.LAYOUT: [[], [None], [0, 0, 0, 0, 0], [[], [foreign], "a", 9, []], good],
+        Op.FORMAT: [[], ["6"], [6]],
         Op.SUMMARY: [[], [b"", None], [b"", 1, "x"], [b"", SystemClock().wall_ms()]],
         Op.ACCESS_PAGE: [[], [None], [[[b"tann"]]], [[revoked]], [[]]],
     }

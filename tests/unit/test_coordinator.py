@@ -93,7 +93,7 @@ class Region:
 
     def __init__(self, here, **more):
         self.here = here
-        self.clock = LoopClock()
+        self.clock, more = LoopClock(), {"region": "a", **more}
         self.nodes = {
             node: Owner(self.clock, 2, lambda one, node=node: node in PARTITIONS[one], **more)
             for node in NODES
@@ -116,6 +116,7 @@ class Region:
             clock=self.clock,
             capacity=new_capacity(),
             copies=3,
+            request_timeout_s=5.0,
         )
         self.coordinator = Coordinator(self.context, SystemEntropy())
         self._last = 0
@@ -198,12 +199,12 @@ class Region:
 heres = pytest.mark.parametrize("here", [A1, A4])
 
 
-def many(check):
+def many(check, **more):
     """Run a check on many documents in turn, with a random fate for each node."""
 
     @virtually
     async def run(here):
-        region, random = Region(here), Random(1)
+        region, random = Region(here, **more), Random(1)
         for _ in range(CASES):
             # Fallbacks replace nodes that fail at once. The result is exact only without other
             # faults.
@@ -309,8 +310,9 @@ async def test_creates_with_idempotency_keys_behave_the_same_in_a_batch_as_indiv
     await region.settled()
     for one, result in zip(ids, results, strict=True):
         region.id = one
-        if isinstance(result, IdempotencyKeyReused):
+        if isinstance(result, IdempotencyKeyReused | WriteTimeout):
             assert held[one] in (FIRST, LATER)
+            assert isinstance(result, WriteTimeout) == bool(region.having(LIVE) - {at[one]})
             continue
         assert isinstance(result, WriteResult)
         assert result.record == LIVE
@@ -952,7 +954,7 @@ async def test_read_repair_rejected_for_low_disk_space_does_not_count_toward_the
 async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_content(here, quorum):
     """Only creates at a quorum level need votes."""
     other = Record(Create(b"z", 4, 0, b"e" * 32, b"h" * 16))
-    region = Region(here)
+    region = Region(here, cluster_format=5)
     counts = region.context.counts
 
     async def create(record):
@@ -1009,7 +1011,8 @@ async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_
         region.nodes[slow].commit_s = 0.05
     if not is_sure:
         region.nodes[A1].replica.leased_until_s[0] = -inf
-    with pytest.raises(refusal):
+    # Without an election, the local replica has stored the document by then.
+    with pytest.raises(WriteTimeout if is_sure and quorum == 1 else refusal):
         await region.create(quorum, sloppy=False, has_idempotency_key=True)
 
 

@@ -53,6 +53,9 @@ class World:
             rings=RINGS,
             clock=self.clock,
             peers=self,
+            replica=SimpleNamespace(
+                is_finally_deleted=lambda _, record: bool(record and record.tombstone)
+            ),
             capacity=new_capacity(),
             node_state=SimpleNamespace(
                 region_states=SimpleNamespace(other_active_regions=["b", "c"])

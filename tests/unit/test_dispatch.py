@@ -18,6 +18,7 @@ from kvnode.record import DEFAULT_CONTENT_BYTES_MAX, Create, Record, Tombstone, 
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
 from kvnode.replica.handlers import DocumentInspection, ReplicaHandlers, decode_inspect_response
+from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import TakeReservations
 from kvnode.replica.watermarks import Watermarks
@@ -172,11 +173,12 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         )
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         requests = RequestTasks()
+        voter = KeyVoter(replica, node_state_of(replica).format, clock, lambda: 1, 5.0)
+        format5_voter = Format5Voter(replica, SimpleNamespace(allows_generations=False))
         handlers = {
             **ReplicaHandlers(replica, node_state_of(replica).format, new_capacity()).handlers(),
-            **Format5VoterHandlers(
-                Format5Voter(replica, node_state_of(replica).format), new_capacity()
-            ).handlers(),
+            **KeyVoterHandlers(voter, new_capacity()).handlers(),
+            **Format5VoterHandlers(format5_voter, new_capacity()).handlers(),
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
             **gossip.handlers(),
             **lease_manager.handlers(),
@@ -267,6 +269,9 @@ RECORDED = {
     Op.DOUBT: ([[["a1", 1, 3], ["a2", 0, 0]]], [[["a1", 1, 4, 0, 0]]]),
     Op.VOTE: ([ID, FINGERPRINT], [FINGERPRINT, None]),
     Op.VOTE_MERGE: ([None, False, None, [ID, ENCODED]], [None]),
+    Op.PREPARE: ([ID, 1, 9, None], [0, None, False, None, None, False]),
+    Op.ACCEPT: ([ID, 1, (9).to_bytes(8, "big") + bytes(9) + ENCODED], [True]),
+    Op.ACCEPT_FIRST: ([1, 9, [ID, ENCODED]], [[]]),
     Op.RESERVE: ([ID, bytes(16), 1, None], [0, None]),
     Op.CONSUME: ([ID, bytes(16), ERASURE], [False]),
     Op.RELEASE: ([ID, bytes(16)], []),
@@ -286,7 +291,7 @@ RECORDED = {
     Op.WATERMARK: ([1], [NOW_MS]),
     Op.REPORT: ([None, [["b", 1, 5, 4, "b1"]]], [NOW_MS, []]),
     Op.COMPARED_SINCE: (["b", [[0, None]]], [bytes(8), 0, [False]]),
-    Op.FORMAT: ([4], [5]),
+    Op.FORMAT: ([4], [6]),
     Op.STANDING: ([[]], []),
     Op.LAYOUT: ([VERSIONS, [], "b", 1, []], [VERSIONS, [], "a", 1, []]),
     Op.ACCESS: ([[[b"tshop", (NOW_MS // 1000).to_bytes(8, "big")]], False], []),
@@ -322,13 +327,16 @@ CHECKED = {
     Op.FETCH: {1: (object,)},
     Op.VOTE: {},
     Op.VOTE_MERGE: {1: (object,)},
+    Op.PREPARE: {3: (bytes,)},
+    Op.ACCEPT: {},
+    Op.ACCEPT_FIRST: {},
     Op.SEEN: {},
     Op.SILENT: {1: (bytes,)},
     Op.INSPECT: {},
     Op.CHECKIN: {},
     Op.WATERMARK: {},
     Op.REPORT: {},
-    Op.CREATE: {2: (object,), 4: (object,), 5: (object,)},
+    Op.CREATE: {2: (int,), 4: (object,), 5: (object,)},
     Op.READ: {2: (object,), 3: (type(None),), 4: (object,)},
     Op.DELETE: {3: (object,), 4: (object,)},
     Op.READ_HERE: {2: (object,), 3: (list,)},
@@ -402,13 +410,12 @@ def test_client_parses_responses_of_other_releases():
     for fields in (read[:-1], [*created, 0]):
         with pytest.raises(ValueError, match="unpack"):
             decode_read_response(ID, fields)
-        with pytest.raises(ValueError, match="unpack"):
-            decode_write_response(ID, fields)
+        assert validate_response(Op.CREATE, fields)
 
 
 #: Response fields that may be nil.
 OPTIONAL = {Op.FETCH: [1], Op.VOTE: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_HERE: [0]}
-OPTIONAL |= {Op.RESERVE: [1], Op.TAKE: [0, 1]}
+OPTIONAL |= {Op.PREPARE: [1, 3, 4], Op.RESERVE: [1], Op.TAKE: [0, 1]}
 
 
 @pytest.mark.parametrize("op", RESPONSE_TYPES, ids=lambda op: op.name)

@@ -9,9 +9,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvnode.codec import encode
-from kvnode.coordinator.format5.election import election_verdict, hold_election
+from kvnode.coordinator.format5.election import (
+    election_verdict,
+    hold_election,
+    hold_election_in_each_region,
+)
 from kvnode.coordinator.quorum import QuorumState, ReadTally, WriteTally
-from kvnode.coordinator.regions import EachQuorumCoordinator
 from kvnode.errors import Overloaded, Unavailable
 from kvnode.record import Create, Record
 from kvnode.rpc.connection import RpcFailure
@@ -166,7 +169,7 @@ class Voters:
         self.node = NodeId("a1")
         self.clock = SystemClock()
         self.counts = CoordinatorCounts()
-        self.format5_voter = SimpleNamespace(vote_on_idempotency_key=self._vote)
+        self.replica, self.node_state = self, SimpleNamespace(format=None)
         self.peers = SimpleNamespace(request=self.request, connected=lambda _: True)
         self.assume_voter_down_until_s = -1.0
         self.waiting = []
@@ -175,10 +178,15 @@ class Voters:
         """Queue a vote request to another primary. The test responds through ``waiting``."""
         self.waiting.append(rest[-1])
 
-    def _vote(self, _id, _body, done):
+    def vote_on_idempotency_key(self, _id, _body, done):
         if self.own_error is not None:
             raise self.own_error
         self.waiting.append(lambda outcome: done(*outcome))
+
+
+@pytest.fixture(autouse=True)
+def _local_replica_is_its_own_voter(monkeypatch):
+    monkeypatch.setattr("kvnode.coordinator.format5.election.Format5Voter", lambda voter, _: voter)
 
 
 OWNERS = NodeId("a1"), NodeId("a2"), NodeId("a3")
@@ -274,13 +282,11 @@ async def test_cross_region_election_visits_regions_in_order_and_skips_those_dec
     voters.rings = rings_with(
         {region: [tuple(NodeId(f"{region}{n}") for n in (1, 2, 3))] for region in "abc"}
     )
-    voters.node_state = SimpleNamespace(
-        region_states=SimpleNamespace(is_gone=lambda region: region == "a")
-    )
+    voters.node_state.region_states = SimpleNamespace(is_gone=lambda region: region == "a")
     until_s = voters.clock.monotonic_s() + 60
     for held in (None, Record(Create(b"x", 1, 0, b"c" * 32, BODIES[0]))):
         elected = asyncio.ensure_future(
-            EachQuorumCoordinator(voters).elect_idempotency_key_winner(ID, BODIES[0], until_s)
+            hold_election_in_each_region(voters, ID, BODIES[0], until_s)
         )
         for region in ("b", "c")[: 1 if held else 2]:
             await asyncio.sleep(0)

@@ -94,6 +94,7 @@ class Life:
             hints=self.hint_settings,
             owned=lambda partition: partition == 0,
             partitions=PARTITIONS,
+            cluster_format=5,
         )
         assert self.replica.load_from_disk(), "the hash trees belong to the records"
 

@@ -44,7 +44,8 @@ creates = st.builds(
     ),
     st.sampled_from([b"one", b"two"]),
     times,
-    st.none() | st.integers(1, 20),
+    # No create is made after another has expired. ``test_generations`` has such histories.
+    st.none() | st.integers(51, 70),
 )
 tombstones = st.builds(
     lambda deleted: Tombstone(deleted, deleted + RETENTION_MS), st.integers(50, 80)
@@ -59,7 +60,7 @@ knowns = st.builds(
     ),
     regions,
     st.integers(0, 2**32 - 1),
-    st.integers(0, 5) | st.integers(0, 2**63),
+    st.integers(0, 5) | st.integers(0, 2**48 - 1),
     st.integers(0, 5) | st.integers(0, 2**62),
     st.binary(min_size=3, max_size=3),
 ) | st.builds(
@@ -83,7 +84,13 @@ shown = partial(
     retention_ms=RETENTION_MS,
     clock_skew_ms=SKEW_MS,
 )
-gone = partial(entry_for_deleted_document, region=REGION, now_ms=90, clock_skew_ms=SKEW_MS)
+gone = partial(
+    entry_for_deleted_document,
+    region=REGION,
+    now_ms=90,
+    retention_ms=RETENTION_MS,
+    clock_skew_ms=SKEW_MS,
+)
 
 
 def knowledge(record, now_ms=90):

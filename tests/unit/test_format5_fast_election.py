@@ -1,6 +1,7 @@
-"""Keyed creates at a majority W that are elected and stored in one round trip."""
+"""Keyed creates in cluster format 5 that are elected and stored in one round trip."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -10,6 +11,7 @@ from kvnode.rpc.operations import Op
 from kvnode.storage.keys import idempotency_vote_key
 from kvnode.store import WriteOptions, WriteResult
 from tests.support.owners import Fate, virtually
+from tests.support.replicas import node_state_of
 from tests.unit.test_coordinator import (
     A1,
     A2,
@@ -35,7 +37,7 @@ async def vote_for_another_body(region, *owners):
 
 
 @pytest.mark.parametrize("here", [A1])
-@many
+@partial(many, cluster_format=5)
 async def test_create_with_an_idempotency_key_is_stored_only_if_most_replicas_vote_for_it(
     region, random
 ):
@@ -57,7 +59,7 @@ async def test_create_with_an_idempotency_key_is_stored_only_if_most_replicas_vo
 
 @virtually
 async def test_a_batch_of_new_keys_takes_one_message_per_peer():
-    region = Region(A1)
+    region = Region(A1, cluster_format=5)
     ids = [region.id[:15] + bytes([number]) for number in range(5)]
     records = [(document_id, LIVE) for document_id in ids]
     results = await region.coordinator.create(records, MAJORITY, region._deadline_s)
@@ -71,7 +73,7 @@ async def test_a_batch_of_new_keys_takes_one_message_per_peer():
 @pytest.mark.parametrize("contested_at", [[A2], [A3], [A2, A3]])
 @virtually
 async def test_conflict_on_one_key_does_not_fail_the_rest_of_its_batch(contested_at):
-    region = Region(A1)
+    region = Region(A1, cluster_format=5)
     ids = [region.id[:15] + bytes([number]) for number in range(3)]
     region.id = ids[1]
     await vote_for_another_body(region, *contested_at)
@@ -91,7 +93,7 @@ async def test_conflict_on_one_key_does_not_fail_the_rest_of_its_batch(contested
 
 @virtually
 async def test_keyed_create_needs_separate_vote_and_write_rounds_if_a_peer_is_on_an_older_release():
-    region = Region(A1)
+    region = Region(A1, cluster_format=5)
     region.wire.outdated = {A3}
     stored, _, _ = await region.create(2, sloppy=True, has_idempotency_key=True)
     assert stored.record == LIVE
@@ -101,7 +103,7 @@ async def test_keyed_create_needs_separate_vote_and_write_rounds_if_a_peer_is_on
 @pytest.mark.parametrize("peer", [A2, A3])
 @virtually
 async def test_one_hung_peer_does_not_delay_a_keyed_create(peer):
-    region = Region(A1)
+    region = Region(A1, cluster_format=5)
     region.begin(**{peer: Fate.HANGS})
     stored, _, took_s = await region.create(2, sloppy=False, has_idempotency_key=True)
     assert (stored.acked, took_s < SOON_S) == (2, True)
@@ -109,7 +111,7 @@ async def test_one_hung_peer_does_not_delay_a_keyed_create(peer):
 
 @virtually
 async def test_create_with_a_key_reaches_its_quorum_through_peers_while_the_local_disk_stalls():
-    region = Region(A1)
+    region = Region(A1, cluster_format=5)
     region.nodes[A1].commit_s = 60.0
     stored, _, took_s = await region.create(2, sloppy=False, has_idempotency_key=True)
     assert (stored.acked, took_s < PATIENT_S + SOON_S) == (2, True)

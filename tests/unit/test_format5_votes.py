@@ -15,7 +15,7 @@ from kvnode.storage.keys import (
 from kvnode.topology.ids import id_from_idempotency_key
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
-from tests.support.replicas import disk_failed, new_replica
+from tests.support.replicas import disk_failed, new_replica, node_state_of
 
 ID = id_from_idempotency_key(bytes(16), "", "key")
 FIRST, SECOND, THIRD = (bytes([number]) * 16 for number in (1, 2, 3))
@@ -29,7 +29,7 @@ class Voter:
         self.clock, self.disk = HandCrankedLoop(), MemoryDisk()
         self.clock.now_s = 1.0
         self.engine = MemoryEngine(self.disk, asyncio.get_running_loop(), failed=disk_failed)
-        self.replica = new_replica(self.engine, self.clock, partitions=1)
+        self.replica = new_replica(self.engine, self.clock, partitions=1, cluster_format=5)
 
     async def vote(self, fingerprint):
         voted = asyncio.get_running_loop().create_future()

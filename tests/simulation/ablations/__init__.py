@@ -11,7 +11,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvnode.errors import StoreError
+from kvnode.replica.replica import Replica
 from kvnode.services.repair.antientropy import AntiEntropy
+from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.service import RunOutcome
 from tests.simulation.plan import FAULTS, Plan
 
@@ -89,6 +91,21 @@ def without_comparing(patch):
         return RunOutcome.IDLE
 
     patch.setattr(AntiEntropy, "run_once", idle)
+
+
+def trusting_replicas(check):
+    """Return a check in which no node catches up or has its reads confirmed.
+
+    Those safeguards would hide the stale replica that another missing safeguard produces.
+    """
+
+    def without_them():
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(CatchUp, "_await_repairs", lambda *_: None)
+            patch.setattr(Replica, "read_caveat", lambda *_: None)
+            check()
+
+    return without_them
 
 
 def first_failing(test, seeds=6):

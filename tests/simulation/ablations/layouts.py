@@ -14,7 +14,7 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.ring import Ring
 from tests.simulation import test_rebalancing, test_rebalancing_safety
-from tests.simulation.ablations import ablation, first_failing, instead
+from tests.simulation.ablations import ablation, first_failing, instead, trusting_replicas
 
 _KNOWN = partial(
     test_rebalancing.test_delete_is_visible_across_a_network_partition_during_rebalancing,
@@ -47,7 +47,7 @@ def no_extra_ack_during_rebalancing(self, partition):
     return 0
 
 
-@instead(Layout, "ring", "I3", first_failing(_KNOWN))
+@instead(Layout, "ring", "I3", trusting_replicas(first_failing(_KNOWN)))
 def new_replica_read_before_it_is_filled(self, original):
     """Reads query the new replica instead of the old one as soon as a layout change starts."""
     made = original(self)
@@ -60,7 +60,7 @@ def new_replica_read_before_it_is_filled(self, original):
     return msgspec.structs.replace(made, moving_partitions=moves)
 
 
-@ablation("I3", first_failing(_LAST))
+@ablation("I3", trusting_replicas(first_failing(_LAST)))
 def level_phase_repair_skipped(patch):
     """A new replica serves reads without the writes acknowledged while it was being filled."""
     _without_work(patch, RebalancePhase.LEVEL)
@@ -81,7 +81,12 @@ def non_replica_accepts_writes(self, original, *args, **named):
         self._owns_partition = owned
 
 
-@instead(LayoutPhaseService, "is_layout_recent_enough_for", "I1: absent", first_failing(_OLD))
+@instead(
+    LayoutPhaseService,
+    "is_layout_recent_enough_for",
+    "I1: absent",
+    trusting_replicas(first_failing(_OLD)),
+)
 def stale_layout_used_after_restart(self, peer):
     """A node on an old copy of its disk uses the layout that it finds there."""
     return True

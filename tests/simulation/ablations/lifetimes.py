@@ -16,7 +16,7 @@ from kvnode.services.removal.sweep import Sweep
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.scrub import Scrub
 from tests.simulation import test_antientropy, test_leases, test_lifecycle
-from tests.simulation.ablations import ablation, first_failing, instead, played
+from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
 from tests.simulation.histories import random_lifetimes
 from tests.simulation.machine import COMMIT_LATENCY_S
 
@@ -129,7 +129,12 @@ def reads_served_without_a_lease(patch):
     patch.setattr(Replica, "leased_until_s", always, raising=False)
 
 
-@instead(lease_manager, "lease_expiry_s", "deleted while a3 was away", first_failing(_PAUSED))
+@instead(
+    lease_manager,
+    "lease_expiry_s",
+    "deleted while a3 was away",
+    trusting_replicas(first_failing(_PAUSED)),
+)
 def leases_never_expire(answered_s, lease_s):
     """A node that was confirmed once trusts its disk for ever."""
     return _ever(answered_s)

@@ -53,7 +53,14 @@ from tests.simulation import (
     test_rebalancing,
     test_regions,
 )
-from tests.simulation.ablations import ablation, first_failing, instead, played, without_comparing
+from tests.simulation.ablations import (
+    ablation,
+    first_failing,
+    instead,
+    played,
+    trusting_replicas,
+    without_comparing,
+)
 from tests.simulation.histories import random_history
 from tests.support.memory import MemoryEngine
 from tests.unit import test_liveness
@@ -81,7 +88,9 @@ async def hint_dropped_without_acknowledgement(*to_whom):
     Hints,
     "remove_hint",
     "I15: ",
-    partial(test_handoff.test_hint_updated_during_delivery_is_delivered_again, 0),
+    trusting_replicas(
+        partial(test_handoff.test_hint_updated_during_delivery_is_delivered_again, 0)
+    ),
 )
 def newer_hint_dropped_with_the_one_that_was_delivered(
     self, original, target, document_id, value, fate

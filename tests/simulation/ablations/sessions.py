@@ -12,7 +12,14 @@ from kvnode.record import VersionSeenByClient, region_name_hash
 from kvnode.rpc.requests import request_with_failover
 from kvnode.topology.rings import Rings
 from tests.simulation import test_sessions
-from tests.simulation.ablations import ablation, first_failing, instead, played, without_comparing
+from tests.simulation.ablations import (
+    ablation,
+    first_failing,
+    instead,
+    played,
+    trusting_replicas,
+    without_comparing,
+)
 from tests.simulation.histories import random_sessions
 
 
@@ -109,9 +116,11 @@ async def only_the_region_of_the_token_asked(self, original, regions, document_i
 
 @ablation(
     "not found, though it can be reached",
-    first_failing(
-        test_sessions.test_cross_region_session_read_tries_all_replicas_in_the_remote_region,
-        seeds=24,
+    trusting_replicas(
+        first_failing(
+            test_sessions.test_cross_region_session_read_tries_all_replicas_in_the_remote_region,
+            seeds=24,
+        )
     ),
 )
 def session_not_sent_to_other_region(patch):

@@ -71,6 +71,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         identity_provider_warning=problems["provider"],
         findings=[finding for check in checks for finding in check.findings],
         fenced_partitions=[*node.background.ledger.fenced_partitions()],
+        catching_up_partitions=len(node.replica.freshness.behind),
         disconnected_s_by_peer={
             peer: round(health.seconds_since_disconnect(node, peer), 3)
             for peer in node.all_peers()

@@ -211,6 +211,9 @@ class NodeStatus(msgspec.Struct):
     findings: list[Finding] | UnsetType = UNSET
     #: Partitions that the node does not serve until they are rebuilt.
     fenced_partitions: list[int] = msgspec.field(default_factory=list, name="fenced")
+    #: The number of partitions whose reads the node confirms with a peer, because it may have
+    #: missed writes.
+    catching_up_partitions: int = 0
     #: By node id, the seconds since the connection to a peer in any region was lost.
     disconnected_s_by_peer: dict[str, float] | UnsetType = msgspec.field(
         default=UNSET, name="apart"

@@ -253,9 +253,14 @@ class LocalCluster:
         self.wait_settled()
 
     def wait_settled(self, within_s: float = _WAIT_TIMEOUT_S) -> None:
-        """Wait until all nodes are connected and have no pending hints."""
+        """Wait until all nodes are connected, have caught up, and have no pending hints."""
         self.wait_connected(within_s)
-        wait_until(lambda: not any(self.status(node)["hints"] for node in self.nodes), within_s)
+        wait_until(lambda: all(map(self._is_settled, self.nodes)), within_s)
+
+    def _is_settled(self, node: str) -> bool:
+        status = self.status(node)
+        # Older releases lack the second field.
+        return not (status["hints"] or status.get("catching_up_partitions"))
 
     def wait_connected(self, within_s: float = _WAIT_TIMEOUT_S) -> None:
         """Wait until all nodes are ready and connected to each other, as ``?w=all`` requires."""

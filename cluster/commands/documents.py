@@ -31,7 +31,7 @@ from docservice.client.wire import (
     with_erase_flag,
 )
 from kvnode import streams
-from kvnode.views.erasure import ERASURE_RESULTS, DocumentLookup, DocumentSelector
+from kvnode.views.erasure import ERASURE_RESULTS, DocumentLookup, DocumentSelector, LookupRequest
 from kvnode.views.formatting import format_count
 
 #: The header ``Stele-Acks`` of the document API.
@@ -157,7 +157,8 @@ def rm(
                     missing_count += 1
                     if lookup.unchecked_nodes:
                         # Unlike the document API, this route marks the tombstone as blind.
-                        eraser.start(lookup)
+                        request = LookupRequest(lookup.id, None, call.tenant, with_generation=True)
+                        eraser.start(lookup, eraser.look_up(request).generation)
                 if call.is_json:
                     identifiers = {"id": lookup.id, "key": key} if key else {"id": name}
                     print_json(identifiers | _delete_as_json(lookup, sent, erase), one_line=True)

@@ -5,6 +5,7 @@ import pytest
 from tests.simulation import (
     test_backup,
     test_backup_generations,
+    test_client_deletes,
     test_crash_points,
     test_erasing_generations,
     test_leveldb,
@@ -28,7 +29,7 @@ REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
     exports,
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
-    test_erasing_generations,
+    *(test_erasing_generations, test_client_deletes),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

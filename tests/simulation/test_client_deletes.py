@@ -1,0 +1,79 @@
+"""A delete of the Python client removes the key's current document, and never a later one."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+from docservice import documents
+from docservice.client import How, Retrying, SteleError
+from docservice.keys import redis_quorums
+from kvnode.topology.settings import DocumentSettings
+from tests.simulation.ablations import instead
+from tests.simulation.cluster import settings_of
+from tests.simulation.conditions import Conditions
+from tests.simulation.programs import Programs
+from tests.simulation.run import simulated
+
+SETTINGS = replace(settings_of(3), documents=DocumentSettings(reuse_deleted_keys=True))
+QUORUMS = redis_quorums(SETTINGS)
+KEY = "code"
+
+
+def client_of(cluster):
+    return Programs(cluster).client(5.0, retrying=Retrying(try_timeout_s=1.0), session=False)
+
+
+def prefer(client, cluster, name):
+    """Direct the client's next attempt to one node."""
+    for endpoint, node in zip(client._endpoints._all_endpoints, cluster.nodes, strict=True):
+        if node != name:
+            client._endpoints.rests(endpoint, client._now() + 0.01)
+
+
+@simulated(SETTINGS, conditions=Conditions(programs=True))
+async def test_attempt_that_waited_on_a_paused_node_spares_the_next_generation(cluster):
+    await cluster.put("a1", KEY, "first", QUORUMS)
+    async with client_of(cluster) as client:
+        prefer(client, cluster, "a3")
+        await client.get(key=KEY)
+        cluster.pause("a3")
+        prefer(client, cluster, "a3")
+        await client.delete(key=KEY, how=How("quorum"))
+        assert client.retry_count
+        await cluster.put("a1", KEY, "second", QUORUMS)
+        cluster.resume("a3")
+        await asyncio.sleep(3)
+        assert (await cluster.get("a1", KEY, QUORUMS)).stored_document.content == b"second"
+
+
+@simulated(SETTINGS, conditions=Conditions(programs=True))
+async def test_isolated_node_does_not_report_its_outdated_generation(cluster):
+    """A delete of that generation would succeed, and leave the key's document alone."""
+    await cluster.put("a1", KEY, "first", QUORUMS)
+    await asyncio.sleep(0.5)
+    await cluster.lose("a3")
+    await cluster.take_key("a1", KEY)
+    await cluster.put("a1", KEY, "second", QUORUMS)
+    await cluster.lose("a1", "a2")
+    await cluster.restart("a3")
+    async with client_of(cluster) as client:
+        with pytest.raises(SteleError) as caught:
+            await client.delete(key=KEY, how=How("one"))
+    assert caught.value.outcome == "not_applied"
+
+
+_LATE = partial(test_attempt_that_waited_on_a_paused_node_spares_the_next_generation, 0)
+_ISOLATED = partial(test_isolated_node_does_not_report_its_outdated_generation, 0)
+
+
+@instead(documents, "require_generation", "was deleted", _LATE)
+def deletes_need_no_generation(*_, **__):
+    """A delete of an unknown generation removes whichever document it finds."""
+
+
+@instead(documents, "require_generation", "DID NOT RAISE", _ISOLATED)
+def one_replica_reports_the_generation(original, *arguments, **options):
+    """A node reports a key's generation without a majority."""
+    original(*arguments, **options | {"is_confirmed": True})

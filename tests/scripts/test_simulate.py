@@ -118,14 +118,6 @@ def test_long_run_fails_if_no_seed_reaches_an_expected_code_path():
     assert tally.verdict().endswith("never met: orphan")
 
 
-def test_known_defects_are_counted_and_fail_no_run():
-    tally = Tally(3)
-    for seed, known in ((5, ("a defect",)), (4, ("a defect",)), (3, ())):
-        tally.add(Outcome(Case("keys", seed), known_defects=known))
-    assert tally.defects()[1:] == ["        2  a defect (keys:4)"]
-    assert tally.passed
-
-
 def test_progress_shows_estimated_time_remaining():
     """The estimate is based on the time elapsed so far."""
     now_s = 0.0

@@ -70,7 +70,7 @@ class Teller:
     def end(self, *, interrupted):
         self._clear()
         verdict = self.tally.verdict(interrupted=interrupted)
-        typer.echo("\n".join([*self.tally.counters(), *self.tally.defects(), verdict]))
+        typer.echo("\n".join([*self.tally.counters(), verdict]))
 
     def _clear(self):
         if self._progress.isatty():
@@ -110,8 +110,6 @@ def _replay(text):
     if outcome.failure is not None:
         typer.echo(outcome.failure.report)
         return 1
-    for defect in outcome.known_defects:
-        typer.echo(f"known defect: {defect}")
     typer.echo(f"{case} passed: {duration(outcome.simulated_s)} simulated")
     return 0
 

@@ -100,8 +100,6 @@ class Outcome(msgspec.Struct, frozen=True):
     #: A digest of all that happened (``tests.simulation.run.digest``); empty if the case failed.
     digest: str = ""
     failure: Failure | None = None
-    #: The known defects that the history has shown (``tests.simulation.known_defects``).
-    known_defects: tuple[str, ...] = ()
 
 
 def parse(text):
@@ -123,9 +121,9 @@ def play(case):
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001
         failure = _failure(case, plan, error)
         return Outcome(case, took_s=time.monotonic() - began_s, failure=failure)
-    met, known = dict(kind.met(cluster)), tuple(cluster.known_defects)
+    met = dict(kind.met(cluster))
     took_s = time.monotonic() - began_s
-    return Outcome(case, cluster.loop.time(), took_s, met, digest(cluster), known_defects=known)
+    return Outcome(case, cluster.loop.time(), took_s, met, digest(cluster))
 
 
 def play_apart(cases, at_once=1):

@@ -23,8 +23,6 @@ class Tally:
         self.done = 0
         self.failures = []
         self.met = Counter[str]()
-        #: The cases that have shown each known defect.
-        self.known_defects = {}
         #: The digest of each history, by seed.
         self.digests = {}
         self.simulated_s = 0.0
@@ -34,8 +32,6 @@ class Tally:
     def add(self, outcome):
         self.simulated_s += outcome.simulated_s
         self.met.update(outcome.met)
-        for defect in outcome.known_defects:
-            self.known_defects.setdefault(defect, []).append(outcome.case)
         if outcome.failure is not None:
             self.failures.append(outcome)
         self.done += 1
@@ -87,14 +83,6 @@ class Tally:
         """How often each rare path was met, one line each."""
         lines = [f"{number:>9,}  {name}" for name, number in self.met.items()]
         return ["met:", *lines] if lines else []
-
-    def defects(self):
-        """How many seeds have shown each known defect, and the first of them."""
-        lines = [
-            f"{len(cases):>9,}  {defect} ({min(cases, key=lambda case: case.seed)})"
-            for defect, cases in sorted(self.known_defects.items())
-        ]
-        return ["seeds with known defects, which fail no run:", *lines] if lines else []
 
     def verdict(self, *, interrupted=False):
         what = "passed" if self.passed else "FAILED"

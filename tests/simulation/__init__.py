@@ -19,9 +19,9 @@ faults; ``histories.py`` draws all that from a seed.
 
 Checks: ``invariants.py`` watches every commit, with ``atlas.py`` and ``erasure_marks.py``;
 ``convergence.py`` waits until replicas agree, and ``progress.py`` then uses every key and document;
-``run.py`` runs and checks a scenario, ``known_defects.py`` lists the violations that it tolerates,
-and ``messages.py`` helps to explain a failure. ``sometimes.py`` counts rare paths, ``ablations``
-removes safeguards, and ``crash_points.py`` cuts operations short.
+``run.py`` runs and checks a scenario, and ``messages.py`` helps to explain a failure.
+``sometimes.py`` counts rare paths, ``ablations`` removes safeguards, and ``crash_points.py`` cuts
+operations short.
 
 The rule: nothing depends on real time, addresses or hashes, so equal seeds give equal runs.
 """

@@ -30,7 +30,7 @@ from kvnode.storage.keys import (
 from kvnode.topology.ids import DocumentId, NodeId
 
 #: Prefixes of the keys of records, hints and votes.
-_OF_DOCUMENTS = (b"r", b"h", b"v")
+_OF_DOCUMENTS = (b"r", b"h", b"v", b"V")
 
 
 class Atlas:
@@ -46,6 +46,7 @@ class Atlas:
         self._true_s = true_s
         #: When and on which machine copies of a document were destroyed.
         self._destroyed = {}
+        #: When the last copy of a record was last destroyed, by document.
         self.lost = {}
         #: Machines without which others have purged, and whether each has been notified since.
         self._away = {}
@@ -61,7 +62,7 @@ class Atlas:
             self._note(machine, document_id)
             held = self._merged(document_id, [machine])
             if held is not None and not covers(self._merged(document_id, others), held):
-                self.lost[document_id] = None
+                self.lost[document_id] = self._true_s()
 
     def damages(self, machine, document_id):
         """Record the corruption of a record. Returns False if it is the last readable copy."""

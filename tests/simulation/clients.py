@@ -55,13 +55,17 @@ class Clients:
         loop: The world.
         machines: The machines that take requests, by name.
         on_success: Called at the moment when a client learns that its operation succeeded.
+        is_old_format: Returns whether some node uses a format in which keys have no generations.
     """
 
-    def __init__(self, loop, machines, on_success):
+    def __init__(self, loop, machines, on_success, is_old_format):
         self.loop = loop
         self.machines = machines
         self.history = []
+        #: The ids of the keys that have had a request by key, and so may be reused.
+        self.reused_ids = set()
         self._on_success = on_success
+        self._is_old_format = is_old_format
 
     def now_s(self):
         return self.loop.time()
@@ -116,11 +120,16 @@ class Clients:
 
         return await self._request_by_key(call, Kind.READ, via, key, quorums.read, **how)
 
-    async def delete_key(self, via, key, quorums, *, condition=None, erase=False, **how):
-        def call(keys, *how):
-            return keys.delete(key, quorums, *how, condition, erase=erase)
+    async def delete_key(self, via, key, quorums, *, if_match=None, erase=False, **how):
+        """Delete a key. With ``if_match``, only if it has that content."""
 
-        how |= {"erases": erase}
+        def matches(create):
+            return create is not None and create.content.decode() == if_match
+
+        def call(keys, *how):
+            return keys.delete(key, quorums, *how, if_match and matches, erase=erase)
+
+        how |= {"erases": erase, "if_match": if_match}
         return await self._request_by_key(call, Kind.DELETE, via, key, quorums.write, **how)
 
     async def take_key(self, via, key, **how):
@@ -146,6 +155,7 @@ class Clients:
         def with_keys(documents, _, *rest):
             return call(KeyService(documents, self.machines[via].clock), *rest)
 
+        self.reused_ids.add(id_of_key(key))
         how |= {"key": key, "sloppy": options.sloppy, "each_region": options.quorum_in_each_region}
         return await self._request(with_keys, kind, via, id_of_key(key), options.quorum, **how)
 
@@ -164,13 +174,14 @@ class Clients:
         session=None,
         erases=False,
         key=None,
+        if_match=None,
     ):
         """Send a request, and record it with its answer. Raises StoreError or NoAnswer."""
         options_of = ReadOptions if kind is Kind.READ else WriteOptions
         options = options_of(level, sloppy, each_region)
         operation = self._invoke(kind, via, options, timeout_s)
         operation.document_id, operation.erases = document_id, erases
-        operation.key, operation.by_key = key, key is not None
+        operation.key, operation.by_key, operation.if_match = key, key is not None, if_match
         if new is not None:
             operation.content, operation.key = content_as_bytes(new.content).decode(), new.key
             operation.ttl_s, operation.create_only = new.ttl_s, new.fail_if_key_exists
@@ -198,6 +209,7 @@ class Clients:
         if machine.documents is None or machine.process.dead:
             raise Refused(f"{operation.via} does not listen")
         operation.disturbed = not machine.process.running
+        operation.is_old_format = self._is_old_format()
         timeout_s = operation.deadline_s - operation.invoked_s
         deadline_s = machine.clock.monotonic_s() + timeout_s
         process = machine.process

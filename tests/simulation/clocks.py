@@ -39,8 +39,7 @@ class ClockFaults(Trouble):
 
     def __init__(self, cluster, plan):
         super().__init__(cluster, plan)
-        #: (machine, from, until) for each time that a clock was wrong.
-        self._spans = []
+        self._spans = cluster.watch.wrong_clocks
         cluster.watch.judge_by_true_time()
 
     async def run(self):

@@ -114,8 +114,6 @@ class SimCluster(Clients):
         #: The newest layouts that any node knows.
         self.rings = first.copy()
         self.faults = []
-        #: The violations of the finished run that show a known defect, by defect.
-        self.known_defects = {}
         #: Machines that must stay down until they are repaired.
         self.in_repair = {}
         self.nodes = {}
@@ -146,11 +144,15 @@ class SimCluster(Clients):
             if one.region != other.region:
                 loop.network.latency_s[one.name, other.name] = REGION_LATENCY_S
         machines = {**self.nodes, DOCS: self.docs}
-        super().__init__(loop, machines, self.watch.acknowledged)
+        super().__init__(loop, machines, self.watch.acknowledged, self._has_old_format)
 
     @property
     def ring(self):
         return self.rings.by_region[REGION]
+
+    def _has_old_format(self):
+        started = [machine for machine in self.alive() if machine.documents is not None]
+        return not all(machine.serving.state.format.allows_generations for machine in started)
 
     # Processes and faults -----------------------------------------------------------------
 
@@ -263,6 +265,7 @@ class SimCluster(Clients):
 
     def note(self, what):
         self.faults.append(Fault(self.loop.time(), what))
+        self.watch.first_fault_s = self.faults[0].at_s
 
     def _strike(self, name, how):
         self.note(f"{name} {how}")

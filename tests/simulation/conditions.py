@@ -17,6 +17,7 @@ from tests.simulation.sizes import Sizes
 _TICKS_MS = (1, 20, 100)
 _COARSE = 0.5
 _ERASING = 0.5
+_REUSING = 0.5
 _ERASURE_DEADLINE_S = 4.0
 #: The share of histories that have each of the other conditions.
 _SHARE = 0.3
@@ -31,6 +32,8 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     tick_ms: int | None = None
     #: Whether there are also clients that reuse keys, as those of ``/objects`` and Redis do.
     key_clients: bool = False
+    #: Whether a deleted or taken key is free at once.
+    reuses_deleted_keys: bool = False
     #: A deadline so short that erasure passes run, and clear the erasure marks.
     erasure_deadline_s: float | None = None
     #: Whether programs use the Python client (``programs``). Then all nodes serve HTTP.
@@ -70,6 +73,7 @@ def conditions_of(seed, plan, *, lossless=False):
         rounds=2 if drawn("twice", share) else 1,
         key_clients=drawn("key clients") is not None,
         erasure_deadline_s=_ERASURE_DEADLINE_S if drawn("early erasure", _ERASING) else None,
+        reuses_deleted_keys=drawn("reuse of deleted keys", _REUSING) is not None,
     )
 
 

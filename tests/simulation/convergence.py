@@ -125,8 +125,8 @@ async def ended(cluster):
         return waiting + vetoes if waiting else []
 
     await cluster.until_none(left, within_s, _LOOK_S)
-    reused = {op.document_id for op in cluster.history if op.by_key}
-    for document_id in [each for each in cluster.watch.purged if each not in reused][:_READ_AGAIN]:
+    purged = [each for each in cluster.watch.purged if each not in cluster.reused_ids]
+    for document_id in purged[:_READ_AGAIN]:
         for via in cluster.machines:
             with contextlib.suppress(DocumentNotFound):
                 await cluster.read(via, document_id, read=2)

@@ -16,6 +16,7 @@ from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import ENTRY_ROW
 from kvnode.replica.quarantine import _QUARANTINE_ROW_HEADER
+from kvnode.replica.votes import decode_vote
 from kvnode.storage import keys
 
 #: The Merkle digests are hashes of records, so their ranges are marked together with a record's.
@@ -83,6 +84,10 @@ def _in_outbox(_, value):
 
 
 def _in_vote(key, value):
+    return decode_vote(keys.document_id_of(key), value).proposal.create.content
+
+
+def _in_format5_vote(key, value):
     is_vote = key == keys.idempotency_vote_key(keys.document_id_of(key))
     return is_vote and value
 
@@ -101,6 +106,7 @@ _CONTENT_OF = {
         keys.document_id_of(key), value[_QUARANTINE_ROW_HEADER.size :]
     ),
     keys.OUTBOX_PREFIX: _in_outbox,
-    keys.IDEMPOTENCY_VOTE_PREFIX: _in_vote,
+    keys.KEY_VOTE_PREFIX: _in_vote,
+    keys.IDEMPOTENCY_VOTE_PREFIX: _in_format5_vote,
     keys.IDEMPOTENCY_CONFLICT_PREFIX: _in_conflict,
 }

@@ -54,6 +54,8 @@ RETURNS_S = 40.0
 CLOCKS_S = 45.0
 KEYS_S = 25.0
 _KEY_CLIENTS = 6
+#: What may happen in a history of keys, besides transient faults.
+_KEY_TROUBLES = ((), (), (Strikes,), (OldDisks,), (Changes,), (Changes, OldDisks), (ClockFaults,))
 #: The number of clients without a token, next to those with one.
 _BESIDE_SESSIONS = 2
 _SLOW_LINK_S = (0.001, 0.08)
@@ -125,26 +127,42 @@ def random_keys(seed, plan=None):
     """Run and check a seed's history in which many clients reuse a few keys, and do nothing else.
 
     Other histories have such clients too. This one is small, and its requests often meet an expiry
-    or a purge. One of four histories has several regions.
+    or a purge. With an odd seed, deleted keys are reused as well. Some histories have several
+    regions, lost disks, layout changes or wrong clocks.
     """
     plan = plan or Plan()
+    conditions = msgspec.structs.replace(
+        conditions_of(seed, plan), reuses_deleted_keys=seed % 2 == 1
+    )
     chance = Random(f"{seed}/keys")
-    several = chance.random() < 0.25
-    settings, order = (far_apart if several else short_lived)(chance), random_order(chance)
+    settings = (far_apart if chance.random() < 0.35 else short_lived)(chance)
+    order, nemeses = random_order(chance), chance.randint(0, 1)
+    kinds = chance.choice(_KEY_TROUBLES)
+    if Changes in kinds:
+        settings = _with_spares(settings, chance)
+    if ClockFaults in kinds:
+        settings = _for_wrong_clocks(settings)
     few = msgspec.structs.replace(settings.replication, partitions=4)
-    settings, nemeses = msgspec.structs.replace(settings, replication=few), chance.randint(0, 1)
+    settings = msgspec.structs.replace(settings, replication=few)
 
     async def scenario(cluster):
+        changes, clocks = Changes(cluster), ClockFaults in kinds and ClockFaults(cluster, plan)
         troubles = [KeyClients(cluster, _KEY_CLIENTS), *_nemeses(cluster, plan, nemeses)]
-        if several:
+        troubles += [changes] * (Changes in kinds) + [clocks] * bool(clocks)
+        troubles += [kind(cluster, plan) for kind in kinds if issubclass(kind, Strikes)]
+        if len(settings.region_names) > 1:
             troubles.append(RegionNemesis(cluster, plan))
         await _live(cluster, troubles, KEYS_S)
+        if clocks:
+            clocks.judge()
         await cluster.calm()
+        await asyncio.sleep(NOTICED_S)
+        await changes.end()
         await level(cluster)
         await works(cluster)
         await probe(cluster)
 
-    return simulate(scenario, seed, settings, order=order)
+    return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
 
 def random_regions(seed, plan=None):
@@ -323,9 +341,7 @@ def random_clocks(seed, plan=None):
     """
     plan = plan or Plan()
     chance = Random(f"{seed}/clocks")
-    settings, order = short_lived(chance), random_order(chance)
-    lifecycle = msgspec.structs.replace(settings.lifecycle, tombstone_retention_s=RETENTION_S)
-    settings = msgspec.structs.replace(settings, lifecycle=lifecycle)
+    settings, order = _for_wrong_clocks(short_lived(chance)), random_order(chance)
     changing, nemeses = chance.random() < 0.5, chance.randint(0, 1)
     if changing:
         settings = _with_spares(settings, chance)
@@ -343,6 +359,11 @@ def random_clocks(seed, plan=None):
         await probe(cluster)
 
     return simulate(scenario, seed, settings, order=order)
+
+
+def _for_wrong_clocks(settings):
+    lifecycle = msgspec.structs.replace(settings.lifecycle, tombstone_retention_s=RETENTION_S)
+    return msgspec.structs.replace(settings, lifecycle=lifecycle)
 
 
 def _with_spares(settings, chance):

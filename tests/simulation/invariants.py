@@ -11,8 +11,9 @@ Rules
    holder that has not heard that the target was replaced may give it to the former host. Then it
    remembers an incarnation that the target does not know, and so the target rebuilds its copy when
    they meet (``kvnode.services.membership.lease_manager``).
-3. A vote does not change before its document has ended, or two bodies could both be elected (I9).
-   A former owner may drop its vote.
+3. No vote holds a document that its replica has erased (I42). A vote of cluster format 5 does not
+   change before its document has ended, or two bodies could both be elected (I9), but a former
+   owner may drop it.
 4. A record is stored only by owners of its partition (I19). A former owner may still erase one.
 5. A disk that was wiped or put back to an old copy is fenced once its node has found its peers
    (I22).
@@ -36,16 +37,18 @@ from math import inf
 
 import msgspec
 
-from kvnode.record import NEVER_EXPIRES_MS, merge
+from kvnode.record import NEVER_EXPIRES_MS, merge, supersedes
 from kvnode.replica.cluster_state import decode_incarnations
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.replica.outbox import CURSOR_ROW, ENTRY_ROW
+from kvnode.replica.votes import decode_vote
 from kvnode.storage.keys import (
     document_id_of,
     hint_key,
     hint_target_of,
     idempotency_vote_key,
+    key_vote_key,
     layout_key,
     own_incarnation_key,
     peer_incarnation_key,
@@ -58,6 +61,7 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.layout import decode_layout
 from tests.simulation.atlas import Atlas, Spoken, covers, readable
 from tests.simulation.checker.checks import Bounds, Violation
+from tests.simulation.checker.generations import deletes, is_expiry
 from tests.simulation.erasure_marks import unmarked_drops
 from tests.simulation.machine import WALL_AHEAD_S
 from tests.simulation.ports import START_MS
@@ -94,12 +98,23 @@ class DiskWatch:
         self.violations = []
         lifecycle = settings.lifecycle
         life_s = max(lifecycle.tombstone_retention_s, lifecycle.clock_skew_max_s)
-        self.bounds = msgspec.structs.replace(BOUNDS, region_of=region_of, life_s=life_s)
-        #: Contents that were ever durable anywhere, and documents that had a tombstone.
+        reuses = settings.documents.reuse_deleted_keys
+        self.bounds = msgspec.structs.replace(
+            BOUNDS, region_of=region_of, life_s=life_s, reuses_deleted_keys=reuses
+        )
+        #: Contents that were ever durable anywhere, and documents that a request has deleted.
         self.contents = {}
         self.deleted = {}
         #: When each tombstone was first durable, by document and by its time of deletion.
         self.tombstones_s = {}
+        #: When each create and each tombstone was first durable, and when each tombstone was first
+        #: purged, by document.
+        self.stored_s = {}
+        self.purged_tombstones_s = {}
+        #: (machine, from, until) for each time that a clock was wrong (``clocks``).
+        self.wrong_clocks = []
+        #: When the first fault was injected.
+        self.first_fault_s = inf
         #: All documents that ever had a content.
         self.ids_of = {}
         #: Deleted documents that have left disks, with those disks; and when the first of them did.
@@ -164,6 +179,8 @@ class DiskWatch:
             self._violated("I39", what, None)
         for key, value in changes.items():
             before = disk.values.get(key)
+            if key[:1] in (b"r", b"V") and len(key) > 1:
+                self._check_vote(disk, document_id_of(key), changes)
             match key[:1]:
                 case b"r":
                     document_id = document_id_of(key)
@@ -201,9 +218,22 @@ class DiskWatch:
                 case b"v" if before not in (None, value) and key == idempotency_vote_key(
                     document_id_of(key)
                 ):
-                    self._vote_changed(disk, document_id_of(key), value)
+                    self._format5_vote_changed(disk, document_id_of(key), value)
 
-    def _vote_changed(self, disk, document_id, after):
+    def _check_vote(self, disk, document_id, changes):
+        vote, encoded = (
+            changes.get(key, disk.values.get(key))
+            for key in (key_vote_key(document_id), record_key(document_id))
+        )
+        record = vote and readable(document_id, encoded)
+        if record and record.create is None and record.tombstone.erased:
+            create = decode_vote(document_id, vote).proposal.create
+            if deletes(record.tombstone, create):
+                self._violated(
+                    "I42", f"{disk.name} keeps {create.content!r} in a vote", document_id
+                )
+
+    def _format5_vote_changed(self, disk, document_id, after):
         owners = {*self._owners(document_id)} & {*self._owners_by(disk, document_id)}
         if after is None and disk.name not in owners:
             return
@@ -346,6 +376,9 @@ class DiskWatch:
         away = any(self.atlas.was_ever_away(owner) for owner in self._owners(document_id))
         self.purged_s.setdefault(document_id, self._true_s() - away * self._retention_s)
         held = readable(document_id, disk.values.get(record_key(document_id)))
+        if held is not None:
+            purged_s = self.purged_tombstones_s.setdefault(document_id, {})
+            purged_s.setdefault(held.tombstone, self._true_s())
         for region, unaware in self.spoken.unaware().items():
             if held is not None and not self._promised_in(region, document_id, held):
                 what = f"{disk.name} purges without region {region}, and {unaware} know nothing"
@@ -365,6 +398,8 @@ class DiskWatch:
             held = readable(document_id, encoded)
             if held is None and encoded is not None:
                 # It was damaged since, and an owner's copy takes its place.
+                continue
+            if None not in (held, purged) and supersedes(held, purged):
                 continue
             if held is None or held.tombstone is None:
                 what = f"{disk.name} purges what is deleted, but {owner} has {describe(held)}"
@@ -511,16 +546,12 @@ class DiskWatch:
             if record.create.expires_at_ms != NEVER_EXPIRES_MS:
                 self.expires_ms[document_id] = record.create.expires_at_ms
                 self._first_expires_ms.setdefault(document_id, record.create.expires_at_ms)
-        if record is not None and record.tombstone is not None:
+        for part in filter(None, (record.create, record.tombstone) if record else ()):
+            self.stored_s.setdefault(document_id, {}).setdefault(part, self._true_s())
+        if record is not None and record.tombstone is not None and not is_expiry(record.tombstone):
             self.deleted[document_id] = None
             stored_s = self.tombstones_s.setdefault(document_id, {})
             stored_s.setdefault(record.tombstone.deleted_at_ms, self._true_s())
-
-    def first_ended_s(self, document_id):
-        """Return when the first document with this id was deleted, or expired on some clock."""
-        expires_s = (self._first_expires_ms.get(document_id, inf) - START_MS) / 1000
-        deleted_s = self.tombstones_s.get(document_id, {}).values()
-        return min([expires_s - BOUNDS.clock_error_s, *deleted_s])
 
     def forget(self, machine, values):
         """Record that a machine's disk is about to be wiped or replaced.
@@ -570,14 +601,14 @@ class DiskWatch:
         replicas = [
             name
             for name, disk in near.items()
-            if _has(document_id, disk.values.get(record_key(document_id)), deleted=deleted)
+            if _has_write(document_id, disk.values.get(record_key(document_id)), operation)
         ]
         holders = [
             name
             for name, disk in near.items()
             for target in near
             if (value := disk.values.get(hint_key(NodeId(target), document_id))) is not None
-            and _has(document_id, decode_hint(value)[1], deleted=deleted)
+            and _has_write(document_id, decode_hint(value)[1], operation)
         ]
         # The hint existed when its holder acknowledged it, and expired before the client got the
         # response.
@@ -646,6 +677,14 @@ def _has(document_id, encoded, *, deleted):
     return record is not None and (record.tombstone is not None or not deleted)
 
 
+def _has_write(document_id, encoded, write):
+    """Whether a record has the effect of an acknowledged write, or of a later generation."""
+    record, written = readable(document_id, encoded), write.stored.record
+    if record is None or supersedes(written, record):
+        return False
+    return supersedes(record, written) or record.tombstone is not None or not write.may_delete
+
+
 def describe(record):
     if record is None:
         return "nothing"
@@ -654,4 +693,5 @@ def describe(record):
         parts.append(f"{record.create.content!r} of {record.create.created_at_ms}")
     if record.tombstone is not None:
         parts.append(f"tombstone of {record.tombstone.deleted_at_ms}")
-    return " + ".join(parts)
+    generation = f" in generation {record.generation}" if record.generation else ""
+    return " + ".join(parts) + generation

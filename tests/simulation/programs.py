@@ -164,7 +164,8 @@ class Programs(Trouble):
         return NewDocument(f"{_ONCE} {self._contents}")
 
     def _known(self, count):
-        recent = [op for op in self._cluster.history[-_KNOWN_MAX:] if not op.by_key]
+        history, reused = self._cluster.history, self._cluster.reused_ids
+        recent = [op for op in history[-_KNOWN_MAX:] if op.document_id not in reused]
         known = list(dict.fromkeys(op.document_id for op in recent if op.document_id is not None))
         known = known or [id_of_key("never used")]
         return self._chance.sample(known, min(count, len(known)))

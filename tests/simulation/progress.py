@@ -2,8 +2,9 @@
 
 Rules
 -----
-I36  Every key that a client has used can be read or set, unless its document was deleted or has
-     expired, and still waits for its purge. Every live document can be taken.
+I36  Every key that a client has used can be read or set, unless a delete holds it
+     (``checker.generations``). Every live document can be taken. Replicas settle all their votes
+     without the help of a request.
 
 The probes are ordinary requests, so the history records them and the other checks apply to them.
 They set free keys and take all documents, so they come last.
@@ -18,7 +19,7 @@ from docservice.keys import redis_quorums
 from kvnode.errors import IdempotencyKeyDeleted, StoreError
 from kvnode.record import Status
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
-from kvnode.storage.keys import record_key
+from kvnode.storage.keys import KEY_VOTE_PREFIX, document_id_of, record_key
 from tests.simulation.atlas import readable
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
 from tests.simulation.cluster import DOCS
@@ -27,6 +28,8 @@ from tests.simulation.ports import START_MS
 
 #: Rebuilt replicas may vote again by then.
 _PROBATION_S = 60.0
+#: Votes that have lost their coordinator are settled by then.
+_SETTLED_S = 20.0
 #: How long a failing probe is repeated. An interrupted take has lost its reservations by then.
 _RETRIED_S = TAKE_TIMEOUT_MAX_S + 1.0
 _PAUSE_S = 1.0
@@ -35,6 +38,7 @@ _PAUSE_S = 1.0
 async def probe(cluster):
     """Use every key and take every live document, and record a violation for each that fails."""
     await cluster.until_none(lambda: _on_probation(cluster), _PROBATION_S)
+    await cluster.until_none(lambda: _open_votes(cluster), _SETTLED_S)
     vias, quorums = cycle([*cluster.rings.nodes, DOCS]), redis_quorums(cluster.settings)
 
     async def use(key):
@@ -95,6 +99,15 @@ def _statuses(cluster, document_id):
     disks = [cluster.nodes[owner].disk for owner in cluster.owners(document_id)]
     records = [readable(document_id, disk.values.get(record_key(document_id))) for disk in disks]
     return [record.status(now_ms) for record in records if record is not None]
+
+
+def _open_votes(cluster):
+    return [
+        f"I36: {machine.name} has a vote for {document_id_of(key).hex()}"
+        for machine in cluster.nodes.values()
+        for key in machine.disk.values
+        if key.startswith(KEY_VOTE_PREFIX)
+    ]
 
 
 def _on_probation(cluster):

@@ -17,7 +17,6 @@ from tests.simulation.checker import history
 from tests.simulation.checker.checks import Violation, judge
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.conditions import USUAL, in_force
-from tests.simulation.known_defects import known_defect
 from tests.simulation.loop import Order, SimLoop
 from tests.simulation.messages import messages
 from tests.simulation.ports import START_MS
@@ -80,6 +79,8 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
     if conditions.erasure_deadline_s is not None:
         lifecycle = replace(settings.lifecycle, erasure_deadline_s=conditions.erasure_deadline_s)
         settings = replace(settings, lifecycle=lifecycle)
+    if conditions.reuses_deleted_keys:
+        settings = replace(settings, documents=replace(settings.documents, reuse_deleted_keys=True))
     cluster = SimCluster(loop, settings)
     if conditions.tick_ms is not None:
         for machine in cluster.machines.values():
@@ -98,20 +99,12 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
             loop.run(main())
             name_the_unnamed(cluster)
             cluster.watch.violations += judge(cluster.history, cluster.watch)
-            _set_known_defects_aside(cluster)
             _raise_first(cluster.watch.violations)
         except BaseException as error:
             for note in [f"conditions: {conditions}", *report(cluster, error)]:
                 error.add_note(note)
             raise
     return cluster
-
-
-def _set_known_defects_aside(cluster):
-    for violation in list(cluster.watch.violations):
-        if defect := known_defect(violation, cluster):
-            cluster.watch.violations.remove(violation)
-            cluster.known_defects.setdefault(defect, []).append(violation)
 
 
 def _raise_first(violations):

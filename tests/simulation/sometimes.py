@@ -101,6 +101,14 @@ def met_by_key(cluster):
     met["create-only put lost"] = sum(op.create_only and op.lost_its_key for op in by_key)
     met["condition failed"] = sum(isinstance(op.answer, ConditionFailed) for op in by_key)
     met["key taken"] = sum(op.won for op in by_key)
+    met["later generation taken"] = sum(
+        op.won and op.answer.stored_document.generation > 0 for op in by_key
+    )
+    unknown = {op.content for op in by_key if op.content and not (op.acknowledged or op.refused)}
+    unknown -= {op.content for op in by_key if op.acknowledged}
+    met["put with an unknown outcome took effect"] = sum(
+        content.encode() in cluster.watch.contents for content in unknown
+    )
     return met
 
 

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,6 @@ import pytest
 from kvnode.replica.hints import Hints
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
-from tests.simulation import known_defects
 from tests.simulation.histories import (
     large_history,
     random_history,
@@ -36,8 +34,6 @@ from tests.simulation.sometimes import (
 )
 
 ROOT = Path(__file__).parents[2]
-#: So many that a known defect can't be missing from all of them by chance.
-_SEARCHED_SEEDS = 24
 _PRINT_DIGEST = (
     "from tests.simulation.histories import random_history;"
     "print(random_history(7).loop.trace.digest())"
@@ -62,34 +58,10 @@ def test_regions_converge_under_random_faults(seed):
     random_regions(seed)
 
 
-class KnownDefect(Exception):
-    """A history has shown the known defect that a test looks for."""
-
-
-@cache
-def _known_defects_of(seed):
-    return random_keys(seed).known_defects
-
-
-def _require_absent(defect, invariant):
-    """Search a range of seeds for a defect, because any change may move it to other seeds.
-
-    Every other violation is raised as usual, so it is not mistaken for the expected failure.
-    """
-    for seed in range(_SEARCHED_SEEDS):
-        for violation in _known_defects_of(seed).get(defect, ()):
-            if violation.invariant == invariant:
-                raise KnownDefect(f"keys:{seed}: {violation}")
-
-
-@pytest.mark.xfail(strict=True, raises=KnownDefect, reason=known_defects.BLOCKED_KEY)
-def test_every_key_can_be_read_or_set_after_random_faults():
-    _require_absent(known_defects.BLOCKED_KEY, "I36")
-
-
-@pytest.mark.xfail(strict=True, raises=KnownDefect, reason=known_defects.REJECTED_PUT)
-def test_rejected_put_is_never_read_under_random_faults():
-    _require_absent(known_defects.REJECTED_PUT, "I37")
+@each_seed(8)
+def test_reused_keys_keep_their_guarantees_under_random_faults(seed):
+    """The rules of ``checker.generations`` and ``checker.outcomes`` hold, and no key is blocked."""
+    random_keys(seed)
 
 
 @each_seed(4)

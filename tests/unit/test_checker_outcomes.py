@@ -22,13 +22,13 @@ from kvnode.replica.conflicts import IdempotencyConflict, _encode_conflict_row, 
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.outbox import ENTRY_ROW
 from kvnode.replica.quarantine import _QUARANTINE_ROW_HEADER
+from kvnode.replica.votes import encode_first_vote
 from kvnode.storage import keys
 from kvnode.store import ReadResult, WriteOptions
-from tests.simulation.checker.history import Kind, NoAnswer, Operation, Violation
+from tests.simulation.checker.history import Kind, NoAnswer, Operation
 from tests.simulation.checker.outcomes import judge_outcomes
 from tests.simulation.erasure_marks import unmarked_drops
 from tests.simulation.invariants import BOUNDS
-from tests.simulation.known_defects import BLOCKED_KEY, REJECTED_PUT, known_defect
 from tests.simulation.progress import is_stuck
 from tests.support.memory import MemoryDisk
 
@@ -115,31 +115,6 @@ def test_probe_may_fail_only_if_its_document_has_ended(kind, answer, status, stu
     assert is_stuck(request(kind, 0, answer), [status] * 3 if status else []) == stuck
 
 
-@pytest.mark.parametrize(
-    ("invariant", "answer", "rows", "ended_s", "defect"),
-    [
-        ("I36", KeyClaimed(""), [keys.idempotency_vote_key], 0, BLOCKED_KEY),
-        ("I36", KeyClaimed(""), [], 0, None),
-        ("I36", KeyClaimed(""), [keys.idempotency_vote_key, keys.record_key], 0, None),
-        ("I36", Unavailable(""), [keys.idempotency_vote_key], 0, None),
-        ("I37", IdempotencyKeyDeleted(), [], 0, REJECTED_PUT),
-        ("I37", IdempotencyKeyReused(), [], 9, None),
-        ("I37", ShortOfMemory(), [], 0, None),
-        ("I38", IdempotencyKeyDeleted(), [], 0, REJECTED_PUT),
-        ("I38", IdempotencyKeyReused(), [], 0, None),
-        ("I12", IdempotencyKeyDeleted(), [], 0, None),
-    ],
-)
-def test_known_defects_match_no_other_violation(invariant, answer, rows, ended_s, defect):
-    disk = SimpleNamespace(values={key_of(ID): b"" for key_of in rows})
-    cluster = SimpleNamespace(
-        owners=lambda _: ["a1"],
-        nodes={"a1": SimpleNamespace(disk=disk)},
-        watch=SimpleNamespace(contents={b"mine": ID}, first_ended_s=lambda _: ended_s),
-    )
-    assert known_defect(Violation.of(invariant, "made up", put(2, answer)), cluster) == defect
-
-
 LIVE = encode(ID, Record(MINE))
 DELETED = encode(ID, Record(MINE, Tombstone(2, 3)))
 ERASED = encode(ID, Record(tombstone=Tombstone(2, 3, erased=True)))
@@ -155,7 +130,8 @@ COPIES = {
 DROPS = {
     **{name: (key, head + LIVE, head + ERASED) for name, (key, head) in COPIES.items()},
     "corrupt record": (keys.record_key(ID), LIVE[:-1], ERASED),
-    "vote": (keys.idempotency_vote_key(ID), b"f" * 16, None),
+    "vote": (keys.key_vote_key(ID), encode_first_vote(1, LIVE), None),
+    "vote of format 5": (keys.idempotency_vote_key(ID), b"f" * 16, None),
     "conflict": (
         keys.idempotency_conflict_key(0),
         _encode_conflict_row(0, CONFLICT),

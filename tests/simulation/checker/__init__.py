@@ -1,5 +1,6 @@
 """Simulated clients, and a checker for the responses that they received.
 
 ``workload`` sends requests, ``history`` records them with their responses, and ``checks`` finds
-invariant violations in that history. ``outcomes`` has the checks that rejections are true.
+invariant violations in that history. ``outcomes`` has the checks that rejections are true, and
+``generations`` has those of keys that are reused.
 """

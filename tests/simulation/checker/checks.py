@@ -32,7 +32,7 @@ I35  What was taken, or erased by an acknowledged delete, has no content in any 
 I22  A disk that was wiped, or put back to an old copy, has been fenced (``invariants``).
 
 Requests by key (``Operation.by_key``) reuse keys, so one id has a series of documents. From the
-first such request on, only I11, I12, I27, I34, I37 and I38 are checked for the id.
+first such request on, ``generations`` replaces the rules above that assume a single document.
 
 A replica whose copy was destroyed by a fault (``atlas``) no longer counts. Of a document whose last
 copy was destroyed, only I4 is promised.
@@ -56,25 +56,25 @@ from math import inf
 import msgspec
 
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
-from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, StoreError
 from kvnode.record import Record, VersionSeenByClient
 from kvnode.store import WriteResult
+from tests.simulation.checker.generations import judge_converged_generations, judge_generations
 from tests.simulation.checker.history import Kind, NoAnswer, Refused, Violation
-from tests.simulation.checker.outcomes import judge_outcomes
+from tests.simulation.checker.outcomes import judge_outcomes, may_lose_late
 
 
 def judge(history, evidence):
     """Return all invariant violations in a finished history."""
-    documents = {}
     for operation in history:
         yield from _in_time(operation, evidence.bounds)
-        if operation.document_id is not None:
-            documents.setdefault(operation.document_id, []).append(operation)
     origins = _origins(history)
     yield from _refusals_without_effect(origins, history, evidence)
-    yield from judge_sessions(history, evidence)
-    for document_id, every in documents.items():
+    yield from judge_sessions(_before_reuse(history), evidence)
+    for document_id, every in _by_document(history).items():
         yield from judge_outcomes(every, evidence)
+        if _has_generations(every):
+            yield from judge_generations(every, evidence)
         for what in _contents(every, origins, evidence):
             yield Violation(*what, document_id)
         operations = _before_reuse(every)
@@ -96,6 +96,9 @@ def judge_converged(history, stored, evidence, now_s):
             agreed to purge it.
         now_s: Virtual time.
     """
+    for document_id, every in _by_document(history).items():
+        if _has_generations(every):
+            yield from judge_converged_generations(every, stored(document_id), evidence, now_s)
     deleted = {op.document_id for op in history if op.may_delete}
     for op in _before_reuse(history):
         if op.document_id is None or op.document_id in evidence.atlas.lost:
@@ -123,6 +126,19 @@ def judge_converged(history, stored, evidence, now_s):
         has_content = any(record is not None and record.create is not None for record in held)
         if op.erases and op.acknowledged and has_content and not is_made_up and purged_s == inf:
             yield Violation("I35", f"not erased everywhere: {op}", op.document_id)
+
+
+def _by_document(history):
+    documents = {}
+    for operation in history:
+        if operation.document_id is not None:
+            documents.setdefault(operation.document_id, []).append(operation)
+    return documents
+
+
+def _has_generations(operations):
+    """Whether a key may have been reused, and no request for it has met the old election."""
+    return any(op.by_key for op in operations) and not any(op.is_old_format for op in operations)
 
 
 def _before_reuse(history):
@@ -155,7 +171,7 @@ def _contents(operations, origins, evidence):
         tried = [
             origin
             for origin in origins.get(content, [])
-            if origin.document_id == op.document_id and not _after(origin, op)
+            if origin.document_id == op.document_id and not origin.follows(op)
         ]
         if not tried:
             yield "I11", f"nobody had created {content!r}: {op}"
@@ -189,12 +205,12 @@ def _absences(creates, deletes, operations, evidence):
         if isinstance(op.answer, DocumentNotFound):
             for create in _that_meet(acknowledged, op, evidence):
                 if (
-                    _after(op, create)
+                    op.follows(create)
                     and _left(create, evidence, op) + op.heard(op.answer.acked) > copies
                 ):
                     yield "I1", f"absent: {op}, after {create}"
         gone = isinstance(op.answer, DocumentDeleted | IdempotencyKeyDeleted)
-        if gone and all(_after(delete, op) for delete in deletes):
+        if gone and all(delete.follows(op) for delete in deletes):
             yield "I1", f"nobody had deleted it: {op}"
 
 
@@ -257,7 +273,7 @@ def _deletes(deletes, creates, found, evidence):
                 not op.options.sloppy
                 and left + op.heard(op.answer.read_result.response_count) > copies
             )
-            if strict and _after(op, delete):
+            if strict and op.follows(delete):
                 yield "I3", f"still there: {op}, after {delete}"
         for op in _that_meet(creates, delete, evidence):
             if not op.acknowledged or created_after(
@@ -265,7 +281,7 @@ def _deletes(deletes, creates, found, evidence):
             ):
                 continue
             left = _left(delete, evidence, op)
-            if _after(op, delete) and left + op.counted > copies:
+            if op.follows(delete) and left + op.counted > copies:
                 yield "I10", f"created again: {op}, after {delete}"
 
 
@@ -284,7 +300,7 @@ def _reported_deletions(operations, found, evidence):
                 left + op.heard(op.answer.read_result.response_count) > evidence.bounds.copies
             )
             is_same_life = not created_after(op.answer.stored_document, purged_s, evidence.bounds)
-            if overlaps and is_same_life and not op.options.sloppy and _after(op, gone):
+            if overlaps and is_same_life and not op.options.sloppy and op.follows(gone):
                 yield "I33", f"back again: {op}, after {gone}"
 
 
@@ -339,34 +355,16 @@ def _refusals_without_effect(origins, history, evidence):
 def _may_store(create, evidence):
     """Whether a create's content may be on a disk after its answer.
 
-    A create that a delete overtakes is stored, perhaps read, and then answered with
-    IdempotencyKeyDeleted. In the weak mode, and in another region, a body is stored before the node
-    knows of another one. A put may be stored beside the key's previous document. I37 checks that
-    nobody reads such content.
+    Below format 6, a create that a delete overtakes is stored, and then rejected.
     """
-    bounds = evidence.bounds
-    weak = create.options.quorum <= bounds.copies // 2 or not bounds.together(*bounds.region_of)
-    return (
-        not create.refused
-        or isinstance(create.answer, IdempotencyKeyDeleted)
-        or (isinstance(create.answer, IdempotencyKeyReused) and weak)
-        or (create.by_key and create.lost_its_key)
-    )
+    was_overtaken = create.is_old_format and create.lost_its_key
+    return not create.refused or was_overtaken or may_lose_late(create, evidence.bounds)
 
 
 def _that_meet(operations, other, evidence):
     """Return the operations that used a quorum in at least one of the same regions as ``other``."""
-    asked = _regions_of(other, evidence)
-    return [op for op in operations if not asked.isdisjoint(_regions_of(op, evidence))]
-
-
-def _regions_of(operation, evidence):
-    """Return the regions in which an operation needed a quorum."""
-    region_of, own = evidence.bounds.region_of, evidence.bounds.region_of.get(operation.via)
-    if not operation.options.quorum_in_each_region:
-        return {own}
-    away = evidence.away_between(operation.invoked_s, operation.answered_s or inf)
-    return {own, *region_of.values()}.difference(away)
+    asked = other.regions(evidence)
+    return [op for op in operations if not asked.isdisjoint(op.regions(evidence))]
 
 
 def _origins(history):
@@ -375,11 +373,6 @@ def _origins(history):
         if op.content is not None:
             origins.setdefault(op.content, []).append(op)
     return origins
-
-
-def _after(later, earlier):
-    """Whether ``later`` began after ``earlier`` had ended."""
-    return earlier.answered_s is not None and later.invoked_s >= earlier.answered_s
 
 
 class Bounds(msgspec.Struct, frozen=True, kw_only=True):
@@ -393,6 +386,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     #: A create under the same key after this time may make a new document, because as far as a
     #: session knows, the old one may have been purged.
     life_s: float = inf
+    #: The cluster's ``documents.reuse_deleted_keys``.
+    reuses_deleted_keys: bool = False
     #: The region of each machine if there are several, for quorums are counted within a region.
     region_of: Mapping[str, str] = {}
 

@@ -9,6 +9,7 @@ Rules
 """
 
 from enum import Enum
+from math import inf
 
 import msgspec
 
@@ -58,10 +59,14 @@ class Operation(msgspec.Struct, eq=False):
     #: Whether it went through ``KeyService``, like requests to ``/objects`` and the Redis port.
     by_key: bool = False
     create_only: bool = False
+    #: The content that a conditional delete requires.
+    if_match: str | None = None
     #: Whether it drops the content: a take, or an erasing delete.
     erases: bool = False
     answered_s: float | None = None
     answer: Answer = None
+    #: Whether some node used a cluster format in which keys have no generations.
+    is_old_format: bool = False
     #: Whether that machine was paused or died meanwhile.
     disturbed: bool = False
     #: The number of its session, and the earlier answers in that session, oldest first.
@@ -127,6 +132,18 @@ class Operation(msgspec.Struct, eq=False):
             return self.replicas
         return max(0, self.replicas - max(0, stored.required - self.options.quorum))
 
+    def follows(self, earlier):
+        """Whether it began after another operation had ended."""
+        return earlier.answered_s is not None and self.invoked_s >= earlier.answered_s
+
+    def regions(self, evidence):
+        """Return the regions in which it needed a quorum."""
+        region_of, own = evidence.bounds.region_of, evidence.bounds.region_of.get(self.via)
+        if not self.options.quorum_in_each_region:
+            return {own}
+        away = evidence.away_between(self.invoked_s, self.answered_s or inf)
+        return {own, *region_of.values()}.difference(away)
+
     def heard(self, answered):
         """How many replicas of one region responded to a read."""
         return self.options.quorum if self.options.quorum_in_each_region else answered
@@ -160,6 +177,8 @@ class Operation(msgspec.Struct, eq=False):
             asked += " erasing"
         if self.by_key:
             asked += " create-only" if self.create_only else " by key"
+        if self.if_match is not None:
+            asked += f" if {self.if_match!r}"
         if self.session is not None:
             asked += f" in session {self.session}"
         if self.key is not None:
@@ -200,15 +219,11 @@ class Violation(AssertionError):
         self.invariant = invariant
         self.document_id = document_id
         self.at_s = at_s
-        #: The operation that broke the invariant, if the check names one.
-        self.operation = None
 
     @classmethod
     def of(cls, invariant, what, operation):
         """Return a violation by one operation."""
-        violation = cls(invariant, f"{what}: {operation}", operation.document_id)
-        violation.operation = operation
-        return violation
+        return cls(invariant, f"{what}: {operation}", operation.document_id)
 
 
 def timeline(head, document_id, history, events):

@@ -22,7 +22,7 @@ def judge_outcomes(operations, evidence):
             yield Violation.of("I38", "nobody else had used the key", op)
     deletes = [op for op in operations if op.kind in (Kind.DELETE, Kind.TAKE)]
     for op in deletes:
-        if op.refused and _has_own_tombstone(op, deletes, evidence.tombstones_s):
+        if _has_no_effect(op) and _has_own_tombstone(op, deletes, evidence.tombstones_s):
             yield Violation.of("I38", "rejected, but the tombstone is its own", op)
 
 
@@ -33,13 +33,13 @@ def _rejected_creates(creates, operations, bounds):
             first_reads.setdefault(op.answer.stored_document.content.decode(), op)
     for content, read in first_reads.items():
         sent = [op for op in creates if op.content == content and op.invoked_s <= read.answered_s]
-        if sent and all(op.refused and not _may_lose_late(op, bounds) for op in sent):
+        if sent and all(op.refused and not may_lose_late(op, bounds) for op in sent):
             # Of several attempts, one that lost its key is the most likely to have been stored.
             rejected = max(sent, key=lambda op: op.lost_its_key)
             yield Violation.of("I37", f"{read}, although it was rejected", rejected)
 
 
-def _may_lose_late(create, bounds):
+def may_lose_late(create, bounds):
     """Whether a create may learn of the key's winner only after its own body is readable."""
     options = create.options
     is_regional = not options.quorum_in_each_region and not bounds.together(*bounds.region_of)
@@ -52,6 +52,17 @@ def _may_have_used_key(other, create):
     return is_other_write and other.invoked_s <= create.answered_s
 
 
+def _has_no_effect(removal):
+    """Whether a delete or take is known to have stored nothing.
+
+    A take may erase a document, and withhold it because its session has seen it expire. I41 checks
+    that such a take erases no live document.
+    """
+    return removal.refused and not (
+        removal.kind is Kind.TAKE and removal.by_key and removal.session
+    )
+
+
 def _has_own_tombstone(rejected, deletes, tombstones_s):
     """Whether a tombstone appeared during a request, and the other requests can't explain it."""
     # A test may have cleared the history of the key's previous document.
@@ -59,7 +70,7 @@ def _has_own_tombstone(rejected, deletes, tombstones_s):
     stored_s = [at_s for at_s in every_s if at_s >= since_s]
     return any(
         sum(earlier_s <= at_s for earlier_s in stored_s)
-        > sum(op.invoked_s <= at_s and not op.refused for op in deletes)
+        > sum(op.invoked_s <= at_s and not _has_no_effect(op) for op in deletes)
         for at_s in stored_s
         if rejected.invoked_s <= at_s <= rejected.answered_s
     )

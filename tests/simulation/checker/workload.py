@@ -6,7 +6,7 @@ Rules
    same and with other bodies, and read and delete ids whose create was never answered.
 2. A key is used either in the strong mode or in the weak mode, because their guarantees differ.
 3. Every content belongs to one create without a key, or to one body of one key.
-4. Only ``KeyClients`` reuse keys. Fewer checks apply to such keys, so other clients avoid them.
+4. Only ``KeyClients`` reuse keys. Other clients avoid those keys, and revisit their own documents.
 """
 
 import asyncio
@@ -119,9 +119,7 @@ class Workload(Trouble):
 
     def _known(self, among=_KNOWN_MAX):
         """An id that a client has learned from one of its recent requests."""
-        ids = [op.document_id for op in self._cluster.history[-among:] if not op.by_key]
-        known = [document_id for document_id in ids if document_id is not None]
-        return self._chance.choice(known or [id_of_key("never used")])
+        return self._chance.choice(_ids_in(self._cluster.history[-among:], self._cluster))
 
 
 class EachRegion(Workload):
@@ -212,24 +210,37 @@ class Sessions(Trouble):
                 await cluster.read(via, document_id, timeout_s=timeout_s, session=session)
 
     def _heard_of(self, operations):
-        known = [op.document_id for op in operations if op.document_id and not op.by_key]
-        return self._chance.choice(known or [id_of_key("never used")])
+        return self._chance.choice(_ids_in(operations, self._cluster))
+
+
+def _ids_in(operations, cluster):
+    """Return the ids that some operations have used, except those of ``KeyClients``."""
+    ids = [op.document_id for op in operations if op.document_id is not None]
+    return [known for known in ids if known not in cluster.reused_ids] or [id_of_key("never used")]
 
 
 #: Keys that are in use at the same time, and how often a new key replaces the oldest. A key is in
 #: use for long enough to expire, be purged and be set again.
 _KEYS_IN_USE = 6
 _NEW_KEY_S = 6.0
-_BY_KEY = {"put": 6, "create only": 6, "get": 2, "delete": 0.5, "delete if": 0.5, "take": 1}
+_BY_KEY = {"put": 4, "create only": 4, "post": 1, "racing puts": 1.5, "get": 3, "read by id": 1}
+_BY_KEY |= {"delete": 0.5, "delete if": 0.5, "delete by id": 0.3, "take": 1, "handover": 0.7}
+_RACES = {
+    "racing puts": ("create only", "create only", "put"),
+    "handover": ("take", "take", "create only", "get"),
+}
 _KEY_TTLS_S = (1, 1, 2, 2, 4, None)
 #: How often a client sends a put that keeps failing.
 _PUT_ATTEMPTS = 2
+#: Of this many keys, one is written with W=1, and every second only with the quorums of Redis.
+_KEYS_PER_WEAK_KEY = 7
 
 
 class KeyClients(Trouble):
     """Clients of ``/objects`` and of the Redis port, which keep reusing a few keys.
 
     Each put has its own content. A client whose put fails reads the key, and may repeat the put.
+    Some requests reach the same keys through ``/documents``. Every second client has a session.
     """
 
     stream = "key clients"
@@ -237,47 +248,80 @@ class KeyClients(Trouble):
     def __init__(self, cluster, clients=2):
         super().__init__(cluster)
         self._clients = clients
-        self._protocols = [object_quorums(cluster.settings), redis_quorums(cluster.settings)]
         self._contents = 0
+        #: The contents that were acknowledged, by key.
+        self._seen = {}
 
     async def run(self):
         self._stopped = False
-        await asyncio.gather(*(self._client() for _ in range(self._clients)))
+        await asyncio.gather(*(self._client(number) for number in range(self._clients)))
 
-    async def _client(self):
+    async def _client(self, number):
+        cluster, chance, session = self._cluster, self._chance, None
         while not self._stopped:
-            await _succeeds(self._call())
-            await asyncio.sleep(self._chance.uniform(*_PAUSE_S))
+            if number % 2 and (session is None or len(session.heard) >= _SESSION_REQUESTS):
+                session = SimSession(len(cluster.history))
+            (kind,) = chance.choices(list(_BY_KEY), list(_BY_KEY.values()))
+            index = int(cluster.now_s() / _NEW_KEY_S) + chance.randrange(_KEYS_IN_USE)
+            if kind in _RACES:
+                await asyncio.gather(*(self._racer(racing, index) for racing in _RACES[kind]))
+            else:
+                await _succeeds(self._call(kind, index, session))
+            await asyncio.sleep(chance.uniform(*_PAUSE_S))
 
-    async def _call(self):
-        cluster, chance = self._cluster, self._chance
-        (kind,) = chance.choices(list(_BY_KEY), list(_BY_KEY.values()))
-        key = f"reused {int(cluster.now_s() / _NEW_KEY_S) + chance.randrange(_KEYS_IN_USE)}"
-        via, quorums = chance.choice(list(cluster.machines)), chance.choice(self._protocols)
-        how = {"timeout_s": chance.choice(_TIMEOUTS_S)}
-        match kind:
+    async def _racer(self, kind, index):
+        await asyncio.sleep(self._chance.uniform(0.0, self._chance.choice(_TAKERS_LATE_S[:-1])))
+        await _succeeds(self._call(kind, index))
+
+    def _quorums_of(self, index):
+        settings = self._cluster.settings
+        if index % _KEYS_PER_WEAK_KEY == _KEYS_PER_WEAK_KEY - 1:
+            return object_quorums(settings, w=1)
+        is_redis = index % 2 or self._chance.random() < 0.5
+        return redis_quorums(settings) if is_redis else object_quorums(settings)
+
+    async def _call(self, kind, index, session=None):
+        cluster, chance, key = self._cluster, self._chance, f"reused {index}"
+        via, quorums = chance.choice(list(cluster.machines)), self._quorums_of(index)
+        how = {"timeout_s": chance.choice(_TIMEOUTS_S), "session": session}
+        write, erase = quorums.write, chance.random() < 0.5
+        by_id = {"write": write.quorum, "sloppy": write.sloppy, **how}
+        by_id["each_region"] = write.quorum_in_each_region
+        # The checks recognise a reused key by its first request.
+        match kind if id_of_key(key) in cluster.reused_ids else "put":
             case "put" | "create only":
                 await self._put(via, key, quorums, create_only=kind == "create only", **how)
+            case "post":
+                ttl_s = chance.choice(_KEY_TTLS_S)
+                await cluster.create(via, self._new_content(key), key=key, ttl_s=ttl_s, **by_id)
             case "get":
                 await cluster.get(via, key, quorums, **how)
+            case "read by id":
+                level, sloppy = chance.randint(1, 3), chance.random() < 0.5
+                await cluster.read(via, id_of_key(key), read=level, sloppy=sloppy, **how)
             case "delete":
-                await cluster.delete_key(via, key, quorums, erase=chance.random() < 0.5, **how)
+                await cluster.delete_key(via, key, quorums, erase=erase, **how)
             case "delete if":
-                holds = chance.random() < 0.5
-                await cluster.delete_key(via, key, quorums, condition=lambda _: holds, **how)
+                seen = chance.choice(self._seen.get(key, ["never seen"])[-2:])
+                await cluster.delete_key(via, key, quorums, if_match=seen, erase=erase, **how)
+            case "delete by id":
+                await cluster.delete(via, id_of_key(key), erase=erase, **by_id)
             case "take":
                 await cluster.take_key(via, key, **how)
 
     async def _put(self, via, key, quorums, *, create_only, **how):
-        cluster, chance = self._cluster, self._chance
-        self._contents += 1
-        content = f"{key}, value {self._contents}"
+        cluster, chance, content = self._cluster, self._chance, self._new_content(key)
         options = {"ttl_s": chance.choice(_KEY_TTLS_S), "create_only": create_only, **how}
         for _ in range(chance.randint(1, _PUT_ATTEMPTS)):
             if await _succeeds(cluster.put(via, key, content, quorums, **options)):
+                self._seen.setdefault(key, []).append(content)
                 return
             await _succeeds(cluster.get(via, key, quorums, **how))
             via = chance.choice(list(cluster.machines))
+
+    def _new_content(self, key):
+        self._contents += 1
+        return f"{key}, value {self._contents}"
 
 
 async def _succeeds(request):

@@ -390,7 +390,7 @@ class DocumentService:
                 entry is not None
                 and entry.deleted
                 and not self._may_have_been_purged(entry)
-                and (not options.reuses_key or self._is_deletion_final(document_id, entry))
+                and not (options.reuses_key and self.reuses_keys)
             ):
                 return IdempotencyKeyDeleted(self._deleted_error_message(document_id, entry))
         return None
@@ -747,16 +747,11 @@ class DocumentService:
             )
         )
 
-    def _is_deletion_final(self, document_id: DocumentId, entry: SessionEntry) -> bool:
-        """Return whether a session's entry for a deletion proves that there is no document."""
-        if not self._has_generations(document_id):
-            return not self._may_have_been_purged(entry)
-        is_purge_due = self._wall_ms() + self._clock_skew_ms >= entry.id_reuse_cutoff_ms
-        # The entry of a later generation does not show whether that was deleted or has expired.
-        return not (self._reuses_deleted_keys or entry.generation or is_purge_due)
-
     def _raise_if_finally_deleted(self, document_id: DocumentId, entry: SessionEntry) -> None:
-        if entry.deleted and self._is_deletion_final(document_id, entry):
+        # A key may have a later document, even if deleted keys are not reused: a put that missed
+        # the delete may have found the document expired.
+        may_be_reused = self._has_generations(document_id)
+        if entry.deleted and not (may_be_reused or self._may_have_been_purged(entry)):
             raise DocumentDeleted(self._deleted_error_message(document_id, entry))
 
     def _record_in_session(

@@ -117,8 +117,12 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         deleted.
         """
         record = record or Record()
+        # A wrong clock may have dated the document after the purge time. The record must still end
+        # after its creation (rule 7). Whole seconds preserve the mark of a blind tombstone.
+        late_s = max(0, (record.created_at_ms - self.purge_at_ms) // 1000 + 1)
         return msgspec.structs.replace(
             self,
+            purge_at_ms=self.purge_at_ms + 1000 * late_s,
             generation=record.generation,
             created_at_ms=record.created_at_ms or self.deleted_at_ms,
             expires_at_ms=record.expires_at_ms,

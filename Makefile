@@ -143,6 +143,11 @@ chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make ch
 takes: $(INSTALLED_DEV) ## Test read-once with competing clients and injected faults: make takes DOCUMENTS=10000
 	@$(BIN)/python -m scripts.chaos.takes $(if $(DOCUMENTS),--documents $(DOCUMENTS))
 
+.PHONY: keys
+keys: $(INSTALLED_DEV) ## Set, take and reuse keys with competing clients and injected faults: make keys KEYS=100 ROUNDS=100 SEED=1
+	@$(BIN)/python -m scripts.chaos.keys $(if $(KEYS),--keys $(KEYS)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
+	  $(if $(SEED),--seed $(SEED))
+
 .PHONY: simulate
 simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make simulate SEEDS=10 SEED=0 KIND=all RESUME=file
 	@$(BIN)/python -m tests.simulate $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) \

@@ -1,13 +1,15 @@
 """Upgrades a cluster of an earlier release under load, rolls it back, and upgrades it again.
 
 If this tree has a newer format than that release, the script also checks what finalizing enables
-and forbids. Run it with ``make upgrade-check``; it needs the git history.
+and forbids, and that keys which the release has blocked recover. Run it with
+``make upgrade-check``; it needs the git history.
 """
 
 import base64
 import os
-from collections.abc import Callable
-from contextlib import closing
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, closing
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,14 +20,18 @@ from msgspec.structs import replace
 
 from kvnode.topology.formats import NEWEST_FORMAT
 from scripts.command import run
-from scripts.stage.cluster import Answer, ClusterError, redis_config
+from scripts.stage.cluster import REUSE_CONFIG, Answer, ClusterError, redis_config
 from scripts.stage.expect import expect
 from scripts.stage.final import Files
-from scripts.stage.load import running_load
+from scripts.stage.load import Load, idle_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
 from scripts.stage.releases import LAST_RELEASE, RELEASES, Environment, Release, install_release
 from scripts.stage.report import print_raw, say
+from scripts.stage.workload import kinds
+from scripts.stage.workload.history import Document, Effect, Result
+from scripts.stage.workload.process import SendEach, Start
+from scripts.stage.workload.requests import new_document
 from scripts.stage.workload.target import Target
 
 _NEW: Final = os.environ
@@ -35,6 +41,7 @@ _ERASURE_DEADLINE_S: Final = 5
 #: The settings for the complete workload. Release 0.1 rejects them.
 _CONFIG: Final = f"{redis_config(3)}[lifecycle]\nerasure_deadline_s = {_ERASURE_DEADLINE_S}\n"
 _LARGE_CONFIG: Final = "[documents]\ncontent_bytes_max = 100000\n"
+_BLOCKED_KEYS: Final = 16
 
 _Steps = dict[str, Callable[[], object]]
 
@@ -57,15 +64,60 @@ def _send_format_5_requests(cluster: MixedCluster, node: str, *, large: bool) ->
     }
 
 
-#: A new format needs an entry here.
+#: The requests that are rejected until a format is finalized. Format 6 has none: it changes how
+#: keys behave, which the workload's checker judges.
 _NEW_REQUESTS_BY_FORMAT: Final = {5: _send_format_5_requests}
 
 
-def _expect_new_requests_rejected(cluster: MixedCluster, node: str, *, large: bool) -> None:
-    send = _NEW_REQUESTS_BY_FORMAT[NEWEST_FORMAT]
-    for name, (status, _, body) in send(cluster, node, large=large).items():
+def _send_new_requests(
+    cluster: MixedCluster, release: Release, node: str, *, large: bool
+) -> dict[str, Answer]:
+    """Send the requests of all formats that are newer than a release."""
+    return {
+        name: answer
+        for number, send in _NEW_REQUESTS_BY_FORMAT.items()
+        if number > release.format
+        for name, answer in send(cluster, node, large=large).items()
+    }
+
+
+def _expect_rejected(answers: dict[str, Answer]) -> None:
+    for name, (status, _, body) in answers.items():
         has_remedy = status == 409 and b"stele upgrade finalize" in body
         expect(has_remedy, f"{name} is rejected before finalizing, not {status} {body!r}")
+
+
+def _block_keys(cluster: MixedCluster, load: Load, old: Environment) -> list[Document]:
+    """Block keys as release 0.2 does when it rejects a SET NX because a region is down."""
+    if obstacle := kinds.SET_NX.needs.unmet_by(load.target) or (
+        kinds.OTHER_REGION.needs.unmet_by(load.target)
+    ):
+        print_raw(f"NOT CHECKED ({obstacle}): the recovery of blocked keys")
+        return []
+    keys = [new_document(load.target.tenants[0], "a", has_key=True) for _ in range(_BLOCKED_KEYS)]
+    cluster.stop(*cluster.regions["b"])
+    sent = load.run(SendEach(kinds.SET_NX.name, keys, once=True))
+    for node in cluster.regions["b"]:
+        cluster.spawn(node, old)
+    cluster.wait_converged(TIMEOUT_S)
+    for kind in (kinds.SET_NX, kinds.GET_BY_KEY):
+        sent += load.run(SendEach(kind.name, keys, once=True))
+    usable = {operation.document.name for operation in sent if operation.result is Result.OK}
+    blocked = [key for key in keys if key.name not in usable]
+    expect(len(blocked) > 1, f"the old release blocks some of {len(keys)} keys")
+    say(f"{len(blocked)} of {len(keys)} keys are blocked: they can be neither read nor set")
+    return blocked
+
+
+def _expect_recovered(load: Load, blocked: Sequence[Document]) -> None:
+    stored = {
+        operation.document.name
+        for operation in load.history
+        if operation.effect is Effect.CREATE and operation.result is Result.OK
+    }
+    recovered = sum(key.name in stored for key in blocked)
+    expect(recovered == len(blocked), f"all {len(blocked)} blocked keys recover, not {recovered}")
+    say(f"all {recovered} blocked keys have recovered")
 
 
 def _expect_finalize_rejected(cluster: MixedCluster, reason: str) -> None:
@@ -74,12 +126,12 @@ def _expect_finalize_rejected(cluster: MixedCluster, reason: str) -> None:
     print_raw(output.rstrip())
 
 
-def _upgrade_with_early_finalize(cluster: MixedCluster) -> None:
+def _upgrade_with_early_finalize(cluster: MixedCluster, release: Release) -> None:
     first = [nodes[0] for nodes in cluster.regions.values()]
     rest = [node for node in cluster.nodes if node not in first]
     _expect_finalize_rejected(cluster, f"Older release on {', '.join(cluster.nodes)}")
     cluster.roll(_NEW, *first)
-    _expect_new_requests_rejected(cluster, first[0], large=False)
+    _expect_rejected(_send_new_requests(cluster, release, first[0], large=False))
     _expect_finalize_rejected(cluster, f"Older release on {', '.join(rest)}")
     cluster.roll(_NEW, *rest)
 
@@ -89,7 +141,7 @@ def _finalize(cluster: MixedCluster) -> None:
         print_raw(cluster.stele("upgrade", command).stdout.rstrip())
 
 
-def _finalize_new_format(cluster: MixedCluster) -> None:
+def _finalize_new_format(cluster: MixedCluster, release: Release, load: Load) -> None:
     """Finalize, at first with a node down. The new format's requests work only afterwards."""
     node = cluster.nodes[-1]
     cluster.stop(node)
@@ -97,10 +149,12 @@ def _finalize_new_format(cluster: MixedCluster) -> None:
     with cluster.additional_settings(_LARGE_CONFIG):
         cluster.spawn(node, _NEW)
         cluster.wait_connected(TIMEOUT_S)
-    _expect_new_requests_rejected(cluster, node, large=True)
+    _expect_rejected(_send_new_requests(cluster, release, node, large=True))
     _finalize(cluster)
-    send = _NEW_REQUESTS_BY_FORMAT[NEWEST_FORMAT]
-    for name, (status, _, body) in send(cluster, node, large=True).items():
+    # The elections of the old format have ended after one request timeout.
+    timeout_s = cluster.var.settings().http.request_timeout_ms / 1000
+    load.target = replace(load.target, finalized_s=time.time() + timeout_s)
+    for name, (status, _, body) in _send_new_requests(cluster, release, node, large=True).items():
         expect(status < 300, f"{name} works after finalizing, not {status} {body!r}")
 
 
@@ -119,15 +173,33 @@ def _expect_locked_out(cluster: MixedCluster, old: Environment) -> None:
     expect(formats == {NEWEST_FORMAT}, f"all nodes use format {NEWEST_FORMAT}, not {formats}")
 
 
-def _run_under_load(cluster: MixedCluster, steps: _Steps, target: Target) -> bool:
-    """Run steps under load. Returns True if no retryable request and no check failed."""
+def _idle_load(target: Target) -> AbstractContextManager[Load]:
+    return idle_load(replace(target, consistency="quorum", pause_s=_PAUSE_S))
+
+
+def _run_under_load(
+    cluster: MixedCluster, load: Load, steps: _Steps, blocked: Sequence[Document] = ()
+) -> bool:
+    """Run steps under load. Returns True if no retryable request and no check failed.
+
+    Args:
+        blocked: Keys that must recover. SET NX sets half of them, and the final checks set the
+            others with POST.
+    """
+
+    def settle() -> None:
+        load.run(SendEach(kinds.SET_NX.name, list(blocked[::2])))
+        cluster.wait_converged(TIMEOUT_S)
+
     files = Files(lambda: [*map(cluster.var.node_directory, cluster.nodes)], _ERASURE_DEADLINE_S)
-    with running_load(replace(target, consistency="quorum", pause_s=_PAUSE_S)) as load:
-        monitor = LoadMonitor({"clients": load})
-        for name, action in steps.items():
-            monitor.run_step(name, action)
-        settle = partial(cluster.wait_converged, TIMEOUT_S)
-        return monitor.end(settle, files) and not monitor.failures
+    load.run(Start())
+    monitor = LoadMonitor({"clients": load})
+    for name, action in steps.items():
+        monitor.run_step(name, action)
+    passed = monitor.end(settle, files) and not monitor.failures
+    if blocked:
+        _expect_recovered(load, blocked)
+    return passed
 
 
 def _upgrade(cluster: MixedCluster, release: Release, old: Environment) -> bool:
@@ -142,22 +214,23 @@ def _upgrade(cluster: MixedCluster, release: Release, old: Environment) -> bool:
         "second upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
         "finalize": partial(_finalize, cluster),
     }
-    target = replace(cluster.target(tenants), release=release.version)
-    if release.format == NEWEST_FORMAT:
-        return _run_under_load(cluster, steps, target)
-    steps |= {
-        "upgrade": partial(_upgrade_with_early_finalize, cluster),
-        "finalize": partial(_finalize_new_format, cluster),
-        "old release locked out": partial(_expect_locked_out, cluster, old),
-    }
-    if not _run_under_load(cluster, steps, target):
-        return False
+    with _idle_load(replace(cluster.target(tenants), release=release.version)) as load:
+        if release.format == NEWEST_FORMAT:
+            return _run_under_load(cluster, load, steps)
+        steps |= {
+            "upgrade": partial(_upgrade_with_early_finalize, cluster, release),
+            "finalize": partial(_finalize_new_format, cluster, release, load),
+            "old release locked out": partial(_expect_locked_out, cluster, old),
+        }
+        if not _run_under_load(cluster, load, steps, _block_keys(cluster, load, old)):
+            return False
     say("restarting the cluster, for a load that also uses the new format")
     cluster.stop(*cluster.nodes)
-    with cluster.additional_settings(_CONFIG):
+    with cluster.additional_settings(_CONFIG + REUSE_CONFIG):
         cluster.start_all(_NEW)
         restart = partial(cluster.roll, _NEW, *cluster.regions["a"])
-        return _run_under_load(cluster, {"restart": restart}, cluster.target(tenants))
+        with _idle_load(cluster.target(tenants)) as load:
+            return _run_under_load(cluster, load, {"restart": restart})
 
 
 def _check_upgrade_from(release: Release, regions: int, builds: Path | None) -> bool:

@@ -1,7 +1,8 @@
 """Injects random faults into a local cluster under load, and verifies it: ``make chaos``.
 
 Destructive faults hit one node at a time, and if the plan has any, clients use quorums. Every
-acknowledged write must therefore survive, and all replicas must be equal at the end.
+acknowledged write must therefore survive, and all replicas must be equal at the end. With an odd
+seed, the cluster reuses deleted keys.
 
 Exit codes: 0 no violation; 1 a violation or a failure; 2 bad arguments; 130 interrupted. In every
 case, all started processes are stopped.
@@ -10,10 +11,6 @@ case, all started processes are stopped.
 import random
 import shutil
 import tempfile
-import threading
-import time
-from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -23,10 +20,11 @@ import msgspec
 import typer
 
 from scripts.chaos.plan import DESTRUCTIVE, BadPlan, as_text, parse, parse_kinds, random_plan
+from scripts.chaos.runner import RECOVERY_TIMEOUT_S, PlanRunner
 from scripts.command import run
-from scripts.stage.cluster import NODES_MAX, ClusterError, redis_config
+from scripts.stage.cluster import NODES_MAX, REUSE_CONFIG, ClusterError, redis_config
 from scripts.stage.disks import CannotMount, small_disk
-from scripts.stage.faults import Fault, Faults, Kind
+from scripts.stage.faults import Fault, Kind
 from scripts.stage.final import Files
 from scripts.stage.load import running_load
 from scripts.stage.play import LoadMonitor
@@ -60,73 +58,11 @@ interval_s = 0.5
 """
 #: An absence after which the other nodes purge tombstones without waiting for the node.
 _AWAY_S: Final = _RETENTION_S + 7.0
-#: A busy machine heals slowly, because background work yields to all other work.
-_RECOVERY_TIMEOUT_S: Final = 300.0
-#: A fault is skipped if it would start more than this much later than planned.
-_OVERDUE_S: Final = 1.0
 _PLANS: Final = Path("chaos")
 _REGIONS: Final = "abc"
 _SEEDS: Final = 1_000_000
 #: The size of the disk for the "fill" fault.
 _SMALL_DISK_BYTES: Final = 320 << 20
-
-
-class PlanRunner:
-    """Injects the faults of a plan on schedule, and undoes each of them.
-
-    Transient faults may overlap, but never on the same process. A destructive fault waits until no
-    other fault is active and all hints are delivered, and the next fault waits for recovery.
-    """
-
-    def __init__(self, cluster: ProxiedCluster) -> None:
-        self._cluster = cluster
-        self._faults = Faults(cluster)
-        #: The faults that are currently active.
-        self._active: dict[Fault, None] = {}
-
-    def run_plan(self, plan: Sequence[Fault], duration_s: float) -> None:
-        """Run a plan for ``duration_s``, and undo every fault. Raises ClusterError."""
-        started_s, finished = time.monotonic(), self._faults.stopped
-        timer = threading.Timer(duration_s, finished.set)
-        timer.start()
-        transient: list[Future[None]] = []
-        with ThreadPoolExecutor() as threads:
-            try:
-                for fault in plan:
-                    if finished.wait(max(0.0, started_s + fault.at_s - time.monotonic())):
-                        break
-                    if fault.kind in DESTRUCTIVE:
-                        wait(transient)
-                        self._cluster.wait_settled(_RECOVERY_TIMEOUT_S)
-                        self._inject(fault)
-                        self._cluster.wait_settled(_RECOVERY_TIMEOUT_S)
-                    elif time.monotonic() > started_s + fault.at_s + _OVERDUE_S:
-                        say(f"{fault} is skipped: a destructive fault delayed it")
-                    elif fault.stops_processes and any(
-                        map(fault.shares_process, list(self._active))
-                    ):
-                        say(
-                            f"{fault} is skipped: an earlier fault on the same node is still active"
-                        )
-                    else:
-                        self._active[fault] = None
-                        transient.append(threads.submit(self._inject, fault))
-                finished.wait()
-            finally:
-                timer.cancel()
-                finished.set()
-        for future in transient:
-            future.result()
-
-    def _inject(self, fault: Fault) -> None:
-        self._active[fault] = None
-        try:
-            self._faults.inject_fault(fault)
-        finally:
-            del self._active[fault]
-
-    def describe_active(self) -> str:
-        return ", ".join(map(str, list(self._active)))
 
 
 def _load_plan(
@@ -161,7 +97,7 @@ def chaos(
     planned = _load_plan(seed, names, duration, faults, plan)
     say(f"seed {seed}, {len(names)} nodes, {duration:g} s, {len(planned)} faults")
     directory, passed = Path(tempfile.mkdtemp(prefix=f"stele-chaos-{seed}-")), True
-    config = _CONFIG + redis_config(nodes)
+    config = _CONFIG + redis_config(nodes) + (REUSE_CONFIG if seed % 2 else "")
     try:
         with closing(
             ProxiedCluster(
@@ -178,7 +114,7 @@ def chaos(
     _PLANS.mkdir(exist_ok=True)
     plan_file = _PLANS / f"seed-{seed}.toml"
     plan_file.write_text(as_text(planned), encoding="utf-8")
-    size = f"REGIONS={regions} NODES={nodes} DURATION={duration:g}"
+    size = f"SEED={seed} REGIONS={regions} NODES={nodes} DURATION={duration:g}"
     print_raw(f"to repeat these faults: make chaos {size} PLAN={plan_file}")
     if not passed:
         print_raw(f"FAILED: the cluster's files and logs are in {directory}")
@@ -201,7 +137,7 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
             {"clients": stack.enter_context(running_load(target))}, runner.describe_active
         )
         monitor.run_step("faults are injected", lambda: runner.run_plan(plan, duration_s))
-        return monitor.end(partial(cluster.wait_converged, _RECOVERY_TIMEOUT_S), _files_of(cluster))
+        return monitor.end(partial(cluster.wait_converged, RECOVERY_TIMEOUT_S), _files_of(cluster))
 
 
 def _files_of(cluster: ProxiedCluster) -> Files:

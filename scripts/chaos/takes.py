@@ -21,6 +21,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 import typer
 
+from scripts.chaos.runner import RECOVERY_TIMEOUT_S
 from scripts.command import run
 from scripts.stage.checker import Violation
 from scripts.stage.cluster import ClusterError
@@ -33,7 +34,6 @@ from scripts.stage.workload.history import Operation, Result, by_document
 from scripts.stage.workload.process import RaceTakes
 
 _RACERS: Final = 8
-_RECOVERY_TIMEOUT_S: Final = 300.0
 _ERASURE_DEADLINE_S: Final = 10.0
 _CONFIG: Final = f"[lifecycle]\nerasure_deadline_s = {_ERASURE_DEADLINE_S}\n"
 
@@ -80,7 +80,7 @@ class Races:
     def run_phase(self, phase: Phase, count: int) -> list[Violation]:
         """Run a phase, and check what the workload's checker cannot know about it."""
         cluster, documents = self._cluster, self._load.fill(count)
-        cluster.wait_replicated(_RECOVERY_TIMEOUT_S)
+        cluster.wait_replicated(RECOVERY_TIMEOUT_S)
         if phase.down:
             cluster.kill(phase.down)
         with ThreadPoolExecutor() as threads:
@@ -93,7 +93,7 @@ class Races:
         results = Counter(take.result for take in takes)
         counts = count, winners[1], winners[0], winners[2]
         _print_row(phase.name, *counts, results[Result.NOT_APPLIED], results[Result.UNKNOWN])
-        cluster.wait_settled(_RECOVERY_TIMEOUT_S)
+        cluster.wait_settled(RECOVERY_TIMEOUT_S)
         problems = []
         if phase.inject_faults is None and winners[0]:
             problems.append(f"{winners[0]:,} documents have no winner")
@@ -104,7 +104,7 @@ class Races:
     def finish(self) -> list[Violation]:
         """Take every document again after all faults have ended, and judge the whole history."""
         cluster = self._cluster
-        cluster.wait_converged(_RECOVERY_TIMEOUT_S)
+        cluster.wait_converged(RECOVERY_TIMEOUT_S)
         directories = [*map(cluster.var.node_directory, cluster.nodes)]
         return final_checks(self._load, Files(lambda: directories, _ERASURE_DEADLINE_S))
 

@@ -10,11 +10,14 @@ Rules
    value must not outlive its TTL.
 2. A failed request with an unknown outcome may take effect at any later time, or never.
 3. A read must reflect an earlier write only if the documentation promises that (``must_see``).
-4. Once a value may have been deleted or may have expired, its key may hold another value.
+4. A key holds a series of values, and each is judged on its own. A value gives way to the next only
+   after it may have expired or may have been removed, and a request removes at most one value.
+5. Before a cluster has finalized format 6, its election has defects, which ``_is_format_5_defect``
+   describes. They are tolerated for the requests of that time only.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import combinations
+from functools import cache
 from typing import Final, NamedTuple
 
 from scripts.stage.workload.history import (
@@ -33,6 +36,7 @@ from scripts.stage.workload.target import Target
 
 _REMOVALS: Final = (Effect.DELETE, Effect.ERASE, Effect.TAKE)
 _POSSIBLY_APPLIED: Final = (Result.OK, Result.UNKNOWN, Result.UNEXPECTED)
+_REJECTED_FOR_KEY: Final = (Result.KEY_IN_USE, Result.GONE)
 
 
 class Violation(NamedTuple):
@@ -58,24 +62,38 @@ class DocumentHistory:
         self.operations, self.target = operations, target
         self.creates = self.with_effect(Effect.CREATE)
         self.reads = self.with_effect(Effect.READ, Effect.TAKE)
-        self.removals = self.with_effect(*_REMOVALS)
-        #: For each value that was stored, the first operation that acknowledged or returned it.
-        self.proofs: dict[str, Operation] = {}
-        for operation in sorted(operations, key=lambda operation: operation.ended_s):
-            if operation.result is Result.OK and operation.value:
-                self.proofs.setdefault(operation.value, operation)
+        #: The deletes, erasures and takes that may have taken effect.
+        self.removals = _possibly_applied(self.with_effect(*_REMOVALS))
+        #: For each value that was stored, the operations that acknowledged or returned it, in the
+        #: order of their responses.
+        self.witnesses: dict[str, list[Operation]] = {}
+        for operation in sorted(_succeeded(operations), key=lambda operation: operation.ended_s):
+            if operation.value:
+                self.witnesses.setdefault(operation.value, []).append(operation)
+        #: The first witness of each value.
+        self.proofs = {value: witnesses[0] for value, witnesses in self.witnesses.items()}
+        self._creates_by_value: dict[str, list[Operation]] = {}
+        for create in self.creates:
+            self._creates_by_value.setdefault(create.value, []).append(create)
+        # A busy key has hundreds of values, and the rules ask about each of them many times.
+        self.possible_removals_of = cache(self._possible_removals_of)
+        self.acknowledged_removals_of = cache(self._acknowledged_removals_of)
 
     def with_effect(self, *effects: Effect) -> list[Operation]:
         return [operation for operation in self.operations if operation.effect in effects]
 
     def creates_of(self, value: str) -> list[Operation]:
-        return [create for create in self.creates if create.value == value]
+        return self._creates_by_value.get(value, [])
+
+    def compete(self, first: str, second: str) -> bool:
+        """Whether the elections of two values share a region, so that neither misses the other."""
+        firsts, seconds = self.creates_of(first), self.creates_of(second)
+        return bool(firsts and seconds) and _share_a_region(firsts[0], seconds[0])
 
     def may_have_ended(self, value: str, by_s: float) -> bool:
         """Whether a value may have been removed, or may have expired, by the given time."""
         return self.may_have_expired(value, by_s) or any(
-            removal.result in _POSSIBLY_APPLIED and removal.started_s < by_s
-            for removal in self.removals
+            removal.started_s < by_s for removal in self.possible_removals_of(value)
         )
 
     def may_have_expired(self, value: str, by_s: float) -> bool:
@@ -84,26 +102,83 @@ class DocumentHistory:
             for create in self.creates_of(value)
         )
 
-    def acknowledged_removals_of(self, value: str) -> list[Operation]:
-        """Return the successful removals that returned a value, or started after it was stored."""
+    def may_be_stored_twice(self, value: str) -> bool:
+        """Whether a put was repeated, and a late attempt may store its value after a removal."""
+        attempts = [put for put in _possibly_applied(self.creates_of(value)) if put.is_put]
+        was_repeated = len(attempts) > 1 and attempts != _succeeded(attempts)
+        return was_repeated and self.target.reuses_deleted_keys
+
+    def has_expired_for(self, request: Operation, value: str) -> bool:
+        """Whether a stored value had expired on every clock when a request started."""
+        age_s = request.started_s - self.proofs[value].ended_s
+        return any(
+            create.ttl_s and age_s > create.ttl_s + self.target.clock_skew_s
+            for create in self.creates_of(value)[:1]
+        )
+
+    def is_removed_for(self, request: Operation, value: str) -> bool:
+        """Whether a request must see the removal of a stored value."""
+        return any(self.must_see(request, found) for found in self.acknowledged_removals_of(value))
+
+    def values_during(self, request: Operation) -> Iterator[str]:
+        """Yield the values that a request may have found live, newest first."""
+        for create in reversed(self.creates):
+            value = create.value
+            if create.result in _POSSIBLY_APPLIED and create.started_s < request.ended_s:
+                has_ended = value in self.proofs and (
+                    self.has_expired_for(request, value) or self.is_removed_for(request, value)
+                )
+                if not has_ended:
+                    yield value
+
+    def _possible_removals_of(self, value: str) -> list[Operation]:
+        """Return the removals, except those of another value and those that preceded the value."""
+        creates = self.creates_of(value)
+        return [
+            removal
+            for removal in self.removals
+            if removal.result is not Result.OK
+            or removal.value == value
+            or not (
+                self.compete(removal.value, value)
+                or all(self.must_see(create, removal) for create in creates)
+            )
+        ]
+
+    def _acknowledged_removals_of(self, value: str) -> list[Operation]:
+        """Return the successful removals that returned a value, or started after it was stored.
+
+        A delete that misses a key's first value removes it nevertheless. A delete that misses a
+        later value removes the previous one instead.
+        """
+        if self.may_be_stored_twice(value):
+            return []
         stored_s = self.proofs[value].ended_s
+        is_first = not any(removal.started_s < stored_s for removal in self.removals) and not any(
+            other != value and self.may_have_expired(other, stored_s)
+            for other in self._creates_by_value
+        )
         return [
             removal
             for removal in _succeeded(self.removals)
-            if removal.value == value or stored_s < removal.started_s
+            if removal.value == value
+            or (is_first and stored_s < removal.started_s)
+            or any(self.must_see(removal, witness) for witness in self.witnesses[value])
         ]
 
-    def must_see(self, read: Operation, write: Operation) -> bool:
-        """Whether a read is promised to reflect an acknowledged write."""
-        if read.is_final and not write.is_final:
+    def must_see(self, request: Operation, earlier: Operation) -> bool:
+        """Whether a request is promised to reflect what an earlier one has written or returned."""
+        if request.is_final and not earlier.is_final:
             # The two may have been timed by the clocks of different machines.
             return True
-        if read.started_s < write.ended_s:
+        if request.started_s < earlier.ended_s:
             return False
-        if read.session and read.session == write.session:
-            return read.ended_s < write.started_s + self.target.retention_s
-        is_strict = Quorum.WEAK not in (read.quorum, write.quorum)
-        return is_strict and _share_a_region(read, write)
+        if request.session and request.session == earlier.session:
+            return request.ended_s < earlier.started_s + self.target.retention_s
+        # An election reads a majority, even if its create is then stored on fallback nodes.
+        reads_majority = request.quorum is not Quorum.WEAK or request.is_put
+        is_strict = reads_majority and earlier.quorum is not Quorum.WEAK
+        return is_strict and _share_a_region(request, earlier)
 
 
 #: Yields each operation that breaks the rule, with the problem.
@@ -112,6 +187,10 @@ Rule = Callable[[DocumentHistory], Iterator[tuple[Operation, str]]]
 
 def _succeeded(operations: Iterable[Operation]) -> list[Operation]:
     return [operation for operation in operations if operation.result is Result.OK]
+
+
+def _possibly_applied(operations: Iterable[Operation]) -> list[Operation]:
+    return [operation for operation in operations if operation.result in _POSSIBLY_APPLIED]
 
 
 def _share_a_region(first: Operation, second: Operation) -> bool:
@@ -143,30 +222,40 @@ def writes_survive(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
     This also finds a delete or take that took effect although its response denied that, and a race
     of takes that everyone lost.
     """
+    acknowledged = _succeeded(history.creates)
     for read in history.reads:
         if read.result in ABSENT and any(
             history.must_see(read, create)
             and not history.may_have_ended(create.value, read.ended_s)
-            for create in _succeeded(history.creates)
+            for create in acknowledged
         ):
             yield read, "missed an acknowledged create that no request admits to have removed"
 
 
 def removals_last(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
     for read in history.reads:
-        if read.value and any(
-            history.must_see(read, removal)
-            for removal in history.acknowledged_removals_of(read.value)
-        ):
+        if read.value and history.is_removed_for(read, read.value):
             yield read, "returned content after its removal was acknowledged"
+
+
+def values_never_return(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+    """A read returns no value that an earlier request has seen replaced."""
+    sent_s = {create.value: create.started_s for create in reversed(history.creates)}
+    for read in history.reads:
+        if read.value and any(
+            sent_s.get(successor, 0.0) > history.proofs[read.value].ended_s
+            and history.compete(read.value, successor)
+            and any(history.must_see(read, witness) for witness in witnesses)
+            for successor, witnesses in history.witnesses.items()
+        ):
+            yield read, "returned a value after its successor"
 
 
 def tombstones_are_retained(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
     """A deleted document is reported as deleted, not as unknown, until its tombstone is purged."""
-    removals = [removal for removal in history.removals if removal.result in _POSSIBLY_APPLIED]
-    if not removals or any(create.ttl_s for create in history.creates):
+    if not history.removals or any(create.ttl_s for create in history.creates):
         return
-    first_s = min(removal.started_s for removal in removals)
+    first_s = min(removal.started_s for removal in history.removals)
     purge_s = first_s + history.target.retention_s - history.target.clock_skew_s
     for read in history.reads:
         if (
@@ -179,39 +268,47 @@ def tombstones_are_retained(history: DocumentHistory) -> Iterator[tuple[Operatio
 
 def values_expire(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
     for read in history.reads:
-        for create in history.creates_of(read.value)[:1]:
-            age_s = read.started_s - history.proofs[read.value].ended_s
-            if create.ttl_s and age_s > create.ttl_s + history.target.clock_skew_s:
-                yield read, "returned content after its TTL"
+        if read.value and history.has_expired_for(read, read.value):
+            yield read, "returned content after its TTL"
 
 
 def keys_have_one_value(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
-    """Of two creates whose elections share a region, at most one is acknowledged or readable."""
-    for first, second in combinations(history.proofs.values(), 2):
-        creates = [history.creates_of(proof.value) for proof in (first, second)]
-        if (
-            all(creates)
-            and _share_a_region(creates[0][0], creates[1][0])
-            and not history.may_have_ended(first.value, second.ended_s)
-            and not history.may_have_expired(second.value, first.ended_s)
-        ):
-            yield second, "the key has two values"
+    """Of two competing values, one has ended before the other is acknowledged or readable."""
+    proofs = list(history.proofs.values())
+    for index, last in enumerate(proofs):
+        rivals = [
+            proof
+            for proof in proofs[:index]
+            if history.compete(proof.value, last.value)
+            and not history.may_have_expired(proof.value, last.ended_s)
+            and not history.may_have_expired(last.value, proof.ended_s)
+        ]
+        overlaps = any(
+            not history.may_have_ended(rival.value, last.ended_s)
+            and not history.may_have_ended(last.value, rival.ended_s)
+            for rival in rivals
+        )
+        # Without this count, one removal with an unknown outcome would excuse every later value.
+        removals = {
+            id(removal)
+            for proof in (*rivals, last)
+            for removal in history.possible_removals_of(proof.value)
+            if removal.started_s < last.ended_s
+        }
+        if overlaps or len(removals) < len(rivals):
+            yield last, "the key has two values"
+            return
 
 
 def takes_have_one_winner(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
     """A value is taken at most once. A Redis DEL is a take that does not reveal its value."""
-    for first, second in combinations(_succeeded(history.with_effect(Effect.TAKE)), 2):
-        if first.value and second.value:
-            is_same = first.value == second.value
-        else:
-            # A key gets a second value only from a create that comes after a removal or an expiry.
-            is_same = not any(
-                create.result in _POSSIBLY_APPLIED
-                and (create.ttl_s or create.ended_s > min(first.started_s, second.started_s))
-                for create in history.creates
-            )
-        if is_same:
-            yield second, "two takes won the same document"
+    taken = set[str]()
+    for take in _succeeded(history.with_effect(Effect.TAKE)):
+        values = {take.value} if take.value else set(history.values_during(take))
+        if values <= taken and not any(map(history.may_be_stored_twice, values)):
+            yield take, "two takes won the same document"
+        elif len(values - taken) == 1:
+            taken |= values
 
 
 # True outcomes ------------------------------------------------------------------------------------
@@ -220,7 +317,7 @@ def takes_have_one_winner(history: DocumentHistory) -> Iterator[tuple[Operation,
 def rejected_creates_have_no_effect(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
     for value in history.proofs:
         creates = history.creates_of(value)
-        if creates and not any(create.result in _POSSIBLY_APPLIED for create in creates):
+        if creates and not _possibly_applied(creates):
             yield creates[-1], "a rejected create took effect"
 
 
@@ -228,8 +325,9 @@ def creates_lose_only_to_others(history: DocumentHistory) -> Iterator[tuple[Oper
     """A create is told that its key is in use only if another request can have used the key."""
     for create in history.creates:
         if (
-            create.result in (Result.KEY_IN_USE, Result.GONE)
-            and not history.may_have_ended(create.value, create.ended_s)
+            create.result in _REJECTED_FOR_KEY
+            and not history.may_have_expired(create.value, create.ended_s)
+            and not any(removal.started_s < create.ended_s for removal in history.removals)
             and not any(
                 rival.value != create.value and rival.started_s < create.ended_s
                 for rival in history.creates
@@ -239,6 +337,21 @@ def creates_lose_only_to_others(history: DocumentHistory) -> Iterator[tuple[Oper
 
 
 # Progress -----------------------------------------------------------------------------------------
+
+
+def ended_keys_are_free(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+    """A put loses only to a live value, or to a delete if deleted keys are not reused."""
+    for put in history.creates:
+        is_held_by_delete = not history.target.reuses_deleted_keys and any(
+            removal.started_s < put.ended_s for removal in history.removals
+        )
+        if (
+            put.is_put
+            and put.result in _REJECTED_FOR_KEY
+            and not is_held_by_delete
+            and not any(history.values_during(put))
+        ):
+            yield put, "the key is blocked: a put was rejected although it had no value"
 
 
 def documents_are_readable(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
@@ -260,12 +373,12 @@ def documents_can_be_taken(history: DocumentHistory) -> Iterator[tuple[Operation
     )
     if takes[-1].result in FAILED:
         yield takes[-1], "cannot be taken after the faults have ended"
-    elif is_live and not any(take.result in _POSSIBLY_APPLIED for take in takes):
+    elif is_live and not _possibly_applied(takes):
         yield takes[-1], "can be read, but not taken"
 
 
 def free_keys_can_be_set(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
-    """After the faults, a key without a record accepts a create."""
+    """After the faults, a key accepts a create if it has no record, or if it may be reused."""
     last = history.operations[-1]
     if (
         last.is_final
@@ -280,12 +393,14 @@ RULES: Final[Sequence[Rule]] = (
     content_is_intact,
     writes_survive,
     removals_last,
+    values_never_return,
     tombstones_are_retained,
     values_expire,
     keys_have_one_value,
     takes_have_one_winner,
     rejected_creates_have_no_effect,
     creates_lose_only_to_others,
+    ended_keys_are_free,
     documents_are_readable,
     documents_can_be_taken,
     free_keys_can_be_set,
@@ -301,8 +416,30 @@ def check(history: Iterable[Operation], target: Target) -> list[Violation]:
             violations += [
                 Violation(rule.__name__, problem, culprit, document)
                 for culprit, problem in rule(document)
+                if not _is_format_5_defect(rule, culprit, document)
             ]
     return violations
+
+
+def _is_format_5_defect(rule: Rule, request: Operation, history: DocumentHistory) -> bool:
+    """Whether the election of a cluster below format 6 explains a violation.
+
+    It frees a key only with the purge. The vote for a failed create blocks its key. While replicas
+    purge a key, a rejected create may take effect, and a read may miss an acknowledged create.
+    """
+    target = history.target
+    if target.has_generations_at(request.started_s):
+        return False
+    if rule is free_keys_can_be_set:
+        return request.result is Result.KEY_IN_USE and any(
+            not create.is_final and create.result is not Result.OK for create in history.creates
+        )
+    if rule in (rejected_creates_have_no_effect, writes_survive):
+        purges_s = [create.started_s + create.ttl_s for create in history.creates if create.ttl_s]
+        purges_s += [removal.started_s + target.retention_s for removal in history.removals]
+        found_a_record = request.result in (*_REJECTED_FOR_KEY, Result.NO_VALUE)
+        return found_a_record and any(due_s < request.ended_s for due_s in purges_s)
+    return rule is ended_keys_are_free
 
 
 # The history as a whole ---------------------------------------------------------------------------

@@ -34,6 +34,8 @@ from scripts.stage.processes import kill_all_under
 from scripts.stage.workload.target import Target
 
 NODES_MAX: Final = 10
+#: The setting that frees a key as soon as its value is deleted or taken.
+REUSE_CONFIG: Final = "[documents]\nreuse_deleted_keys = true\n"
 _PORT_BASES: Final = [
     base + 10 * block for base in range(20_000, 29_001, 3_000) for block in range(80)
 ]
@@ -356,6 +358,7 @@ class LocalCluster:
             tokens=tokens,
             retention_s=settings.lifecycle.tombstone_retention_s,
             clock_skew_s=settings.lifecycle.clock_skew_max_s,
+            reuses_deleted_keys=settings.documents.reuse_deleted_keys,
         )
 
     def _offset(self, node: str) -> int:

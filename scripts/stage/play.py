@@ -61,8 +61,6 @@ class LoadMonitor:
         self._table = AutoFitTable(("while", *numbers), numbers=numbers)
         #: The count of requests that failed despite the client's retries, by step and message.
         self.failures: Counter[str] = Counter()
-        #: The violations that ``end`` has found, including those of known defects.
-        self.violations: list[Violation] = []
 
     def run_step(self, step: str, action: Callable[[], object]) -> None:
         """Run one step, and record the clients' requests during it."""
@@ -112,16 +110,17 @@ class LoadMonitor:
     def end(self, settle: Callable[[], object] = lambda: None, files: Files | None = None) -> bool:
         """Run the final checks and print the report. All faults must have ended.
 
-        Returns True if there was no violation, except those of known defects.
+        Returns True if there was no violation.
 
         Args:
             settle: Waits until the clients' writes have reached all replicas.
         """
         self._collect("the last requests", Stop())
         settle()
+        violations: list[Violation] = []
         for load in self._loads.values():
-            self.violations += checker.check_coverage(load.history, load.target)
-            self.violations += final_checks(load, files)
+            violations += checker.check_coverage(load.history, load.target)
+            violations += final_checks(load, files)
         for name, load in self._loads.items():
             if len(self._loads) > 1:
                 print_raw(f"{name}:")
@@ -129,4 +128,4 @@ class LoadMonitor:
         Console().print(self._table)
         for failure, count in self.failures.most_common(_FAILURES_SHOWN_MAX):
             print_raw(f"{count} x {failure}")
-        return print_violations(self.violations)
+        return print_violations(violations)

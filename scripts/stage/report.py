@@ -9,7 +9,6 @@ from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
 from scripts.stage.checker import Violation
-from scripts.stage.defects import known_defect_of
 from scripts.stage.workload.history import FAILED, MARK_BYTES, Operation, Result
 from scripts.stage.workload.kinds import KINDS, TRAITS
 from scripts.stage.workload.target import Target
@@ -30,10 +29,13 @@ def print_raw(text: str) -> None:
     Console(highlight=False).print(text, markup=False, soft_wrap=True)
 
 
-def print_kinds(history: Sequence[Operation], target: Target) -> None:
+def print_kinds(history: Sequence[Operation], target: Target, *, only_sent: bool = False) -> None:
     """Print the results of each kind of request, and the kinds that the target could not serve.
 
     The requests of the final checks are not counted.
+
+    Args:
+        only_sent: Leave out the kinds that the history does not contain.
     """
     counts = Counter(
         (name, operation.result)
@@ -49,7 +51,10 @@ def print_kinds(history: Sequence[Operation], target: Target) -> None:
     }
     table = AutoFitTable(("request", *columns), numbers=tuple(columns))
     not_run: dict[str, list[str]] = {}
+    sent = {name for name, _ in counts}
     for entry in (*KINDS, *TRAITS):
+        if only_sent and entry.name not in sent:
+            continue
         if reason := entry.needs.unmet_by(target):
             not_run.setdefault(reason, []).append(entry.name)
             continue
@@ -61,20 +66,16 @@ def print_kinds(history: Sequence[Operation], target: Target) -> None:
 
 
 def print_violations(violations: Sequence[Violation]) -> bool:
-    """Print the violations. Returns True if known defects explain all of them."""
-    defects = [known_defect_of(violation) for violation in violations]
-    for defect, count in Counter(filter(None, defects)).items():
-        print_raw(f"KNOWN DEFECT, {count} x: {defect}")
-    wrong = [violation for violation, defect in zip(violations, defects, strict=True) if not defect]
+    """Print the violations. Returns True if there are none."""
     explained = set()
-    for violation in wrong[:_VIOLATIONS_SHOWN_MAX]:
+    for violation in violations[:_VIOLATIONS_SHOWN_MAX]:
         print_raw(f"WRONG: {violation}")
         if violation.history and violation.culprit and violation.rule not in explained:
             explained.add(violation.rule)
             _print_history(violation.history.operations, violation.culprit)
-    if len(wrong) > _VIOLATIONS_SHOWN_MAX:
-        print_raw(f"WRONG: {len(wrong) - _VIOLATIONS_SHOWN_MAX:,} more violations")
-    return not wrong
+    if len(violations) > _VIOLATIONS_SHOWN_MAX:
+        print_raw(f"WRONG: {len(violations) - _VIOLATIONS_SHOWN_MAX:,} more violations")
+    return not violations
 
 
 def _print_history(history: Sequence[Operation], culprit: Operation) -> None:

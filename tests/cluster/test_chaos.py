@@ -1,15 +1,17 @@
-"""Short runs of the programs that break clusters: ``make chaos``, ``scenarios`` and ``hosts``."""
+"""Short runs of ``make chaos``, ``keys``, ``scenarios`` and ``hosts``, which break clusters."""
 
 from contextlib import closing
 
 import pytest
 
 from scripts.chaos.__main__ import chaos
+from scripts.chaos.keys import main as reuse_keys
 from scripts.chaos.plan import as_text
 from scripts.hosts.__main__ import main as break_hosts
 from scripts.hosts.network import missing
 from scripts.scenarios.catalogue import SCENARIOS
 from scripts.scenarios.stage import Stage
+from scripts.stage import balancers
 from scripts.stage.faults import Fault, Kind
 
 pytestmark = pytest.mark.cluster
@@ -48,6 +50,14 @@ def test_chaos_run_loses_and_resurrects_no_document(tmp_path, monkeypatch, capfd
     assert "erased documents are gone from the files" in told
     assert "NOT CHECKED" not in told
     assert (tmp_path / "chaos" / "seed-7.toml").read_text() == as_text(plan)
+
+
+@long
+def test_keys_are_set_and_taken_again_and_again_under_faults(capfd):
+    if reason := balancers.missing(balancers.ENVOY):
+        pytest.skip(reason)
+    reuse_keys(keys=8, rounds=20, seed=0)
+    assert "values taken twice: 0" in capfd.readouterr().out
 
 
 @pytest.mark.parametrize(

@@ -1,11 +1,12 @@
 """Each rule of the workload's checker, on made-up histories that just break it and just keep it."""
 
+from functools import partial
+
 import msgspec
 import pytest
 
 from scripts.stage import checker
-from scripts.stage.defects import known_defect_of
-from scripts.stage.report import print_kinds, print_violations
+from scripts.stage.report import print_kinds
 from scripts.stage.workload.history import Document, Effect, Operation, Quorum, Result
 from scripts.stage.workload.kinds import expected_of
 from scripts.stage.workload.target import Target
@@ -29,6 +30,10 @@ def request(effect):
 create, read, delete, erase, take = map(request, Effect)
 
 
+put = partial(create, is_put=True)
+REUSE = object()
+
+
 def final(step):
     return step | {"is_final": True}
 
@@ -46,9 +51,11 @@ def history(*steps):
     return operations
 
 
-def broken_rules(*steps, ignored=(checker.documents_are_readable,)):
-    names = {rule.__name__ for rule in ignored}
-    return {found.rule for found in checker.check(history(*steps), TARGET)} - names
+def broken_rules(*steps, **fields):
+    """Judge a history. If it starts with REUSE, the cluster reuses deleted keys."""
+    target = msgspec.structs.replace(TARGET, reuses_deleted_keys=steps[0] is REUSE, **fields)
+    found = checker.check(history(*(step for step in steps if step is not REUSE)), target)
+    return {violation.rule for violation in found} - {checker.documents_are_readable.__name__}
 
 
 X, Y = create(OK, "x"), create(OK, "y")
@@ -75,6 +82,9 @@ BAD = {
         [X, [take(GONE), take(GONE)]],
         [X, read(GONE), delete(OK)],
         [BRIEF, read(GONE)],
+        [REUSE, X, take(OK, "x"), Y, read(GONE)],
+        [REUSE, X, delete(), Y, read(GONE)],
+        [BRIEF, 5, Y, read(NO_VALUE)],
     ],
     checker.removals_last: [
         [X, delete(), read(OK, "x")],
@@ -82,6 +92,12 @@ BAD = {
         [X, erase(), take(OK, "x")],
         [X, delete(quorum=WEAK), 500, final(read(OK, "x"))],
         [X, delete(**IN_SESSION), read(OK, "x", **IN_SESSION)],
+        [X, delete(region="b"), final(read(OK, "x"))],
+        [REUSE, X, delete(), Y, delete(), read(OK, "y")],
+    ],
+    checker.values_never_return: [
+        [REUSE, X, delete(UNKNOWN), Y, read(OK, "x")],
+        [REUSE, X, delete(UNKNOWN), put(UNKNOWN, "y"), read(OK, "y"), read(OK, "x")],
     ],
     checker.tombstones_are_retained: [[X, delete(), read(NOT_FOUND)]],
     checker.values_expire: [[BRIEF, 4, read(OK, "x", quorum=WEAK)]],
@@ -89,10 +105,15 @@ BAD = {
         [[X, Y]],
         [X, create(OK, "y", region="b", quorum=EVERYWHERE)],
         [[X, create(UNKNOWN, "y")], read(OK, "y")],
+        [REUSE, X, take(OK, "x"), Y, put(OK, "z")],
+        [REUSE, X, delete(), Y, put(OK, "z")],
+        [REUSE, X, take(UNKNOWN), Y, put(OK, "z")],
     ],
     checker.takes_have_one_winner: [
         [X, [take(OK, "x"), take(OK, "x")]],
         [X, [take(OK, "x"), take(OK)]],
+        [X, [take(OK), take(OK, "x")]],
+        [REUSE, X, take(), Y, [take(), take()], put(OK, "z")],
     ],
     checker.rejected_creates_have_no_effect: [
         [create(NOT_APPLIED, "x"), read(OK, "x")],
@@ -102,6 +123,12 @@ BAD = {
         [create(IN_USE, "x")],
         [create(UNKNOWN, "x"), create(IN_USE, "x")],
         [create(OK, "x", tenant="bank"), create(IN_USE, "y")],
+    ],
+    checker.ended_keys_are_free: [
+        [BRIEF, 5, put(IN_USE, "y")],
+        [put(NOT_APPLIED, "x"), put(IN_USE, "y")],
+        [REUSE, X, take(OK, "x"), put(IN_USE, "y")],
+        [REUSE, X, delete(), put(IN_USE, "y", quorum=WEAK)],
     ],
     checker.documents_can_be_taken: [
         [X, final(take(NOT_APPLIED))],
@@ -136,6 +163,18 @@ GOOD = {
     "a race of takes": [X, [take(OK, "x"), take(GONE), take(NOT_APPLIED)]],
     "a take that lost its response": [X, [take(UNKNOWN), take(GONE)]],
     "a slow final take": [X, final(read(OK, "x")), final(take(UNKNOWN)), 500, final(take(GONE))],
+    "a POST of an expired key": [BRIEF, 5, create(GONE, "y")],
+    "a put of a deleted key": [X, delete(), put(IN_USE, "y")],
+    "a put that loses to an unknown one": [put(UNKNOWN, "x"), put(IN_USE, "y")],
+    "a put during the take": [REUSE, X, [take(OK, "x"), put(IN_USE, "y")]],
+    "a series of values": [REUSE, X, take(), Y, take(UNKNOWN), put(OK, "z"), take(OK, "z")],
+    "two values in one race": [REUSE, [Y, X, take(), take()]],
+    "a weak read of the previous value": [REUSE, X, delete(), Y, read(OK, "x", quorum=WEAK)],
+    "a delete that misses the next value": [BRIEF, 5, Y, delete(region="b"), final(read(OK, "y"))],
+    "a late attempt of a repeated put": [
+        *(REUSE, put(UNKNOWN, "x"), put(OK, "x")),
+        *(take(OK, "x"), take(OK, "x")),
+    ],
     "a key that is set at last": [create(UNKNOWN, "x"), *BLOCKED, final(create(OK, "y"))],
 }
 
@@ -212,9 +251,10 @@ def test_search_that_finds_no_live_content_is_a_violation():
 
 
 @pytest.mark.parametrize(
-    ("steps", "is_known"),
+    ("steps", "is_tolerated"),
     [
         ([create(NOT_APPLIED, "x"), *BLOCKED], True),
+        ([BRIEF, 5, put(IN_USE, "y")], True),
         ([BRIEF, 5, *BLOCKED], False),
         ([create(UNKNOWN, "x"), final(take(NOT_FOUND)), final(create(NOT_APPLIED, "z"))], False),
         ([BRIEF, 5, create(IN_USE, "y"), read(OK, "y")], True),
@@ -226,8 +266,7 @@ def test_search_that_finds_no_live_content_is_a_violation():
         ([BRIEF, 5, create(NOT_APPLIED, "y"), read(OK, "y")], False),
     ],
 )
-def test_known_defects_excuse_only_their_own_circumstances(steps, is_known, capsys):
-    violations = checker.check(history(*steps), msgspec.structs.replace(TARGET, http={}))
-    assert [known_defect_of(found) is not None for found in violations] == [is_known]
-    assert print_violations(violations) == is_known
-    assert capsys.readouterr().out.startswith("KNOWN DEFECT, 1 x" if is_known else "WRONG")
+def test_old_election_excuses_only_its_own_defects_before_finalizing(steps, is_tolerated):
+    assert len(rules := broken_rules(*steps)) == 1
+    assert broken_rules(*steps, release=(0, 2)) == (set() if is_tolerated else rules)
+    assert broken_rules(*steps, release=(0, 2), finalized_s=0.5) == rules

@@ -6,7 +6,7 @@ connections.py  sends a request once over HTTP or the Redis protocol
 kinds.py        the table of request kinds; add a new kind there
 requests.py     sends a request of any kind, and records it
 clients.py      decides which requests to send
-batches.py      fills a cluster, races takes, and sends the requests that follow the last fault
+batches.py      fills a cluster, races takes and puts, and sends the requests after the last fault
 process.py      the process that runs the clients, and its commands
 
 The workload also runs on other hosts and in containers, where only a release of Stele is installed.

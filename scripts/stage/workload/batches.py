@@ -1,4 +1,4 @@
-"""Requests for a given set of documents: to fill a cluster, to race takes, and the final checks."""
+"""Requests for a given set of documents: to fill a cluster, to race, and the final checks."""
 
 import asyncio
 import random
@@ -10,8 +10,8 @@ from itertools import count
 from typing import Final, TypeVar
 
 from scripts.stage.workload import kinds
-from scripts.stage.workload.history import FAILED, Document, Effect, Result
-from scripts.stage.workload.kinds import Call, Content, Kind
+from scripts.stage.workload.history import FAILED, Document, Effect, Operation, Quorum, Result
+from scripts.stage.workload.kinds import KINDS, Call, Content, Kind
 from scripts.stage.workload.requests import Requests, new_content, new_document
 
 _CONTENT_BYTES: Final = 500
@@ -35,12 +35,15 @@ async def fill(requests: Requests, total: int) -> None:
             await requests.send(kinds.BULK_CREATE, calls, region)
 
 
-async def send_each(requests: Requests, kind: Kind, documents: Sequence[Document]) -> None:
-    """Send a request of one kind for each document, and repeat those that fail."""
+async def send_each(
+    requests: Requests, kind: Kind, documents: Sequence[Document], *, once: bool
+) -> None:
+    """Send a request of one kind for each document. Unless ``once``, repeat those that fail."""
 
     async def is_done(document: Document) -> bool:
         call = Call(document, _new_content() if kind.effect is Effect.CREATE else Content())
-        return (await requests.send(kind, [call], document.region))[0].result not in FAILED
+        (sent,) = await requests.send(kind, [call], document.region)
+        return once or sent.result not in FAILED
 
     await _repeat_for_each(is_done, documents)
 
@@ -59,6 +62,44 @@ async def race_takes(
     await _map_concurrently(race, range(len(documents)))
 
 
+async def cycle_keys(
+    requests: Requests, documents: Sequence[Document], racers: int, *, overlap: bool
+) -> None:
+    """Race puts and then takes for each key, until a take has won or the patience is exhausted.
+
+    A read joins each race. The kinds of request rotate instead of being random, so that the costs
+    of two calls can be compared.
+
+    Args:
+        overlap: Whether a put also joins the takes. It may leave a value for the next call.
+    """
+    regions = list(requests.target.http)
+    usable = [kind for kind in KINDS if kind.by_key and requests.supports(kind)]
+    puts = [kind for kind in usable if kind.is_put]
+    takes = [kind for kind in usable if kind.effect is Effect.TAKE]
+    reads = [kind for kind in usable if kind.effect is Effect.READ]
+    first = random.randrange(len(documents))
+
+    async def send(choices: list[Kind], document: Document, turn: int) -> Operation:
+        kind, region = choices[turn % len(choices)], regions[turn // len(choices) % len(regions)]
+        # Puts of one key in different regions may both succeed, unless one reaches all regions.
+        if kind.is_put and kind.quorum is not Quorum.EVERY_REGION:
+            region = document.region
+        call = Call(document, _new_content() if kind.is_put else Content())
+        return (await requests.send(kind, [call], region, kinds.RACING))[0]
+
+    async def race(index: int, racing: list[list[Kind]]) -> list[Operation]:
+        turns = enumerate([*racing, reads], first + index)
+        return await asyncio.gather(*(send(each, documents[index], turn) for turn, each in turns))
+
+    async def is_done(index: int) -> bool:
+        await race(index, [puts] * racers)
+        sent = await race(index, [takes] * racers + [puts] * overlap)
+        return any(take.result is Result.OK for take in sent[:racers])
+
+    await _repeat_for_each(is_done, range(len(documents)))
+
+
 async def read_back(requests: Requests, documents: Sequence[Document]) -> None:
     """Read every document from all its replicas, in each region."""
 
@@ -73,7 +114,7 @@ async def read_back(requests: Requests, documents: Sequence[Document]) -> None:
 
 
 async def probe(requests: Requests, documents: Sequence[Document]) -> None:
-    """Take every document, and set every key that has no record.
+    """Take every document, and set every key that has no record or may be reused.
 
     Deleted documents are taken too, which would reveal a late second winner.
     """
@@ -88,6 +129,8 @@ async def probe(requests: Requests, documents: Sequence[Document]) -> None:
         result = await send(take if can_take else kinds.GET_BY_KEY, Call(document))
         if result is Result.NOT_FOUND and document.has_key:
             result = await send(kinds.POST_WITH_KEY, Call(document, _new_content()))
+        elif result not in FAILED and document.has_key and requests.target.reuses_deleted_keys:
+            result = await send(kinds.PUT, Call(document, _new_content()))
         if result is not Result.KEY_IN_USE:
             return result not in FAILED
         # A rejection is no sign of slowness, so it gets only the minimum of attempts.

@@ -114,7 +114,7 @@ class Clients:
             await self._send(other, effect, kinds.OTHER_TENANT)
 
     async def _revisit(self, _: str) -> None:
-        """Do anything to a recent document, and read it afterwards."""
+        """Do anything to a recent document, possibly reuse its key, and read it afterwards."""
         recent = self._recent_by_key if random.random() < 0.7 else self._recent_by_id
         if not recent:
             return
@@ -125,6 +125,8 @@ class Clients:
             await self._race(document, [effect] * random.choice((1, 2, 4)) + [Effect.READ])
         elif effect is not Effect.CREATE or document.has_key:
             await self._send(document, effect)
+        if document.has_key and self._target.reuses_deleted_keys and random.random() < 0.5:
+            await self._race(document, [Effect.CREATE] * random.choice((1, 2)) + [Effect.READ])
         await self._send(document, Effect.READ)
 
     async def _reuse_expiring_key(self, region: str) -> None:

@@ -85,6 +85,8 @@ class Operation(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     #: The media type of that content. None if the protocol has no media types.
     media_type: str | None = None
     ttl_s: int | None = None
+    #: Whether it is a create over ``/objects`` or Redis, which may reuse its key.
+    is_put: bool = False
     #: The name of the session whose token the request carried.
     session: str = ""
     #: Whether the request was sent after all faults had ended and the replicas had converged.

@@ -15,7 +15,7 @@ import msgspec
 from docservice import client
 from scripts.stage.workload.connections import Connections, RedisError, Response
 from scripts.stage.workload.history import Document, Effect, Quorum, Result
-from scripts.stage.workload.target import Needs, Target
+from scripts.stage.workload.target import GENERATIONS_RELEASE, Needs, Target
 
 MEDIA_TYPES: Final = ("image/png", "application/x-stage")
 _JSON: Final = {"Content-Type": "application/json"}
@@ -72,6 +72,8 @@ class Kind(msgspec.Struct, frozen=True):
     by_key: bool = False
     #: Whether the Python client retries the request, so that it survives the loss of a node.
     is_retried: bool = False
+    #: Whether it is a create over ``/objects`` or Redis, which may reuse its key.
+    is_put: bool = False
     #: Whether a create fails even if its key already has the same content.
     is_exclusive: bool = False
 
@@ -256,6 +258,8 @@ _RELEASE_0_2: Final = Needs(release=(0, 2))
 _REDIS: Final = Needs(release=(0, 2), redis=True)
 _keyed = partial(Kind, by_key=True)
 _retried = partial(Kind, is_retried=True)
+_put = partial(Kind, by_key=True, is_put=True)
+_CREATE_ONLY_PUT: Final = _single(_put_object, {"If-None-Match": "*"})
 
 
 def _http(request: str) -> Send:
@@ -275,6 +279,11 @@ POST: Final = Kind("POST, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _
 POST_WITH_KEY: Final = _keyed(
     "POST with key, each_quorum", _CREATE, _single(_post, _EACH_QUORUM), _EVERY_REGION
 )
+PUT: Final = _put("PUT /objects", _CREATE, _single(_put_object, {}), _WEAK, _RELEASE_0_2)
+SET_NX: Final = _put(
+    "Redis SET NX", _CREATE, _single(_redis, "SET", nx=True), _EVERY_REGION, _REDIS,
+    is_exclusive=True,
+)  # fmt: skip
 GET_BY_KEY: Final = _keyed(
     "GET by key, each_quorum", _READ, _http(f"GET /documents?key={{key}}&{_EACH_QUORUM}"),
     _EVERY_REGION,
@@ -297,12 +306,14 @@ KINDS: Final = (
     POST,
     _keyed("POST with key, quorum", _CREATE, _single(_post, _QUORUM), _REGION),
     POST_WITH_KEY,
-    _keyed("PUT /objects", _CREATE, _single(_put_object, {}), _WEAK, _RELEASE_0_2),
-    _keyed("PUT /objects, If-None-Match", _CREATE, _single(_put_object, {"If-None-Match": "*"}),
-           _WEAK, _RELEASE_0_2, is_exclusive=True),
-    _keyed("Redis SET", _CREATE, _single(_redis, "SET"), _EVERY_REGION, _REDIS),
-    _keyed("Redis SET NX", _CREATE, _single(_redis, "SET", nx=True), _EVERY_REGION, _REDIS,
-           is_exclusive=True),
+    PUT,
+    # Release 0.2 holds this election in one region only.
+    _put("PUT /objects, If-None-Match", _CREATE, _CREATE_ONLY_PUT, _WEAK, _RELEASE_0_2,
+         is_exclusive=True),
+    _put("create-only PUT, any region", _CREATE, _CREATE_ONLY_PUT, _EVERY_REGION,
+         Needs(release=GENERATIONS_RELEASE), is_exclusive=True),
+    _put("Redis SET", _CREATE, _single(_redis, "SET"), _EVERY_REGION, _REDIS),
+    SET_NX,
 
     CLIENT_GET,
     BULK_GET,

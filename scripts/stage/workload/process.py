@@ -46,6 +46,7 @@ class SendEach(msgspec.Struct, tag=True):
 
     kind: str
     documents: list[Document]
+    once: bool = False
 
 
 class RaceTakes(msgspec.Struct, tag=True):
@@ -54,6 +55,14 @@ class RaceTakes(msgspec.Struct, tag=True):
     documents: list[Document]
     racers: int
     lasts_s: float = 0.0
+
+
+class CycleKeys(msgspec.Struct, tag=True):
+    """See ``batches.cycle_keys``."""
+
+    documents: list[Document]
+    racers: int
+    overlap: bool
 
 
 class ReadBack(msgspec.Struct, tag=True):
@@ -68,7 +77,7 @@ class Probe(msgspec.Struct, tag=True):
     documents: list[Document]
 
 
-Command = Start | Poll | Stop | Fill | SendEach | RaceTakes | ReadBack | Probe
+Command = Start | Poll | Stop | Fill | SendEach | RaceTakes | CycleKeys | ReadBack | Probe
 
 
 async def _serve(target: Target) -> None:
@@ -84,11 +93,13 @@ async def _serve(target: Target) -> None:
                     await running
                 case Fill(count):
                     await batches.fill(requests, count)
-                case SendEach(name, documents):
+                case SendEach(name, documents, once):
                     (kind,) = (kind for kind in KINDS if kind.name == name)
-                    await batches.send_each(requests, kind, documents)
+                    await batches.send_each(requests, kind, documents, once=once)
                 case RaceTakes(documents, racers, lasts_s):
                     await batches.race_takes(requests, documents, racers, lasts_s)
+                case CycleKeys(documents, racers, overlap):
+                    await batches.cycle_keys(requests, documents, racers, overlap=overlap)
                 case ReadBack(documents):
                     await batches.read_back(requests, documents)
                 case Probe(documents):

@@ -111,6 +111,7 @@ class Requests:
                 value="" if data is None else value_of(data),
                 media_type=media_type,
                 ttl_s=content.ttl_s,
+                is_put=kind.is_put,
                 session=session,
                 is_final=is_final,
                 traits=tuple(trait.name for trait in all_traits),
@@ -124,7 +125,8 @@ class Requests:
 
     def _result_of(self, kind: Kind, reply: Reply) -> Result:
         # Behind a load balancer, a response describes only the last of several attempts.
-        may_be_repeated = self.target.load_balancer and not kind.needs.redis
-        if may_be_repeated and reply.result is Result.NOT_APPLIED:
+        is_sent_once = kind.needs.redis or kind.is_exclusive or kind.effect is Effect.TAKE
+        is_sent_once |= kind.is_put and self.target.reuses_deleted_keys
+        if self.target.load_balancer and not is_sent_once and reply.result is Result.NOT_APPLIED:
             return Result.UNKNOWN
         return reply.result

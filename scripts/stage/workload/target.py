@@ -1,6 +1,11 @@
 """Describes the cluster under test, and what a kind of request needs from it."""
 
+from typing import Final
+
 import msgspec
+
+#: The first release whose keys have generations, so that they can be reused and are never blocked.
+GENERATIONS_RELEASE: Final = (0, 3)
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,15 +25,24 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     pause_s: float = 0.05
     #: The oldest release that a node runs during the workload. None is this checkout.
     release: tuple[int, int] | None = None
+    #: The time from which a cluster that ran an older release uses the newest format, if it does.
+    finalized_s: float | None = None
     #: Whether the URLs belong to a load balancer that repeats requests.
     load_balancer: bool = False
     #: The cluster's ``lifecycle.tombstone_retention_s`` and ``lifecycle.clock_skew_max_s``.
     retention_s: float = 30 * 86_400.0
     clock_skew_s: float = 5.0
+    #: The cluster's ``documents.reuse_deleted_keys``.
+    reuses_deleted_keys: bool = False
 
     @property
     def tenants(self) -> list[str]:
         return list(self.tokens) or [""]
+
+    def has_generations_at(self, at_s: float) -> bool:
+        """Whether the cluster's keys have generations at a time of the history."""
+        is_finalized = self.finalized_s is not None and self.finalized_s < at_s
+        return is_finalized or self.release is None or self.release >= GENERATIONS_RELEASE
 
 
 class Needs(msgspec.Struct, frozen=True, kw_only=True):

@@ -40,6 +40,8 @@ def test_resumed_node_serves_no_taken_document_to_requests_that_waited_for_it(sh
             assert b"secret" in reader.getresponse().read()
         cluster.send_signal("a3", signal.SIGSTOP)
         try:
+            # Otherwise the tombstones would wait in its sockets too.
+            wait_until(lambda: all("a3" in cluster.status(node)["apart"] for node in ("a1", "a2")))
             for key in keys:
                 taken = call("POST", f"{cluster.http_url('a1')}/documents/take?key={key}")
                 assert taken.status == 200

@@ -10,7 +10,8 @@ The world:
     trace.py       all events of a run, as a digest
 
 The cluster: ``machine.py`` runs production code on one machine, ``cluster.py`` joins the machines.
-``leveldb.py`` gives the machines real files in place of disks in memory.
+``leveldb.py`` gives the machines real files in place of disks in memory, and ``formats.py`` an
+older cluster format.
 
 Requests and faults: ``clients.py`` and ``checker`` send requests, and ``programs.py`` does so with
 the Python client; ``nemesis.py``, ``strikes.py`` and ``changes.py`` inject faults and layout

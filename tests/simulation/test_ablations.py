@@ -15,6 +15,7 @@ from tests.simulation.ablations import (
     clocks,
     erasure,
     exports,
+    format5,
     layouts,
     lifetimes,
     regions,
@@ -27,7 +28,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    exports,
+    *(exports, format5),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes),
 )

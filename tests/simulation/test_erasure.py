@@ -16,9 +16,10 @@ from docservice.documents import DocumentDeleted
 from kvnode.admin import recovery
 from kvnode.admin.erasure import erase
 from kvnode.errors import AdminRequestRefused, StoreError
+from kvnode.rpc.operations import Op
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.identity import decode_identity
-from kvnode.storage.keys import IDENTITY_KEY, PENDING_ERASURE_PREFIX, record_key
+from kvnode.storage.keys import IDENTITY_KEY, PENDING_ERASURE_PREFIX, key_vote_key, record_key
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
@@ -26,8 +27,10 @@ from kvnode.views.erasure import EraseRequest
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
+from tests.simulation.formats import in_format
 from tests.simulation.run import simulated
 from tests.simulation.test_rebalancing import begin, changed
+from tests.simulation.test_takes import intercept
 
 DEADLINE_S = 24.0
 LIFECYCLE = LifecycleSettings(erasure_deadline_s=DEADLINE_S, purge_bucket_s=1)
@@ -143,14 +146,28 @@ async def test_erase_receipt_confirms_a_node_only_after_the_content_is_gone_from
     assert traces(machines, created) == []
 
 
+@simulated(erasing(5))
+async def test_vote_is_erased_when_another_replaces_it(cluster):
+    """A document that loses its election never becomes a record, so only its votes hold it."""
+    keep_old_values(cluster)
+    key, disk = cluster.key_of("a1", "a2", "a3"), cluster.nodes["a1"].disk
+    row = key_vote_key(id_of_key(key))
+    intercept(cluster, "a4", Op.ACCEPT, lambda send, peer: peer == "a1" and send())
+    losing = asyncio.ensure_future(cluster.create("a4", "the loser", key=key, write=2))
+    await cluster.until(lambda: row in disk.values, 1.0, "a1 has not voted")
+    cluster.kill("a4")
+    with pytest.raises(NoAnswer):
+        await losing
+    intercept(cluster, "a5", Op.PREPARE, lambda send, peer: peer != "a1" and send())
+    await cluster.create("a5", "the winner", key=key, write=3)
+    assert any(b"the loser" in value for value in disk.old_values[row])
+    await cluster.until_none(lambda: disk.old_values.get(row), 2 * DEADLINE_S)
+
+
+@in_format(5)
 @simulated(erasing(4))
 async def test_former_owner_erases_its_vote(cluster):
     """Only the votes of format 5 outlive their election."""
-    cluster.kill(*cluster.nodes)
-    for machine in cluster.nodes.values():
-        identity = decode_identity(machine.disk.values[IDENTITY_KEY])
-        machine.disk.values[IDENTITY_KEY] = replace(identity, format_version=5).encode()
-    await cluster.restart(*cluster.nodes)
     keep_old_values(cluster)
     key, machine = cluster.key_of("a2", "a3", "a4"), cluster.nodes["a4"]
     created = await cluster.create("a4", "a secret", key=key, write=3)

@@ -80,11 +80,11 @@ def test_timeline_lists_faults_requests_messages_and_commits_in_order(seed):
     with pytest.raises(Violation) as caught:
         simulate(scenario, seed, settings_of(3))
     (timeline,) = [note for note in caught.value.__notes__ if note.startswith("timeline of")]
-    sent, answered = "a1 to a3: VOTE_MERGE", "answer to VOTE_MERGE"
-    parts = ("cut a1>a2", "create via a1 2", sent, "a3 commits", answered)
+    sent, answered = "a1 to a3: ACCEPT_FIRST", "answer to ACCEPT_FIRST"
+    parts = ("cut a1>a2", "create via a1 2", sent, answered, "a3 commits")
     places = [timeline.index(part) for part in parts]
     assert places == sorted(places)
-    assert "a1 to a2: VOTE_MERGE, never came" in timeline
+    assert "a1 to a2: MERGE, never came" in timeline
 
 
 ROOT = Path(__file__).parents[2]

@@ -11,7 +11,7 @@ import pytest
 
 from docservice.documents import DocumentDeleted
 from kvnode.errors import IdempotencyKeyReused, Unavailable
-from kvnode.storage.keys import idempotency_vote_key
+from kvnode.storage.keys import idempotency_vote_key, key_vote_key, record_key
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import HintSettings
@@ -225,6 +225,7 @@ async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(
     await changed(cluster)
 
 
+@pytest.mark.usefixtures("each_election")
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
 async def test_only_one_conflicting_create_succeeds_while_a_replica_is_added(cluster):
     """Another body was elected without the newcomer, and its coordinator has been paused since."""
@@ -245,10 +246,12 @@ async def test_only_one_conflicting_create_succeeds_while_a_replica_is_added(clu
     await cluster.ready()
     await _left_to(cluster, way.newcomer)
     slow = [asyncio.ensure_future(_claimed(cluster, via, key, "first")) for key in keys]
-    rows = [idempotency_vote_key(id_of_key(key)) for key in keys]
+    # A vote of the current election is deleted when its record arrives.
+    kinds = idempotency_vote_key, key_vote_key, record_key
+    rows = [{kind(id_of_key(key)) for kind in kinds} for key in keys]
     voters = [cluster.nodes[name].disk for name in way.stay]
     await cluster.until(
-        lambda: all(row in disk.values for row in rows for disk in voters),
+        lambda: all(disk.values.keys() & of_key for of_key in rows for disk in voters),
         # A body that loses at the first voter waits for a while before it asks the others.
         3.0,
         "not elected",

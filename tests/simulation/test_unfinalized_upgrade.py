@@ -10,31 +10,14 @@ from docservice.documents import CreateSuccess
 from docservice.session import Session
 from kvnode.errors import UpgradeNotFinalized
 from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
-from kvnode.storage.identity import DatabaseIdentity
-from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.settings import DocumentSettings
-from tests.simulation.clients import CLUSTER_ID
-from tests.simulation.cluster import DOCS, SimCluster, settings_of
+from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.formats import in_format
 from tests.simulation.run import simulated
 
 LARGE = "x" * (DEFAULT_CONTENT_BYTES_MAX + 1)
 SETTINGS = replace(settings_of(), documents=DocumentSettings(content_bytes_max=len(LARGE)))
-
-
-@pytest.fixture
-def old_format(monkeypatch):
-    start = SimCluster.start
-
-    async def start_at_old_format(cluster):
-        for name, machine in cluster.nodes.items():
-            identity = DatabaseIdentity(
-                CLUSTER_ID, name, cluster.ring.partitions, format_version=OLDEST_FORMAT
-            )
-            machine.disk.replace({IDENTITY_KEY: identity.encode()})
-        await start(cluster)
-
-    monkeypatch.setattr(SimCluster, "start", start_at_old_format)
 
 
 async def check_rejected(cluster, via):
@@ -52,7 +35,7 @@ async def check_rejected(cluster, via):
     ).stored_document == kept.stored_document
 
 
-@pytest.mark.usefixtures("old_format")
+@in_format(OLDEST_FORMAT)
 @simulated(SETTINGS)
 async def test_requests_that_need_the_new_format_are_rejected_until_the_upgrade_is_finalized(
     cluster,

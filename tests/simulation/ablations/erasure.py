@@ -15,9 +15,11 @@ from kvnode.replica.outbox import Outbox
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
 from kvnode.replica.replica import Replica
+from kvnode.replica.votes import KeyVotes
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from tests.simulation import test_antientropy, test_erasure
 from tests.simulation.ablations import ablation, played
+from tests.simulation.formats import in_format
 from tests.simulation.histories import random_history, random_keys, random_lifetimes
 
 
@@ -71,13 +73,23 @@ def expired_corrupt_record_not_marked(patch):
     _skip_marks(patch, RecordStore.remove_corrupt)
 
 
-@_unmarked("v", played(random_keys, 0))
+@_unmarked("V", played(random_keys, 0))
 def deleted_vote_not_marked(patch):
+    _skip_marks(patch, KeyVotes.drop)
+
+
+@_unmarked("V", partial(test_erasure.test_vote_is_erased_when_another_replaces_it, 0))
+def replaced_vote_not_marked(patch):
+    _skip_marks(patch, KeyVotes.put)
+
+
+@_unmarked("v", in_format(5)(played(random_keys, 0)))
+def deleted_format5_vote_not_marked(patch):
     _skip_marks(patch, Format5Votes.delete_vote)
 
 
 @_unmarked("v", partial(test_erasure.test_former_owner_erases_its_vote, 0))
-def vote_of_a_former_owner_not_marked(patch):
+def format5_vote_of_a_former_owner_not_marked(patch):
     _skip_marks(patch, Format5Votes.drop_for_unowned_partitions)
 
 

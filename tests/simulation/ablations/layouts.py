@@ -5,7 +5,6 @@ from functools import partial
 import msgspec
 
 from kvnode.coordinator.coordinator import Coordinator
-from kvnode.coordinator.format5.election import election_verdict
 from kvnode.replica.replica import Replica
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
@@ -34,9 +33,6 @@ _HINTED = partial(
 )
 _EMPTY = (
     test_rebalancing_safety.test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty
-)
-_ELECTED = (
-    test_rebalancing_safety.test_only_one_conflicting_create_succeeds_while_a_replica_is_added
 )
 _OLD = test_rebalancing.test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout
 
@@ -115,16 +111,6 @@ def new_replicas_not_fenced(self, original, partitions):
     """A new replica serves partitions whose data it has not received yet."""
     gained = self._rings.layouts[self._rings.region_of[self._node]].partitions_gained_by(self._node)
     original(self, [one for one in partitions if one not in gained])
-
-
-@ablation("both bodies were acknowledged|I9", first_failing(_ELECTED))
-def ties_decided_while_voters_change(patch):
-    """A new replica's vote counts as if the set of voters had never changed."""
-
-    def decided(fingerprint, votes, voters, **_):
-        return election_verdict(fingerprint, votes, voters)
-
-    patch.setattr("kvnode.coordinator.format5.election.election_verdict", decided)
 
 
 def _without_work(patch, phase):

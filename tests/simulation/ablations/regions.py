@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from kvnode.codec import decode
-from kvnode.coordinator.format5.election import hold_election
+from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator, _RegionResult
 from kvnode.coordinator.write import Write
@@ -163,16 +163,10 @@ async def each_quorum_acknowledged_early(self, original, op, document_id, fields
     ]
 
 
-@instead(
-    EachQuorumCoordinator,
-    "elect_idempotency_key_winner",
-    "both bodies were acknowledged|I9",
-    first_failing(_ASLEEP),
-)
-async def elected_in_one_region_only(self, document_id, fingerprint, deadline_s):
+@instead(Ballot, "__init__", "both bodies were acknowledged|I9", first_failing(_ASLEEP))
+def elected_in_one_region_only(self, original, *args, is_global):
     """At ``each_quorum``, only the coordinator's region votes on conflicting creates."""
-    ring = self._rings.by_region[self._region]
-    return await hold_election(self._context, ring, document_id, fingerprint, deadline_s)
+    original(self, *args, is_global=False)
 
 
 @instead(Replica, "is_readable", "DID NOT RAISE", first_failing(_UNTRUSTED))

@@ -11,11 +11,10 @@ import pytest
 import kvnode.codec
 import kvnode.coordinator.write
 import kvnode.node
+import kvnode.replica.key_voter
 import kvnode.replica.replica
 from docservice.client import AsyncClient, wire
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.coordinator.format5.fast_election import OneRoundKeyElection
-from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.placement import Placement
 from kvnode.coordinator.quorum import ReadTally, WriteTally
@@ -23,7 +22,6 @@ from kvnode.coordinator.read import Read
 from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.errors import Unavailable
 from kvnode.record import merge
-from kvnode.replica.format5_votes import Format5Votes
 from kvnode.replica.hints import Hints
 from kvnode.replica.replica import Replica
 from kvnode.rpc import liveness
@@ -45,7 +43,6 @@ from kvnode.topology.ring import ReplicaTarget
 from tests.simulation import (
     test_antientropy,
     test_handoff,
-    test_idempotency_keys,
     test_lifecycle,
     test_membership,
     test_python_client,
@@ -191,10 +188,10 @@ def create_beats_tombstone(a, b):
     return b if b.create is not None and a.create is None else merge(a, b)
 
 
-@instead(IdempotentCreates, "_elect_record_to_store", "I8: |I9: |I12: ", played(random_history, 10))
-async def election_skipped(self, document_id, record, *_):
+@ablation("I8: |I9: |I12: ", played(random_history, 10))
+def election_skipped(patch):
     """Conflicting creates of a key are merged without an election, even in strong mode."""
-    return record
+    patch.setattr(IdempotentCreates, "needs_election", lambda *_: False)
 
 
 @ablation("I8: |I9: |I12: ", played(random_history, 10))
@@ -202,66 +199,6 @@ def keys_assumed_unused(patch):
     """A create with a key is written without a lookup of the key or an election."""
     patch.setattr(IdempotentCreates, "needs_election", lambda *_: False)
     patch.setattr(IdempotentCreates, "_is_key_unused_locally", lambda *_: True)
-
-
-_RACE = partial(
-    test_idempotency_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2
-)
-
-
-@instead(
-    Format5Voter,
-    "vote_for_new_records",
-    "I8: |I9: |I12: |'created', 'created'",
-    first_failing(_RACE),
-)
-def fast_election_ignores_other_votes(self, original, pairs):
-    """A peer stores the record of a fast election although it voted for different content."""
-    original(self, pairs)
-    return []
-
-
-@instead(
-    OneRoundKeyElection,
-    "start",
-    "no durable vote",
-    first_failing(
-        test_idempotency_keys.test_coordinator_fsyncs_its_own_vote_before_sending_a_keyed_create
-    ),
-)
-def record_sent_before_the_vote_is_durable(self, original):
-    """A power loss can erase the coordinator's vote, so a conflicting create may also win."""
-    original(self)
-    self._context.loop.call_soon(self._send_records_to_peers)
-
-
-@instead(
-    IdempotentCreates,
-    "_retry_create_with_full_election",
-    "unavailable|I12: ",
-    first_failing(
-        test_idempotency_keys.test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost
-    ),
-)
-async def failed_fast_election_reported_as_not_applied(self, *arguments):
-    """Peers may have stored the record, but the client is told that nothing was written."""
-    return await self._look_up_and_create(*arguments)
-
-
-@instead(
-    Format5Votes,
-    "cast",
-    r"heard \['created', 'created'\]",
-    first_failing(
-        partial(
-            test_idempotency_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2
-        )
-    ),
-)
-def replicas_vote_twice(self, original, document_id, fingerprint, *, counts):
-    """A replica votes for every create of a key, even after voting for a different one."""
-    original(self, document_id, fingerprint, counts=counts)
-    return fingerprint
 
 
 @instead(
@@ -292,7 +229,7 @@ def deadlines_not_enforced(self):
 @ablation("DID NOT RAISE Unavailable", partial(test_reads.test_corrupt_records_are_never_served, 0))
 def record_checksums_not_verified(patch):
     """Record checksums are not verified."""
-    for module in (kvnode.codec, kvnode.replica.replica, kvnode.coordinator.format5.voter):
+    for module in (kvnode.codec, kvnode.replica.replica, kvnode.replica.key_voter):
         patch.setattr(module, "verify", lambda document_id, encoded: None)
 
 

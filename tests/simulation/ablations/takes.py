@@ -9,6 +9,7 @@ from kvnode import client
 from kvnode.capacity.capacity import Capacity
 from kvnode.coordinator import take
 from kvnode.coordinator.take import _TakeAttempt
+from kvnode.coordinator.voters import Electorate
 from kvnode.replica.probation import Probation
 from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
@@ -68,30 +69,30 @@ def vote_requires_the_first_tombstone(self, original, document_id, token, tombst
 )
 def one_vote_wins(patch):
     """A take wins with the first replica's vote instead of a majority."""
-    patch.setattr(_TakeAttempt, "_is_majority", lambda self, nodes: bool(nodes))
+    patch.setattr(Electorate, "is_majority", lambda self, nodes: bool(nodes))
 
 
 @instead(
     take,
-    "voters_by_region",
+    "electorate_of",
     _TWO_WINNERS,
     _played(test_takes.test_take_request_fails_until_an_unreachable_region_is_declared_gone),
 )
-def takes_in_one_region(original, context, document_id):
+def takes_in_one_region(original, context, document_id, *, is_global):
     """A take needs a majority in its own region only."""
-    own = context.node_state.region_states.own_region
-    return [one for one in original(context, document_id) if one.region == own]
+    return original(context, document_id, is_global=False)
 
 
 @instead(
     take,
-    "voters_by_region",
+    "electorate_of",
     _TWO_WINNERS,
     _played(test_takes.test_take_request_fails_if_the_network_splits_in_half_during_rebalancing),
 )
-def no_extra_vote_while_owners_change(original, context, document_id):
+def no_extra_vote_while_owners_change(original, context, document_id, *, is_global):
     """Two of the four holders of a moving partition are a majority."""
-    return [one._replace(required_votes=2) for one in original(context, document_id)]
+    regions = original(context, document_id, is_global=is_global).regions
+    return Electorate([voters._replace(required_votes=2) for voters in regions])
 
 
 @instead(

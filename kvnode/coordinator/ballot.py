@@ -69,10 +69,11 @@ class Ballot:
         self._pending: list[NodeId] = []
         self._changed: asyncio.Future[None] | None = None
 
-    async def prepare(self, *, awaits_all: bool) -> None:
+    async def prepare(self, rank: int, *, awaits_all: bool) -> None:
         """Request promises, and wait until a majority has responded.
 
         Args:
+            rank: Orders rival requests (``kvnode.replica.key_voter``, rule 6).
             awaits_all: Whether to wait briefly for the other voters too.
 
         Raises:
@@ -88,7 +89,8 @@ class Ballot:
         if self._local is not None:
             self._memory.append(context.capacity.reserve_for_record(len(self._local[1])))
             header = header_of(self._local[1])
-        self._send(Op.PREPARE, context.key_voter.prepare, [self._number, header], self._on_promise)
+        fields = [self._number, rank, header]
+        self._send(Op.PREPARE, context.key_voter.prepare, fields, self._on_promise)
         await self._wait_until(partial(self._is_decided, self.records), self.deadline_s)
         if is_majority(self.records):
             await self._wait_until(

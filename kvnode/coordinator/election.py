@@ -17,7 +17,8 @@ Rules for one winner
 4. A *global* election needs a majority in every region. A vote from a global election is only ever
    finished by a global one. Elections in different regions can choose different documents of one
    generation; ``merge`` then keeps the earlier.
-5. A coordinator whose ballot has lost tries a higher one after a random pause.
+5. A coordinator whose ballot has lost tries a higher one after a random pause. The voters favour
+   the oldest request, so one of many rivals soon wins.
 
 Rules for true outcomes
 -----------------------
@@ -55,7 +56,8 @@ from kvnode.errors import (
 )
 from kvnode.generations import Proposal, is_removed_only_by_purge, is_reusable, propose_successor
 from kvnode.ports import Entropy
-from kvnode.record import Create, Record, supersedes
+from kvnode.record import Create, Record, Status, supersedes
+from kvnode.replica.votes import BALLOT_LIMIT
 from kvnode.store import EncodedRecords, WriteOptions, WriteResult, check_repeated_idempotency_key
 
 #: The limits of the longest pause after a lost ballot, which doubles each time.
@@ -80,6 +82,8 @@ class KeyElection:
         self._document_id = document_id
         self._deadline_s = deadline_s
         self._pause_s = _RETRY_DELAY_MIN_S
+        #: Orders rival requests by their age. Settling a vote comes after all of them.
+        self._rank = BALLOT_LIMIT - 1
         #: Whether a voter may ever have had this request's document (rule 7).
         self._was_sent = False
         #: The proposal with that document, unless it has certainly lost (rule 8).
@@ -91,6 +95,8 @@ class KeyElection:
         Args:
             was_sent: Whether the fast path may have left a vote for the document.
         """
+        tie_breaker = int.from_bytes(wanted.fingerprint[:2], "big")
+        self._rank = min(wanted.created_at_ms << 16 | tie_breaker, self._rank)
         if was_sent:
             self._was_sent, self._undecided = True, Proposal(wanted)
         try:
@@ -131,6 +137,7 @@ class KeyElection:
             return await self._replay_or_reject(ballot, wanted, options, now_ms)
         if undecided is not None and undecided.is_covered_by(record):
             raise _unknown_outcome("the key has been set, and has no value any more")
+        self._require_certain_expiry(record)
         proposal = undecided or _next_generation(wanted, ballot)
         self._require_commit_possible(proposal, options)
         try:
@@ -151,7 +158,7 @@ class KeyElection:
             ballot = Ballot(
                 self._context, self._document_id, self._deadline_s, is_global=needs_global
             )
-            await ballot.prepare(awaits_all=self._was_sent)
+            await ballot.prepare(self._rank, awaits_all=self._was_sent)
             own = self._context.replica.votes.get(self._document_id) if settles else None
             uncovered = [
                 vote
@@ -182,6 +189,15 @@ class KeyElection:
         self._pause_s = min(max(2 * self._pause_s, ballot_s), _RETRY_DELAY_MAX_S)
         await asyncio.sleep(self._entropy.uniform(0, self._pause_s))
         return False
+
+    def _require_certain_expiry(self, record: Record | None) -> None:
+        """Raise Unavailable if a document has expired only by a clock jump that may be wrong."""
+        now_ms = self._context.clock_guard.earliest_possible_now_ms()
+        if record is not None and record.status(now_ms) is Status.ACTIVE:
+            raise Unavailable(
+                "the clocks have jumped, so the key's document may not have expired: correct the "
+                "clocks, or run `stele clocks --confirm` if the new time is right"
+            )
 
     def _require_commit_possible(self, proposal: Proposal, options: WriteOptions) -> None:
         """Raise the error that would prevent the commit, while nothing has been changed yet."""

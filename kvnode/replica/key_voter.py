@@ -16,11 +16,15 @@ Rules
 5. A vote from cluster format 5 has no body. If its document is not stored here, that document may
    still turn up, so the promise reports the vote. It does so only once the elections of format 5
    have timed out, because until then one of them could still acknowledge the document.
+6. Rivals that keep outbidding each other would all time out. So the request with the lowest *rank*,
+   which is the oldest, has a *claim* on a free key. The replica promises nothing to the others
+   until the key's record changes or the claim times out. Withholding a promise is always safe.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -28,6 +32,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.codec import generation_of, has_tombstone, header_of, verify
 from kvnode.errors import CorruptRecord, DiskLow, NotPartitionOwner, ReplicaFenced
 from kvnode.ports import Clock
+from kvnode.record import Status
 from kvnode.replica.cluster_state import ClusterFormat
 from kvnode.replica.probation import describe_probation
 from kvnode.replica.replica import Replica
@@ -38,8 +43,18 @@ from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op, PrepareResponse
 from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
 from kvnode.topology.ids import partition_of
 
+#: Long enough for a round trip to another region, and short enough to survive a failed claimant.
+_CLAIM_TIMEOUT_S: Final = 0.5
 #: Receives the fields of a response.
 ResponseFieldsCallback = Callable[[Fields], None]
+
+
+class _Claim(NamedTuple):
+    rank: int
+    #: A reading of ``Clock.monotonic_s``.
+    expires_at_s: float
+    #: The header of the key's record at the time of the claim.
+    header: bytes | None
 
 
 class KeyVoter:
@@ -62,11 +77,13 @@ class KeyVoter:
     ) -> None:
         self._replica = replica
         self._cluster_format = cluster_format
-        self._now_s = clock.monotonic_s
+        self._now_s, self._wall_ms = clock.monotonic_s, clock.wall_ms
         self._get_layout_epoch = epoch
         self._request_timeout_s = request_timeout_s
         self._partitions = replica.records.forest.partitions
         self._format5_elections_end_s = inf
+        #: By id, oldest first.
+        self._claims: dict[bytes, _Claim] = {}
 
     def poll_cluster_format(self) -> None:
         """Start to wait for the elections of format 5, if that format has just ended (rule 5)."""
@@ -78,6 +95,7 @@ class KeyVoter:
         document_id: bytes,
         epoch: int,
         ballot: int,
+        rank: int,
         known_header: bytes | None,
         done: ResponseFieldsCallback,
     ) -> None:
@@ -87,8 +105,10 @@ class KeyVoter:
         """
         replica = self._replica
         stored = replica.records.get_including_uncommitted(document_id)
+        header, is_live = None, False
         if stored is not None:
-            replica.decode_stored(document_id, stored)
+            record, header = replica.decode_stored(document_id, stored), header_of(stored)
+            is_live = record.status(self._wall_ms()) is Status.ACTIVE
             replica.votes.drop_if_covered(document_id, stored)
         # An unreadable vote starts a probation, so the vote is read first.
         vote = replica.votes.get(document_id)
@@ -97,11 +117,13 @@ class KeyVoter:
         if has_format5_vote:
             self._require_format5_elections_ended()
         promised, voted_header = replica.promises.get(document_id)
+        if not (is_live or self._claim(document_id, rank, header)):
+            promised = max(promised, ballot)
         if ballot > promised:
             replica.promises.put(document_id, ballot, voted_header)
         # A vote implies that the record is obsolete, and both might not fit in one message.
         stored = None if vote else stored
-        is_known = stored is not None and header_of(stored) == known_header
+        is_known = stored is not None and header == known_header
         response = PrepareResponse(
             promised,
             None if is_known else stored,
@@ -111,6 +133,18 @@ class KeyVoter:
             has_format5_vote,
         )
         replica.when_durable(partial(done, [*msgspec.structs.astuple(response)]), deferrable=False)
+
+    def _claim(self, document_id: bytes, rank: int, header: bytes | None) -> bool:
+        """Claim a key for a request, and return False if an older request has it (rule 6)."""
+        claims, now_s = self._claims, self._now_s()
+        while claims and claims[oldest := next(iter(claims))].expires_at_s <= now_s:
+            del claims[oldest]
+        held = claims.get(document_id)
+        if held is not None and held.header == header and held.rank < rank:
+            return False
+        claims.pop(document_id, None)
+        claims[document_id] = _Claim(rank, now_s + _CLAIM_TIMEOUT_S, header)
+        return True
 
     def accept(
         self, document_id: bytes, epoch: int, encoded_vote: bytes, done: ResponseFieldsCallback
@@ -142,6 +176,7 @@ class KeyVoter:
             try:
                 is_unused = (
                     ballot > promises.get(document_id)[0]
+                    and document_id not in self._claims
                     and document_id not in replica.votes.open
                     and replica.records.get_including_uncommitted(document_id) is None
                     and not replica.format5_votes.has_vote(document_id)
@@ -238,13 +273,14 @@ class KeyVoterHandlers:
     def _handle_prepare(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        document_id, epoch, ballot, header = fields
+        document_id, epoch, ballot, rank, header = fields
         if not isinstance(header, bytes | None):
             raise TypeError("the record header in a PREPARE request must be bytes or None")
         self._voter.prepare(
             check_raw_document_id(document_id),
             _check_number(epoch),
             _check_number(ballot),
+            _check_number(rank),
             header,
             partial(_reply, connection, request_id, None),
         )
@@ -274,7 +310,7 @@ class KeyVoterHandlers:
 
 def _check_number(number: object) -> int:
     if not (isinstance(number, int) and 0 <= number < BALLOT_LIMIT):
-        raise ValueError(f"an epoch or a ballot must be an integer below 2**63, not {number!r:.30}")
+        raise ValueError(f"expected an integer from 0 to 2**63 - 1, not {number!r:.30}")
     return number
 
 

@@ -225,7 +225,8 @@ class _FetchResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True
 class PrepareResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """A replica's response to PREPARE."""
 
-    #: The highest ballot that the replica had promised. If that is lower, it has promised this one.
+    #: The highest ballot that the replica had promised. It is lower than the request's ballot
+    #: exactly if the replica has now promised that.
     promised_before: int
     #: The key's record; None if there is none, or the requester has it, or there is a vote.
     record: bytes | None

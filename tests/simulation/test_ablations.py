@@ -16,6 +16,7 @@ from tests.simulation.ablations import (
     erasure,
     exports,
     format5,
+    keys,
     layouts,
     lifetimes,
     regions,
@@ -28,7 +29,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(exports, format5),
+    *(exports, format5, keys),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes),
 )

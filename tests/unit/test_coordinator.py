@@ -1011,9 +1011,13 @@ async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_
         region.nodes[slow].commit_s = 0.05
     if not is_sure:
         region.nodes[A1].replica.leased_until_s[0] = -inf
-    # Without an election, the local replica has stored the document by then.
-    with pytest.raises(WriteTimeout if is_sure and quorum == 1 else refusal):
-        await region.create(quorum, sloppy=False, has_idempotency_key=True)
+    creating = region.create(quorum, sloppy=False, has_idempotency_key=True)
+    if is_sure and quorum == 1:
+        # Without an election, the local replica has stored the document by then.
+        assert (await creating)[1].outcome == "unknown"
+    else:
+        with pytest.raises(refusal):
+            await creating
 
 
 @virtually

@@ -1,0 +1,470 @@
+"""Elections of a key's documents, with the messages delayed or lost at the worst moments.
+
+The key belongs to a1, a2 and a3. The nodes a4 and a5 only coordinate, so all their steps are
+messages.
+"""
+
+import asyncio
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from docservice.documents import CreateSuccess
+from docservice.keys import KeyNotFound, object_quorums, redis_quorums
+from kvnode.codec import encode
+from kvnode.errors import (
+    IdempotencyKeyDeleted,
+    IdempotencyKeyReused,
+    Unavailable,
+    WriteTimeout,
+)
+from kvnode.record import Create, Record
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.operations import Op
+from kvnode.storage.keys import idempotency_vote_key, record_key
+from kvnode.topology.layout import RebalancePhase
+from kvnode.topology.settings import DocumentSettings, HintSettings
+from tests.simulation.checker.history import NoAnswer
+from tests.simulation.clients import SimSession, id_of_key
+from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.run import simulated
+from tests.simulation.test_lifecycle import ending
+from tests.simulation.test_takes import UNREPAIRED, intercept, is_on_probation, moving
+
+OWNERS = A1, A2, A3 = "a1", "a2", "a3"
+ELECTION = (Op.PREPARE, Op.ACCEPT, Op.ACCEPT_FIRST, Op.MERGE)
+#: Long enough for a few messages and commits.
+STEP_S = 0.1
+#: Long enough for a request's claim on a key to time out.
+CLAIM_S = 0.6
+_OUTCOMES = {
+    IdempotencyKeyReused: "exists",
+    IdempotencyKeyDeleted: "deleted",
+    Unavailable: "unavailable",
+    WriteTimeout: "unknown",
+    NoAnswer: "unknown",
+}
+
+
+def reusing(settings):
+    return replace(settings, documents=DocumentSettings(reuse_deleted_keys=True))
+
+
+FIVE = reusing(settings_of(5, **UNREPAIRED))
+
+
+class Key:
+    """One key, its clients, and control over the nodes' requests."""
+
+    def __init__(self, cluster, name=None):
+        self.cluster = cluster
+        self.name = name or cluster.key_of(*OWNERS)
+        self.id = id_of_key(self.name)
+        self.quorums = redis_quorums(cluster.settings)
+        #: By (sender, operation, receiver): the requests that are held, or None to lose them.
+        self._rules = {}
+        for node in cluster.nodes:
+            self.control(node)
+
+    def control(self, node):
+        transport = self.cluster.nodes[node].serving.transport
+        request = transport.request
+
+        def controlled(peer, op, *rest):
+            if (node, op, peer) not in self._rules:
+                request(peer, op, *rest)
+            elif (held := self._rules[node, op, peer]) is not None:
+                held.append(lambda: request(peer, op, *rest))
+            else:
+                lost = RpcFailure("unreachable", "lost", may_have_executed=False)
+                self.cluster.loop.call_soon(rest[-1], lost)
+
+        transport.request = controlled
+
+    def lose(self, sender, ops, *receivers):
+        self._rules |= {(sender, op, peer): None for op in ops for peer in receivers}
+
+    def hold(self, sender, ops, *receivers):
+        self._rules |= {(sender, op, peer): [] for op in ops for peer in receivers}
+
+    async def release(self, sender=None, ops=ELECTION):
+        for rule in [rule for rule in self._rules if sender in (None, rule[0]) and rule[1] in ops]:
+            for send in self._rules.pop(rule) or ():
+                if self.cluster.nodes[rule[0]].process.running:
+                    self.cluster.loop.spawn(self.cluster.nodes[rule[0]].process, _call(send))
+        await asyncio.sleep(STEP_S)
+
+    async def set(self, via, value, quorums=None, *, create_only=True, **how):
+        quorums = quorums or self.quorums
+        try:
+            result = await self.cluster.put(
+                via, self.name, value, quorums, create_only=create_only, **how
+            )
+        except tuple(_OUTCOMES) as error:
+            return _OUTCOMES[type(error)]
+        return "created" if isinstance(result, CreateSuccess) else "unchanged"
+
+    async def start_set(self, via, value, **how):
+        """Start a set, and return its task once it is stuck and has lost its claim."""
+        task = asyncio.ensure_future(self.set(via, value, timeout_s=TAKE_TIMEOUT_MAX_S, **how))
+        await asyncio.sleep(CLAIM_S + STEP_S)
+        return task
+
+    async def abandon(self, via, value, *, voters, commit_to=(), **how):
+        """Have a coordinator fail after it has reached only these replicas."""
+        owners = self.cluster.owners(self.id)
+        self.hold(via, [Op.ACCEPT], *(node for node in owners if node not in voters))
+        self.hold(via, [Op.MERGE], *(node for node in owners if node not in commit_to))
+        task = await self.start_set(via, value, **how)
+        self.cluster.kill(via)
+        assert await task == "unknown"
+        self._rules = {rule: held for rule, held in self._rules.items() if rule[0] != via}
+        await self.cluster.restart(via)
+        self.control(via)
+
+    async def get(self, via, quorums=None, **how):
+        return await _value(self.cluster.get(via, self.name, quorums or self.quorums, **how))
+
+    async def take(self, via, **how):
+        return await _value(self.cluster.take_key(via, self.name, **how))
+
+    def voters(self):
+        return [
+            machine.name
+            for machine in self.cluster.alive()
+            if self.id in machine.serving.replica.votes.open
+        ]
+
+
+async def _call(function):
+    function()
+
+
+async def _value(request):
+    try:
+        return (await request).stored_document.content.decode()
+    except KeyNotFound:
+        return None
+
+
+# One winner ---------------------------------------------------------------------------------------
+
+
+@simulated(FIVE)
+async def test_interrupted_election_is_finished_by_the_next_create(cluster):
+    """The only record is on a node that is down, and would displace a later document."""
+    key = Key(cluster)
+    await key.abandon("a4", "first", voters=(A1, A2), commit_to=[A1])
+    await cluster.lose(A1)
+    assert await key.set("a5", "second") == "exists"
+    assert await key.get("a5") == "first"
+
+
+@simulated(FIVE)
+async def test_vote_with_the_highest_ballot_is_finished(cluster):
+    key = Key(cluster)
+    await key.abandon("a4", "loser", voters=[A1])
+    key.lose("a5", [Op.PREPARE], A1)
+    await key.abandon("a5", "winner", voters=(A2, A3), commit_to=[A3])
+    await cluster.lose(A3)
+    assert await key.set("a4", "third") == "exists"
+    assert await key.get("a4") == "winner"
+
+
+@simulated(FIVE)
+async def test_replica_does_not_vote_below_its_promise(cluster):
+    key = Key(cluster)
+    for via in ("a4", "a5"):
+        key.hold(via, [Op.ACCEPT, Op.MERGE], *OWNERS)
+    first, second = await key.start_set("a4", "first"), await key.start_set("a5", "second")
+    await key.release("a5", [Op.ACCEPT])
+    await key.release("a4", [Op.ACCEPT])
+    await key.release("a5")
+    await key.release()
+    assert (await first, await second) == ("exists", "created")
+
+
+@simulated(FIVE)
+async def test_fast_path_yields_to_a_ballot_that_its_own_replica_has_promised(cluster):
+    key = Key(cluster)
+    key.hold(A1, [Op.ACCEPT_FIRST], A2, A3)
+    key.lose("a4", ELECTION, A2)
+    key.hold("a4", [Op.MERGE], A1, A3)
+    fast, full = await key.start_set(A1, "fast"), await key.start_set("a4", "full")
+    key.lose(A1, [Op.ACCEPT_FIRST], A3)
+    await key.release(A1)
+    await key.release()
+    assert (await fast, await full) == ("exists", "created")
+
+
+@simulated(FIVE)
+async def test_fast_path_does_not_replace_a_vote(cluster):
+    key = Key(cluster)
+    key.lose("a4", ELECTION, A1)
+    key.hold("a4", [Op.MERGE], A2, A3)
+    full = await key.start_set("a4", "full")
+    assert await key.set(A1, "fast") == "exists"
+    await key.release()
+    assert await full == "created"
+
+
+@simulated(FIVE)
+async def test_fast_path_commits_only_once_the_coordinators_copy_is_durable(cluster):
+    key, was_durable = Key(cluster), []
+
+    def check(send, _peer):
+        was_durable.append(record_key(key.id) in cluster.nodes[A1].disk.values)
+        send()
+
+    intercept(cluster, A1, Op.MERGE, check)
+    assert await key.set(A1, "first") == "created"
+    assert was_durable == [True, True], "sent before it was durable"
+    await cluster.until_none(key.voters, STEP_S)
+
+
+@pytest.mark.parametrize("hung", [A2, A3])
+@simulated(FIVE)
+async def test_hung_peer_does_not_delay_the_fast_path(cluster, hung):
+    key, started_s = Key(cluster), cluster.now_s()
+    cluster.pause(hung)
+    assert await key.set(A1, "first") == "created"
+    assert cluster.now_s() - started_s < STEP_S, "waited for the hung peer"
+
+
+@simulated(FIVE)
+async def test_rebuilt_replica_does_not_vote_on_probation(cluster):
+    key = Key(cluster)
+    await cluster.lose(A3)
+    assert await key.set("a4", "first") == "created"
+    await cluster.lose(A1)
+    cluster.wipe(A2)
+    await cluster.restart(A2, A3)
+    await cluster.until(lambda: not any(cluster.nodes[A2].serving.replica.fenced), 60, "fenced")
+    assert await key.set("a4", "second") == "unavailable"
+    await cluster.restart(A1)
+    await cluster.until(lambda: not is_on_probation(cluster, A2), 60.0, "a2 is on probation")
+    assert await key.set("a4", "third") == "exists"
+
+
+@simulated(reusing(settings_of(4, regions="ab")))
+async def test_vote_of_a_global_election_is_not_finished_in_one_region(cluster):
+    key = Key(cluster)
+    in_b = cluster.owners_in_region("b", key.id)
+    await key.abandon("a4", "global", voters=in_b)
+    cluster.cut_off("b")
+    regional = object_quorums(cluster.settings)
+    assert await key.set(in_b[0], "regional", regional, create_only=False) == "unavailable"
+    assert not any(cluster.nodes[node].stored(key.id) for node in in_b)
+    await cluster.heal()
+    assert await key.set(in_b[0], "later", regional, create_only=False) == "exists"
+    assert await key.get(A1) == "global"
+
+
+@simulated(reusing(settings_of(regions="ab")), seeds=3)
+async def test_create_only_put_has_one_winner_in_all_regions(cluster):
+    quorums = object_quorums(cluster.settings, w=1)
+    for number in range(5):
+        key, started_s = Key(cluster, f"key {number}"), cluster.now_s()
+        racers = (key.set(via, f"{number} {via}", quorums) for via in cluster.machines)
+        assert Counter(await asyncio.gather(*racers)) == {"created": 1, "exists": 6}
+        assert cluster.now_s() - started_s < 0.7, "the rivals have outbid each other"
+
+
+@simulated(reusing(settings_of(regions="ab")))
+async def test_key_is_free_after_a_cut_between_regions(cluster):
+    key = Key(cluster, "key")
+    cluster.cut_off("b")
+    assert [await key.set(via, via) for via in (A1, "b1")] == ["unavailable"] * 2
+    await cluster.heal()
+    assert await key.set(A2, "later") == "created"
+
+
+# True outcomes ------------------------------------------------------------------------------------
+
+
+@simulated(FIVE)
+async def test_create_is_rejected_only_for_a_document_that_a_majority_has(cluster):
+    key = Key(cluster)
+    await key.abandon("a4", "first", voters=(A1, A2), commit_to=[A1])
+    key.lose("a5", [Op.PREPARE], A3)
+    assert await key.set("a5", "second") == "exists"
+    await cluster.lose(A1)
+    assert await key.get("a5") == "first"
+
+
+@simulated(FIVE)
+async def test_outcome_is_unknown_once_a_replica_has_voted(cluster):
+    key = Key(cluster)
+    key.lose("a4", [Op.ACCEPT], A2, A3)
+    assert await key.set("a4", "first") == "unknown"
+    await key.release()
+    await cluster.until_none(key.voters, 5.0)
+    assert await key.get("a5") == "first"
+
+
+@simulated(FIVE)
+async def test_nothing_has_changed_if_no_replica_has_voted(cluster):
+    key = Key(cluster)
+    key.lose("a4", [Op.ACCEPT], *OWNERS)
+    assert await key.set("a4", "first") == "unavailable"
+    assert await key.set("a5", "second") == "created"
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+@simulated(FIVE)
+async def test_create_that_a_rival_has_finished_does_not_lose_or_repeat(cluster, is_taken):
+    key = Key(cluster)
+    key.hold("a4", [Op.ACCEPT], A2, A3)
+    first = await key.start_set("a4", "first")
+    key.lose("a5", [Op.PREPARE], A3)
+    assert await key.set("a5", "second") == "exists"
+    if is_taken:
+        assert await key.take("a5") == "first"
+    await key.release()
+    assert await first == ("unknown" if is_taken else "created")
+    assert await key.get("a5") == (None if is_taken else "first")
+
+
+@pytest.mark.parametrize(("ttl_s", "outcome"), [(None, "exists"), (60, "unknown")])
+@simulated(FIVE)
+async def test_loser_is_rejected_only_if_its_vote_cannot_outlast_the_winner(
+    cluster, ttl_s, outcome
+):
+    key = Key(cluster)
+    key.hold("a4", [Op.ACCEPT], A1, A2)
+    loser = await key.start_set("a4", "loser")
+    await cluster.lose(A3)
+    assert await key.set("a5", "winner", ttl_s=ttl_s) == "created"
+    await key.release()
+    assert await loser == outcome
+
+
+@simulated(FIVE)
+async def test_loser_is_not_rejected_for_a_document_that_was_not_elected(cluster):
+    """Its own document may have been elected too, and it is the earlier one."""
+    key = Key(cluster)
+    key.hold("a4", [Op.ACCEPT], A2, A3)
+    first = await key.start_set("a4", "first")
+    await cluster.create(A2, "second", key=key.name, write=1)
+    await asyncio.sleep(STEP_S)
+    await key.release()
+    assert await first == "unknown"
+
+
+@simulated(FIVE)
+async def test_document_service_does_not_repeat_a_put_as_the_next_generation(cluster):
+    key = Key(cluster)
+    first = cluster.docs._client._placement.read_plan(
+        cluster.ring.partitions * int.from_bytes(key.id[14:]) >> 16, sloppy=True
+    )[0].node
+    cluster.loop.network.cut(first, DOCS)
+    setting = await key.start_set(DOCS, "once")
+    assert await key.take("a4") == "once"
+    assert await setting == "unknown"
+    assert await key.get("a4") is None
+
+
+# Votes that are left over -------------------------------------------------------------------------
+
+
+@simulated(FIVE)
+async def test_replicas_finish_an_abandoned_election(cluster):
+    key = Key(cluster)
+    await key.abandon("a4", "first", voters=[A1])
+    await cluster.until_none(key.voters, 5.0)
+    assert await key.get("a5") == "first"
+
+
+@simulated(settings_of(spares=1, **UNREPAIRED))
+async def test_layout_change_waits_for_open_votes(cluster):
+    document_id = await moving(cluster, RebalancePhase.FILL)
+    partition = cluster.ring.partitions * int.from_bytes(document_id[14:]) >> 16
+    key = Key(cluster, next(cluster.keys_in(partition)))
+    key.lose(A1, [Op.ACCEPT], A2, A3, "a4")
+    assert await key.set(A1, "first") == "unknown"
+    await asyncio.sleep(60)
+    assert not cluster.rings.layouts["a"].is_stable, "the vote was left behind"
+    await key.release()
+    await cluster.until(lambda: cluster.rings.layouts["a"].is_stable, 60, "not stable")
+    assert await key.get(A2) == "first"
+
+
+@simulated(FIVE)
+async def test_key_that_format_5_has_blocked_gets_generation_1(cluster):
+    key = Key(cluster)
+    cluster.kill(*OWNERS)
+    for owner in OWNERS:
+        cluster.nodes[owner].disk.apply({idempotency_vote_key(key.id): bytes(range(16))})
+    await cluster.restart(*OWNERS)
+    assert await key.set("a4", "early") == "unavailable", "an old election may still be running"
+    await asyncio.sleep(cluster.settings.http.request_timeout_ms / 1000)
+    assert await key.set("a4", "later") == "created"
+    hidden = Record(Create(b"hidden", 1, 0, bytes(32), bytes(range(16))))
+    assert cluster.nodes[A1].serving.replica.merge_verified(key.id, encode(key.id, hidden))
+    assert await key.get(A1) == "later"
+
+
+# Reuse --------------------------------------------------------------------------------------------
+
+
+@simulated(settings_of(5))
+async def test_only_an_expired_key_is_reusable_by_default(cluster):
+    expiring, taken = Key(cluster, "expiring"), Key(cluster, "taken")
+    for key in (expiring, taken):
+        assert await key.set(A1, f"first {key.name}", ttl_s=10) == "created"
+    assert await taken.take(A2) == "first taken"
+    await asyncio.sleep(15)
+    with pytest.raises(IdempotencyKeyReused):
+        await cluster.create(A1, "posted", key="expiring", write=2)
+    assert await expiring.set(A2, "second") == "created"
+    assert await taken.set(A2, "third") == "deleted"
+
+
+@simulated(FIVE, seeds=2)
+async def test_key_is_set_and_removed_many_times_in_one_session(cluster):
+    key, quorums, session = Key(cluster), object_quorums(cluster.settings), SimSession()
+    for number, via in enumerate([*cluster.machines] * 2):
+        assert await key.set(via, str(number), quorums, session=session) == "created"
+        assert await key.get(A1, quorums, session=session) == str(number)
+        if number % 2:
+            assert await key.take(via, session=session) == str(number)
+        else:
+            await cluster.delete_key(via, key.name, quorums, session=session)
+        assert await key.get(A2, quorums, session=session) is None
+
+
+@simulated(FIVE)
+async def test_replica_that_missed_a_generation_does_not_hide_it(cluster):
+    key, session = Key(cluster), SimSession()
+    await key.set("a4", "first")
+    assert await key.take("a4", session=session) == "first"
+    for sender in cluster.nodes:
+        key.lose(sender, ELECTION, A1)
+    assert await key.set("a4", "second") == "created"
+    key.lose(A1, [Op.MERGE], A2, A3)
+    await cluster.lose(A3)
+    assert await key.take(A1) == "second"
+    await cluster.restart(A3)
+    assert await key.set("a4", "third") == "created"
+    assert await key.get(A1, object_quorums(cluster.settings)) == "third"
+    assert await key.get(A2, session=session) == "third"
+
+
+@simulated(reusing(ending(hints=HintSettings(total_bytes_max=0))))
+async def test_old_document_stays_deleted_after_its_successor_has_expired(cluster):
+    key = Key(cluster, "key")
+    await key.set(A1, "first")
+    await cluster.lose(A3)
+    assert await key.take(A1) == "first"
+    assert await key.set(A1, "second", ttl_s=1) == "created"
+    await cluster.until(
+        lambda: not any((cluster.nodes[n].stored(key.id) or Record()).create for n in (A1, A2)),
+        15.0,
+        "not swept",
+    )
+    await cluster.restart(A3)
+    key.lose(A1, [Op.FETCH], A2)
+    assert await key.get(A1) is None
+    assert await key.set(A3, "third") == "created"

@@ -1,0 +1,265 @@
+"""Generations of a key: merging their records, and a replica's promises and votes."""
+
+import asyncio
+from functools import reduce
+from itertools import permutations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from docservice.session import Session, entry_for_deleted_document, entry_for_live_document
+from kvnode.codec import decode, encode, required_format
+from kvnode.errors import NotPartitionOwner, Overloaded, ReplicaFenced
+from kvnode.generations import Proposal, propose_successor, tombstone_of_expired
+from kvnode.record import Create, Record, Tombstone, VersionSeenByClient, merge, supersedes
+from kvnode.replica import votes
+from kvnode.replica.key_voter import KeyVoter
+from kvnode.replica.lifecycle import PurgeState
+from kvnode.replica.reservations import TakeReservations
+from kvnode.replica.votes import Vote
+from kvnode.rpc.operations import PrepareResponse, ReserveResult
+from kvnode.storage.keys import key_vote_key
+from kvnode.topology.ids import id_from_idempotency_key
+from tests.support.memory import MemoryDisk
+from tests.support.owners import LoopClock, virtually
+from tests.support.replicas import memory_engine, new_replica, node_state_of
+
+ID = id_from_idempotency_key(bytes(16), "", "key")
+RETENTION_MS = 100
+TERMS = {"region": b"ab", "now_ms": 0, "retention_ms": RETENTION_MS, "clock_skew_ms": 0}
+
+
+def document(created_at_ms, ttl_ms=None, generation=0):
+    content, expires_at_ms = b"%d" % created_at_ms, created_at_ms + ttl_ms if ttl_ms else 0
+    return Create(content, created_at_ms, expires_at_ms, bytes(32), bytes(16), b"", generation)
+
+
+def deletion_of(record, at_ms, *, erased=False):
+    return Record(tombstone=Tombstone(at_ms, at_ms + RETENTION_MS, erased).naming(record))
+
+
+@st.composite
+def histories(draw):
+    """The records of one key that can exist together, as a list for each of its documents.
+
+    Generations restart only after all earlier records are removed, except for the last.
+    """
+    history, now_ms, previous = [], 1, None
+    for _ in range(draw(st.integers(1, 4))):
+        ttl_ms = draw(st.none() | st.integers(1, 3))
+        if previous is not None and draw(st.booleans()):
+            now_ms = max(now_ms, previous.ends_at_ms)
+            history, previous = [[previous]], None
+        create = document(now_ms, ttl_ms)
+        if previous is not None:
+            create = propose_successor(create, previous).create
+        records = [Record(create)]
+        if ttl_ms is None or draw(st.booleans()):
+            for _ in range(draw(st.integers(1, 2))):
+                now_ms += draw(st.integers(0, 1))
+                records.append(deletion_of(records[0], now_ms, erased=draw(st.booleans())))
+        elif create.generation:
+            records.append(tombstone_of_expired(records[0], RETENTION_MS))
+        now_ms = max(now_ms, create.created_at_ms, create.expires_at_ms) + 1
+        history.append(records)
+        previous = reduce(merge, records)
+        # After a restart, a further generation would make the ended record look later.
+        if len(history) > 1 and not create.generation:
+            break
+    return history
+
+
+@given(histories(), st.data())
+def test_records_of_a_key_merge_to_its_last_document_in_any_order(history, data):
+    records = [record for records in history for record in records]
+    assert reduce(merge, data.draw(st.permutations(records))) == reduce(merge, history[-1])
+    a, b, c = (data.draw(st.sampled_from(records)) for _ in range(3))
+    assert merge(a, b) == merge(b, a)
+    assert merge(merge(a, b), c) == merge(a, merge(b, c))
+
+
+@given(histories())
+def test_records_of_a_key_survive_encoding(history):
+    for records in history:
+        for record in (*records, reduce(merge, records)):
+            encoded = encode(ID, record)
+            assert decode(ID, encoded) == record
+            assert (required_format(encoded) == 6) == bool(record.generation or record.tombstone)
+
+
+@given(histories(), st.booleans())
+def test_session_rejects_earlier_documents_of_a_key_and_accepts_later_ones(history, is_old_key):
+    if is_old_key and all(records[0].generation for records in history[1:]):
+        history = [list(map(_after_many_generations, records)) for records in history]
+    for at, records in enumerate(history):
+        for seen in records:
+            session = Session()
+            if seen.tombstone is None:
+                session.add_entry(ID, entry_for_live_document(seen.create, **TERMS))
+            else:
+                session.add_entry(ID, entry_for_deleted_document(seen, **TERMS))
+            entry = session.get_document_entry(ID)
+            for other_at, (other, *_) in enumerate(history):
+                is_restart = other_at > at and not other.generation
+                if not entry.deleted and not is_restart:
+                    assert entry.is_newer_than(other) == (other_at < at)
+                elif entry.deleted and other.create and seen.generation and not is_restart:
+                    assert entry.saw_deletion_of(other.create) == (other_at <= at)
+
+
+def _after_many_generations(record):
+    def later(part):
+        more = VersionSeenByClient.GENERATION_MAX - 1
+        return part and replace(part, generation=part.generation + more)
+
+    return Record(later(record.create), later(record.tombstone))
+
+
+def test_tombstone_does_not_delete_a_document_created_after_its_own_had_expired():
+    """Only one replica had the tombstone, so the others have removed the key without a purge."""
+    first, second = Record(document(1, 5)), Record(document(9))
+    for order in permutations([first, deletion_of(first, 2), second]):
+        assert reduce(merge, order) == second
+
+
+def test_unnamed_tombstone_deletes_a_document_from_a_clock_that_was_far_ahead():
+    assert merge(Record(document(10**9)), Record(tombstone=Tombstone(1, 2))).tombstone
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_proposal_is_covered_once_the_generations_of_its_key_have_restarted(is_named):
+    previous = deletion_of(Record(document(1)), 2) if is_named else Record(None, Tombstone(2, 102))
+    proposal, restarted = propose_successor(document(200), previous), Record(document(150))
+    assert not proposal.is_covered_by(previous)
+    assert supersedes(proposal.record, restarted)
+    assert proposal.is_covered_by(restarted)
+
+
+class Voter:
+    """One replica of the key."""
+
+    def __init__(self):
+        self.clock, self.disk = LoopClock(), MemoryDisk()
+        self.restart()
+
+    def restart(self):
+        self.replica = new_replica(memory_engine(disk=self.disk), self.clock)
+        self.replica.load_from_disk()
+        cluster_format = node_state_of(self.replica).format
+        self.voter = KeyVoter(self.replica, cluster_format, self.clock, lambda: 1, 5.0)
+
+    async def call(self, method, *arguments):
+        done = asyncio.get_running_loop().create_future()
+        method(*arguments, done.set_result)
+        return await done
+
+    async def prepare(self, ballot, document_id=ID, epoch=1):
+        fields = await self.call(self.voter.prepare, document_id, epoch, ballot, 0, None)
+        return PrepareResponse(*fields)
+
+    async def accept(self, ballot, create):
+        vote = Vote(ballot, False, Proposal(create)).encode(ID)
+        return (await self.call(self.voter.accept, ID, 1, vote))[0]
+
+    async def store(self, record):
+        self.replica.merge_verified(ID, encode(ID, record))
+        await self.replica.wait_until_durable()
+
+
+@virtually
+async def test_promise_outlasts_a_restart():
+    voter = Voter()
+    await voter.prepare(10**15)
+    voter.restart()
+    assert not await voter.accept(10**15 - 1, document(1)), "voted below its promise"
+    assert (await voter.prepare(ballot := voter.replica.promises.new_ballot())).vote is None
+    assert await voter.accept(ballot, document(1))
+
+
+def test_promise_outlasts_its_eviction():
+    @virtually
+    async def check():
+        voter = Voter()
+        await voter.prepare(100)
+        for number in range(6):
+            await voter.prepare(5, id_from_idempotency_key(bytes(16), "", str(number)))
+        assert not await voter.accept(99, document(1)), "voted below its promise"
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(votes, "_PROMISES_PER_GROUP", 2)
+        check()
+
+
+@virtually
+async def test_vote_stays_until_a_record_covers_it():
+    voter, first = Voter(), Record(document(1))
+    assert await voter.accept(5, document(3, generation=1))
+    await voter.store(first)
+    await voter.store(deletion_of(first, 2))
+    voter.restart()
+    assert (await voter.prepare(6)).vote is not None
+    await voter.store(Record(document(4, generation=1)))
+    assert key_vote_key(ID) not in voter.disk.values
+    assert not await voter.accept(1 << 60, document(3, generation=1)), "voted after the election"
+
+
+@virtually
+async def test_fenced_replica_drops_its_votes():
+    voter = Voter()
+    await voter.accept(5, document(1))
+    voter.replica.set_fenced(0, True)
+    await voter.replica.wait_until_durable()
+    assert key_vote_key(ID) not in voter.disk.values, "kept its vote"
+
+
+@virtually
+async def test_replica_that_cannot_read_its_vote_goes_on_probation():
+    voter = Voter()
+    await voter.accept(5, document(1))
+    voter.disk.values[key_vote_key(ID)] += b"x"
+    with pytest.raises(ReplicaFenced, match="probation"):
+        await voter.prepare(6)
+
+
+@virtually
+async def test_replica_rejects_an_outdated_layout():
+    with pytest.raises(NotPartitionOwner):
+        await Voter().prepare(5, epoch=0)
+
+
+@virtually
+async def test_open_votes_are_limited(monkeypatch):
+    monkeypatch.setattr(votes, "OPEN_VOTES_MAX", 0)
+    with pytest.raises(Overloaded):
+        await Voter().accept(5, document(1))
+
+
+@pytest.mark.parametrize("generation", [0, 3])
+@virtually
+async def test_copy_of_a_purged_document_does_not_replace_the_next_document_of_its_key(generation):
+    voter = Voter()
+    reused = Record(document(voter.replica.lifecycle.retention_ms + 10**6))
+    voter.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=5))
+    await voter.store(reused)
+    await voter.store(Record(document(1, generation=generation)))
+    assert voter.replica.get(ID)[0] == reused, "the purged document is back"
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@virtually
+async def test_replica_votes_once_for_the_take_of_a_generation(is_replaced):
+    """The second take has not waited for this replica's record, and names the same document."""
+    voter, first = Voter(), Record(document(1))
+    voter.replica._reuses_deleted_keys = True
+    takes = TakeReservations(voter.replica, voter.clock, lambda: 1)
+    tombstone = encode(ID, deletion_of(first, 2, erased=True))
+    await voter.store(first)
+    found = []
+    for token in (b"1" * 16, b"2" * 16):
+        assert takes.reserve(ID, token, 1, None, 1.0)[0] is ReserveResult.GRANTED
+        found.append(await voter.call(takes.store_tombstone_and_vote, ID, token, tombstone))
+        if is_replaced:
+            await voter.store(Record(document(3, generation=1)))
+    assert found == [True, False], "voted twice"

@@ -28,6 +28,7 @@ from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import DocumentSettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import SimSession, id_of_key
+from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import ending
@@ -106,15 +107,18 @@ class Key:
             return _OUTCOMES[type(error)]
         return "created" if isinstance(result, CreateSuccess) else "unchanged"
 
-    async def start_set(self, via, value, **how):
+    async def start_set(self, via, value, wait_s=CLAIM_S + STEP_S, **how):
         """Start a set, and return its task once it is stuck and has lost its claim."""
         task = asyncio.ensure_future(self.set(via, value, timeout_s=TAKE_TIMEOUT_MAX_S, **how))
-        await asyncio.sleep(CLAIM_S + STEP_S)
+        await asyncio.sleep(wait_s)
         return task
 
     async def abandon(self, via, value, *, voters, commit_to=(), **how):
         """Have a coordinator fail after it has reached only these replicas."""
         owners = self.cluster.owners(self.id)
+        for owner in owners:
+            # A repair would spread the record.
+            self.lose(owner, [Op.COMPARE], *owners)
         self.hold(via, [Op.ACCEPT], *(node for node in owners if node not in voters))
         self.hold(via, [Op.MERGE], *(node for node in owners if node not in commit_to))
         task = await self.start_set(via, value, **how)
@@ -192,7 +196,8 @@ async def test_fast_path_yields_to_a_ballot_that_its_own_replica_has_promised(cl
     key.hold(A1, [Op.ACCEPT_FIRST], A2, A3)
     key.lose("a4", ELECTION, A2)
     key.hold("a4", [Op.MERGE], A1, A3)
-    fast, full = await key.start_set(A1, "fast"), await key.start_set("a4", "full")
+    fast = await key.start_set(A1, "fast", STEP_S)
+    full = await key.start_set("a4", "full", STEP_S)
     key.lose(A1, [Op.ACCEPT_FIRST], A3)
     await key.release(A1)
     await key.release()
@@ -420,6 +425,18 @@ async def test_only_an_expired_key_is_reusable_by_default(cluster):
         await cluster.create(A1, "posted", key="expiring", write=2)
     assert await expiring.set(A2, "second") == "created"
     assert await taken.set(A2, "third") == "deleted"
+
+
+@simulated(FIVE)
+async def test_document_is_not_replaced_because_the_clocks_have_jumped_past_its_expiry(cluster):
+    key = Key(cluster)
+    await key.set(A1, "first", ttl_s=3600)
+    jump(cluster, 2 * HOUR_S)
+    await asyncio.sleep(NOTICED_S)
+    assert await key.set(A1, "second") == "unavailable"
+    jump(cluster, -2 * HOUR_S)
+    await asyncio.sleep(NOTICED_S)
+    assert await key.get(A1) == "first"
 
 
 @simulated(FIVE, seeds=2)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 import kvnode.client
 import kvnode.replica.replica
 from docservice import keys
-from docservice.documents import DocumentService
+from docservice.documents import DocumentDeleted, DocumentService
 from kvnode.coordinator import election
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.election import KeyElection
@@ -283,7 +283,7 @@ async def format_5_votes_ignored(self, original, rank, **how):
 @instead(
     kvnode.replica.replica,
     "generation_of",
-    "'first' is None",
+    "'first' is None|I41: ",
     _scenario("old_document_stays_deleted_after_its_successor_has_expired"),
 )
 def expired_generations_removed(_):
@@ -301,7 +301,7 @@ def tombstones_name_the_first_generation(self, original, record):
 _MISSED = _scenario("replica_that_missed_a_generation_does_not_hide_it")
 
 
-@instead(Replica, "is_finally_deleted", "None == 'second'", _MISSED)
+@instead(Replica, "is_finally_deleted", "None == 'second'|needs a majority", _MISSED)
 def any_tombstone_ends_a_take(self, document_id, record):
     return record is not None and record.tombstone is not None
 
@@ -311,9 +311,20 @@ def one_replica_proves_that_a_key_has_no_value(*_):
     return False
 
 
-@instead(DocumentService, "_is_deletion_final", "None == 'third'", _MISSED)
-def a_session_proves_that_a_key_has_no_value(*_):
-    return True
+@instead(DocumentService, "_raise_if_finally_deleted", "None == 'third'", _MISSED)
+def a_session_proves_that_a_key_has_no_value(self, document_id, entry):
+    if entry.deleted:
+        raise DocumentDeleted
+
+
+@instead(
+    KeyElection,
+    "_require_certain_expiry",
+    "'created' == 'unavailable'",
+    _scenario("document_is_not_replaced_because_the_clocks_have_jumped_past_its_expiry"),
+)
+def keys_freed_by_a_clock_jump(*_):
+    """A document that has not really expired is replaced."""
 
 
 @ablation("voted twice", partial(units.test_replica_votes_once_for_the_take_of_a_generation, False))

@@ -6,6 +6,7 @@ document's replicas. Read the package in this order:
     topology/             ids, settings, membership, and the consistent-hashing ring
     security/             TLS certificates and bearer tokens
     record.py, codec.py   a replica's state of a document, ``merge``, and its encoding
+    generations.py        when a key is free for its next document
     attributes.py         a document's metadata, such as its media type
     store.py              the interface through which the document service reaches records
     work.py               runs a coroutine without a task

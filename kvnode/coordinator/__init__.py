@@ -9,9 +9,12 @@
     read.py            one read in flight: nearest replica first, hedging and read repair
     confirmation.py    the fast path of a read at R=2: a peer confirms the local record
     quorum.py          decides when enough replicas have responded
-    keyed.py           creates with an idempotency key
-    idempotency.py     the replicas' vote if requests reuse a key with different bodies
-    fast_election.py   that vote and the write in one round trip, if nothing conflicts
+    keyed.py           creates with a key
+    election.py        the replicas elect a key's next document, by Paxos
+    ballot.py          the messages of one round of an election
+    fast_election.py   one election for a batch of unused keys, with one peer
+    voters.py          the replicas that vote in an election or on a take
+    format5/           the election of a cluster whose upgrade is not finalized
     take.py            read-once: reserves a document on its replicas, then erases it
     regions.py         requests that involve other regions
     timestamps.py      restricts requests while this node's clock may be wrong

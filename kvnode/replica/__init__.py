@@ -11,8 +11,9 @@
     copies.py          one view of hints, outbox entries and quarantined copies, for erasure
     erasure_marks.py   the key ranges whose files may still contain deleted content
     eraser.py          erases a document for an operator, and rewrites the marked files
-    key_voter.py       votes on which request body wins an idempotency key: VOTE and VOTE_MERGE
-    votes.py           stores those votes
+    key_voter.py       takes part in the elections of keys: PREPARE, ACCEPT and ACCEPT_FIRST
+    votes.py           stores its promises and votes
+    format5_votes.py   the votes from before cluster format 6
     conflicts.py       idempotency keys that were used with two bodies
     reservations.py    reserves documents for takes (read-once requests)
     probation.py       the partitions in which this replica does not count toward a majority

@@ -16,6 +16,7 @@ node share one throttle, which limits their bandwidth and event loop time.
     access.py                replicates token revocations, quotas and node addresses
     drain.py                 takes a running node out of service
     id_filter_builder.py     fills the filter that proves that a new id is absent
+    vote_settler.py          finishes the elections whose coordinator has failed
 
     membership/     failure detection, leases, clock checks and format upgrades
     repair/         hinted handoff, anti-entropy repair and scrubbing

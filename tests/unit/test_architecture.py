@@ -64,7 +64,7 @@ ADAPTERS = """
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """
-    kvnode.record kvnode.codec kvnode.topology kvnode.views kvnode.tracing
+    kvnode.record kvnode.codec kvnode.generations kvnode.topology kvnode.views kvnode.tracing
     kvnode.security.identity kvnode.security.tokens kvnode.capacity.capacity kvnode.rpc.frames
     kvnode.storage.rows kvnode.storage.keys kvnode.replica.hashtree kvnode.replica.lifecycle
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records

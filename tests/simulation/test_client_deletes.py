@@ -11,6 +11,8 @@ from docservice.client import How, Retrying, SteleError
 from docservice.keys import redis_quorums
 from kvnode.topology.settings import DocumentSettings
 from tests.simulation.ablations import instead
+from tests.simulation.checker.history import Kind
+from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.programs import Programs
@@ -40,7 +42,11 @@ async def test_attempt_that_waited_on_a_paused_node_spares_the_next_generation(c
         await client.get(key=KEY)
         cluster.pause("a3")
         prefer(client, cluster, "a3")
-        await client.delete(key=KEY, how=How("quorum"))
+        # The checker must find the delete in the history.
+        programs, how = Programs(cluster), How("quorum")
+        delete = programs._invoke(Kind.DELETE, how, 5.0)
+        delete.document_id = id_of_key(KEY)
+        programs._end([delete], [await client.delete(key=KEY, how=how)])
         assert client.retry_count
         await cluster.put("a1", KEY, "second", QUORUMS)
         cluster.resume("a3")

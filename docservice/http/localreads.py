@@ -10,7 +10,8 @@ Rules
 1. The client is already authenticated. The query and the headers are validated by the same
    functions as in ``DocumentApi``.
 2. If anything is invalid, or the document is large or not live in this node's database, the fast
-   path has no effect. The request continues in ``DocumentApi``, which reports any error.
+   path has no effect. Nor has it while this node may have missed writes (``can_read_locally``). The
+   request continues in ``DocumentApi``, which reports any error.
 3. With a read quorum of 2, the response is built first, but sent only after a peer confirms that it
    has the same record (``kvnode.coordinator.confirmation``). Without that confirmation, the request
    continues in ``DocumentApi`` with its original deadline.

@@ -10,10 +10,10 @@ Rules
 1. The peer gets the same FETCH request that a full read would send first, so peers of every release
    understand it. Equal headers mean equal records (``kvnode.codec``). A confirmation therefore
    shows that two replicas have the record on disk, and no read repair is needed.
-2. The caller falls back to a full read if the peer has a different record, fails, or is slower than
-   usual. It also falls back while the partition is moving between nodes. The full read reuses the
-   FETCH request (``Read.start_reusing_peer_request``), so the failed attempt adds no round trip and
-   no delay.
+2. The caller falls back to a full read if the peer has a different record, adds a caveat, fails, or
+   is slower than usual. It also falls back while the partition is moving between nodes. The full
+   read reuses the FETCH request (``Read.start_reusing_peer_request``), so the failed attempt adds
+   no round trip and no delay.
 """
 
 from contextvars import copy_context

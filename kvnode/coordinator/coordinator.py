@@ -3,7 +3,8 @@
 Any node may coordinate any request. A create passes through ``batch``, ``create`` and ``Write``.
 ``Write`` stores the record locally (``Replica.merge_all``), and in parallel sends it to the other
 replicas in a MERGE request. If this node is a replica, a read with quorum R=1 only calls ``read``
-and ``Replica.get``. It needs no task, future or network hop.
+and ``Replica.get``. It needs no task, future or network hop, unless this node may have missed
+writes (``kvnode.replica.freshness``).
 """
 
 import asyncio
@@ -253,14 +254,15 @@ class Coordinator:
     async def read_in_this_region(
         self, document_id: bytes, options: ReadOptions, deadline_s: float
     ) -> ReadResult:
-        """Read a document from the replicas in this region only."""
+        """Read a document from the replicas in this region only.
+
+        A read that fails just after a pause is repeated, because the peers are about to reconnect.
+        """
         context, required, seen = self.context, options.quorum, options.version_seen_by_client
         partition = partition_of(document_id, self._partition_count)
         is_authoritative, held = self._look_up_locally(document_id)
         memory = None if held is None else context.capacity.reserve_for_record(len(held[1]))
-        caveat = (
-            None if self.can_read_locally(partition) else context.replica.read_caveat(partition)
-        )
+        caveat = context.replica.read_caveat(partition) if is_authoritative else None
         is_enough = required == 1 and not caveat
         if held is not None and is_enough and (seen is None or seen.is_satisfied_by(held[0])):
             return ReadResult(held[0], 1, required, context.copies, memory)
@@ -301,8 +303,7 @@ class Coordinator:
         ``is_authoritative`` is False if this node may not serve the partition, or can't decode its
         record. ``found`` is the record in decoded and encoded form, or None.
         """
-        partition = partition_of(document_id, self._partition_count)
-        if self.can_read_locally(partition) or self.serves_partition(partition):
+        if self.serves_partition(partition_of(document_id, self._partition_count)):
             try:
                 return True, self.context.replica.get(document_id)
             except (CorruptRecord, UnsupportedFormat):

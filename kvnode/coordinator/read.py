@@ -24,7 +24,8 @@ Rules
 7. A replica that is *behind* may have missed a delete (``kvnode.replica.freshness``). The read
    returns its document only once an up-to-date replica has responded too, or all other replicas
    have responded, failed, or used up one attempt's share of the deadline. While this node
-   reconnects after a pause, a failure does not show that a replica is down, so the read fails too.
+   reconnects after a pause, a failure does not show that a replica is down, so the read fails too,
+   and the coordinator repeats it.
 8. A replica on probation may have lost writes (``kvnode.replica.probation``). Its record is merged
    like any other, but its response does not count toward a quorum above 1, or toward "absent". The
    exception is a read to which all replicas have responded, because it can learn nothing more. At
@@ -53,7 +54,7 @@ from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import FetchCaveat, FetchResult, Op
 from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
 from kvnode.store import ReadResult
-from kvnode.topology.ids import NodeId, partition_of
+from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
 from kvnode.views.formatting import format_count
@@ -353,9 +354,8 @@ class Read:
             self._stop_timer()
         context = self._context
         if target.node == context.node:
-            replica, partitions = context.replica, context.placement.ring.partitions
-            caveat = replica.read_caveat(partition_of(self._document_id, partitions))
-            outcome = [*replica.fetch(self._document_id, None), caveat]
+            caveat = context.replica.read_caveat_for_document(self._document_id)
+            outcome = [*context.replica.fetch(self._document_id, None), caveat]
             context.loop.call_soon(self._on_fetch_response, target, 0.0, outcome)
             return
         request_with_tracing(

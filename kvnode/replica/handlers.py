@@ -28,7 +28,6 @@ class ReplicaHandlers:
 
     def __init__(self, replica: Replica, cluster_format: ClusterFormat, capacity: Capacity) -> None:
         self._replica, self._cluster_format, self._capacity = replica, cluster_format, capacity
-        self._partitions = replica.records.forest.partitions
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -95,7 +94,7 @@ class ReplicaHandlers:
         check_raw_document_id(document_id)
         result, encoded = self._replica.fetch(document_id, known_header)
         response: Fields = [result, encoded]
-        if caveat := self._replica.read_caveat(partition_of(document_id, self._partitions)):
+        if caveat := self._replica.read_caveat_for_document(document_id):
             if connection.peer_supports_feature(FETCH_CAVEAT_FEATURE):
                 response.append(caveat)
             elif caveat is FetchCaveat.ON_PROBATION and encoded is None:
@@ -109,7 +108,7 @@ class ReplicaHandlers:
     ) -> None:
         (document_id,) = fields
         check_raw_document_id(document_id)
-        partition = partition_of(document_id, self._partitions)
+        partition = partition_of(document_id, self._replica.records.forest.partitions)
         connection.reply(
             request_id,
             encode_inspect_response(inspect_document(self._replica, document_id, partition)),

@@ -213,6 +213,17 @@ class Replica:
             return FetchCaveat.ON_PROBATION
         return FetchCaveat.BEHIND if partition in freshness.behind else None
 
+    def read_caveat_for_document(self, document_id: bytes) -> FetchCaveat | None:
+        """Return ``read_caveat`` for a document, usually without computing its partition."""
+        freshness, now_s = self.freshness, self._clock.monotonic_with_suspend_s
+        if (
+            freshness.behind
+            or self.probation.excluded_from_reads
+            or now_s() >= freshness.awake_until_s
+        ):
+            return self.read_caveat(partition_of(document_id, self._partitions))
+        return None
+
     def get(self, document_id: bytes) -> tuple[Record, bytes] | None:
         """Return a durable record and its encoding, or None. Raises CorruptRecord."""
         try:

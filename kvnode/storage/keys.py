@@ -48,7 +48,7 @@ MERKLE_LEAF_SNAPSHOT_PREFIX: Final = b"l"
 MERKLE_LEAF_CHANGES_PREFIX: Final = b"m"
 EXPIRY_INDEX_PREFIX: Final = b"e"
 PURGE_STATE_PREFIX: Final = b"f"
-#: The partitions in which this replica may not vote on takes (``kvnode.replica.probation``).
+#: The partitions in which this replica is on probation (``kvnode.replica.probation``).
 TAKE_VOTING_PROBATION_PREFIX: Final = b"R"
 QUARANTINE_PREFIX: Final = b"q"
 PEER_INCARNATION_PREFIX: Final = b"b"

@@ -13,8 +13,8 @@ Rules
 2. A read's quorum lies within one region. So the replica counts for reads as soon as rule 1 holds
    in its own region, even while another region is cut off.
 3. Repairs count only if they start at least TAKE_TIMEOUT_MAX_S into the probation. This replica may
-   have voted for a take just before it lost its disk, and that take may be in flight to the other
-   replicas for that long.
+   have voted in a take or a key election just before it lost its disk, and that request may be in
+   flight to the other replicas for that long.
 """
 
 from typing import Final

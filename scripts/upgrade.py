@@ -129,7 +129,9 @@ def _expect_finalize_rejected(cluster: MixedCluster, reason: str) -> None:
 def _upgrade_with_early_finalize(cluster: MixedCluster, release: Release) -> None:
     first = [nodes[0] for nodes in cluster.regions.values()]
     rest = [node for node in cluster.nodes if node not in first]
-    _expect_finalize_rejected(cluster, f"Older release on {', '.join(cluster.nodes)}")
+    # Nodes of later releases report instead that their own format is finalized.
+    if release.version < (0, 2):
+        _expect_finalize_rejected(cluster, f"Older release on {', '.join(cluster.nodes)}")
     cluster.roll(_NEW, *first)
     _expect_rejected(_send_new_requests(cluster, release, first[0], large=False))
     _expect_finalize_rejected(cluster, f"Older release on {', '.join(rest)}")

@@ -44,7 +44,8 @@ from scripts.stage.workload.process import CycleKeys
 from scripts.stage.workload.requests import new_document
 
 _RACERS: Final = 3
-_FAULTS: Final = "kill,pause,partition"
+#: There are five kinds of partition, so kills and pauses are repeated.
+_FAULTS: Final = parse_kinds("kill,pause") * 3 + parse_kinds("partition")
 #: The fault plan is this long, and is cut short after the last round with faults.
 _PLAN_S: Final = 86_400.0
 _ERASURE_DEADLINE_S: Final = 10.0
@@ -114,7 +115,7 @@ class Rounds:
 
     def _play_under_faults(self, numbers: range, seed: int) -> None:
         cluster, runner = self._cluster, PlanRunner(self._cluster)
-        plan = random_plan(seed, cluster.nodes, _PLAN_S, parse_kinds(_FAULTS), away_s=0.0)
+        plan = random_plan(seed, cluster.nodes, _PLAN_S, _FAULTS, away_s=0.0)
         with ThreadPoolExecutor() as threads:
             injecting = threads.submit(runner.run_plan, plan, _PLAN_S)
             try:

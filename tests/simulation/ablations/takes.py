@@ -15,7 +15,7 @@ from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
 from kvnode.services.repair.probation import ProbationReview
 from tests.simulation import test_memory_shortage, test_takes
-from tests.simulation.ablations import ablation, first_failing, instead, played
+from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
 from tests.simulation.histories import random_history
 
 _TWO_WINNERS = "I34: |'won'"
@@ -65,7 +65,11 @@ def vote_requires_the_first_tombstone(self, original, document_id, token, tombst
 
 @ablation(
     _TWO_WINNERS,
-    _played(test_takes.test_replica_that_missed_a_take_request_does_not_return_the_document_again),
+    trusting_replicas(
+        _played(
+            test_takes.test_replica_that_missed_a_take_request_does_not_return_the_document_again
+        ),
+    ),
 )
 def one_vote_wins(patch):
     """A take wins with the first replica's vote instead of a majority."""

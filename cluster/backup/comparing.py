@@ -58,9 +58,9 @@ from msgspec.structs import replace
 from cluster.backup.generations import (
     CLOCK_SKEW_ALLOWANCE_MS,
     is_older,
+    line_of_expired,
     record_from_summary,
     summarise,
-    tombstone_of_expired,
 )
 from cluster.backup.index import ERASED_IDS_FAMILY, KEY_SUMMARIES_FAMILY, Index, RecordDigests
 from cluster.backup.manifest import describe_cluster_mismatch
@@ -531,7 +531,7 @@ class BackupComparison:
             self._expired_generations[row.id] = line.generation
             self._set_record_digest(tree_range, row.id, row.digest, changed=False)
             if line.generation:
-                tombstone = tombstone_of_expired(line, self._cluster_info.retention_ms)
+                tombstone = line_of_expired(line, self._cluster_info.retention_ms)
                 self._write_line(row.id, tombstone, msgspec.json.encode(tombstone))
             return
         self._expired_generations.pop(row.id, None)

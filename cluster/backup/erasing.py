@@ -35,7 +35,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.generations import tombstone_of_expired
+from cluster.backup.generations import line_of_expired
 from cluster.backup.index import (
     ERASED_IDS_FAMILY,
     KEY_SUMMARIES_FAMILY,
@@ -299,7 +299,7 @@ class _ObsoleteContentRemover:
                 deleted_document=line.deleted_document,
             )
         elif line.generation and 0 < line.expires_at_ms <= self._now_ms:
-            tombstone = tombstone_of_expired(line, self._retention_ms)
+            tombstone = line_of_expired(line, self._retention_ms)
         else:
             return b""
         return msgspec.json.encode(tombstone) + b"\n"

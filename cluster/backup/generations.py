@@ -9,8 +9,12 @@ has a *summary* of each key's newest record: the fields that order generations, 
 import struct
 from typing import Final
 
+from kvnode.codec import encode
+from kvnode.generations import tombstone_of_expired
 from kvnode.record import Create, Record, Tombstone, supersedes
-from kvnode.views.backup import BackupLine, DeletedDocument
+from kvnode.services.backup.lines import record_to_line
+from kvnode.topology.ids import parse_document_id
+from kvnode.views.backup import BackupLine
 
 #: The allowance for clock error in the timestamps of records, which nodes assign.
 CLOCK_SKEW_ALLOWANCE_MS: Final = 10_000
@@ -50,17 +54,13 @@ def is_older(record: Record, backed_up: Record) -> bool:
     return record.tombstone is None or (backed_up.tombstone.erased and not record.tombstone.erased)
 
 
-def tombstone_of_expired(line: BackupLine, retention_ms: int) -> BackupLine:
+def line_of_expired(line: BackupLine, retention_ms: int) -> BackupLine:
     """Return the tombstone that a generation above 0 becomes when it expires.
 
     The nodes write it only when the document's time bucket ends. A backup needs it at once, because
     it drops expired content, and a restore must still replace the earlier generations.
     """
-    return BackupLine(
-        line.id,
-        deleted_at_ms=line.expires_at_ms,
-        delete_at_ms=line.expires_at_ms + retention_ms,
-        erased=True,
-        generation=line.generation,
-        deleted_document=DeletedDocument(line.created_at_ms, line.expires_at_ms),
-    )
+    document_id = parse_document_id(line.id)
+    assert document_id is not None
+    expired = tombstone_of_expired(record_from_summary(summarise(line)), retention_ms)
+    return record_to_line(document_id, encode(document_id, expired))

@@ -110,3 +110,26 @@ async def test_erase_request_removes_open_votes_up_to_its_generation(voted, is_o
     await node.requests.run_once()
     assert (progress.error_message, progress.locations_with_content) == ("", ["vote"] * (voted < 3))
     assert node.holds(create.content) == "V" * (voted == 3)
+
+
+async def test_erase_request_removes_a_quarantined_generation_that_no_replica_remembers():
+    """The generations have restarted since the purge, so the tombstone names generation 0."""
+    node = Node()
+    node.replica.quarantine.add(ID, encode(ID, Record(document(3))))
+    await node.replica.wait_until_durable()
+    progress = node.requests.start_or_poll_erasure(ID, ERASED.naming(None))
+    await node.requests.run_once()
+    assert (progress.locations_with_content, node.holds(document(3).content)) == (
+        ["quarantine"],
+        "",
+    )
+
+
+async def test_fenced_replica_with_a_higher_generation_does_not_confirm():
+    """It could not report that generation, which may also be from before a purge."""
+    node = Node()
+    await node.merge(document(3))
+    node.replica.set_fenced(0, True)
+    progress = node.requests.start_or_poll_erasure(ID, ERASED.naming(None))
+    await node.requests.run_once()
+    assert "being rebuilt" in progress.error_message

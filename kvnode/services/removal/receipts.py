@@ -33,6 +33,7 @@ from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.service import RunOutcome, wake
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.topology.formats import ERASURE_FORMAT
+from kvnode.topology.ids import partition_of
 
 #: How many requests are retained, finished or not.
 RETAINED_REQUESTS_MAX: Final = 256
@@ -118,16 +119,29 @@ class EraseRequestQueue(ServiceBase):
         if not batch:
             self._wake_on_request_future = asyncio.get_running_loop().create_future()
             return self._wake_on_request_future
-        failure, old_directories = "", []
+        failure, old_directories, unreported = "", [], []
         try:
             await self._erase_documents_from_disk(batch)
             old_directories = self._eraser.old_database_directories()
+            unreported = [key for key in batch if self._has_unreported_generation(key[0])]
         except (DiskErasureFailed, StoreError, OSError) as error:
             failure = str(error)
         for progress in batch.values():
             progress.ended_at_ms = self._clock.wall_ms()
             progress.error_message, progress.old_database_directories = failure, old_directories
+        for key in unreported:
+            batch[key].error_message = "it has a higher generation, and is still being rebuilt"
         return RunOutcome.BUSY
+
+    def _has_unreported_generation(self, document_id: bytes) -> bool:
+        """Return whether a fenced replica has kept content. Raises StoreError.
+
+        The sender could not learn of that generation, which may even be from before a purge.
+        """
+        if not self._replica.fenced[partition_of(document_id, self._rings.partitions)]:
+            return False
+        found = self._replica.get(document_id)
+        return found is not None and found[0].create is not None
 
     async def _erase_documents_from_disk(
         self, batch: Mapping[_EraseRequestKey, EraseProgress]
@@ -181,5 +195,9 @@ def _is_erased_by(copy: PendingDocumentCopy, tombstone: Tombstone) -> bool:
     encoded = copy.encoded_record
     if not is_record_valid(copy.document_id, encoded):
         return True
-    is_later = supersedes(decode_without_verifying(encoded), Record(tombstone=tombstone))
+    record = decode_without_verifying(encoded)
+    is_later = supersedes(record, Record(tombstone=tombstone))
+    if copy.location == "quarantine":
+        # Generations restart after a purge, so an older document may have a higher one.
+        is_later &= record.created_at_ms > tombstone.created_at_ms
     return not (is_later or is_erased(encoded))

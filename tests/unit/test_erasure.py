@@ -84,7 +84,9 @@ class Node:
         await self.replica.wait_until_durable()
 
     async def vote(self):
-        Format5Voter(self.replica, node_state_of(self.replica).format).vote_on_idempotency_key(
+        """Vote as in format 5. Such votes stay on disk after the upgrade is finalized."""
+        format_5 = SimpleNamespace(allows_generations=False)
+        Format5Voter(self.replica, format_5).vote_on_idempotency_key(
             ID, SECRET.fingerprint, lambda *_: None
         )
         await self.replica.wait_until_durable()

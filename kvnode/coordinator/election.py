@@ -180,13 +180,13 @@ class KeyElection:
         clock = self._context.clock
         if ballot.electorate.is_majority(ballot.promised_by) and await ballot.accept(proposal):
             return True
+        # A pause that is shorter than a ballot would not let any of the rivals finish.
+        ballot_s = clock.monotonic_with_suspend_s() - ballot.started_s
+        self._pause_s = min(max(2 * self._pause_s, ballot_s), _RETRY_DELAY_MAX_S)
         if clock.monotonic_s() + self._pause_s >= self._deadline_s:
             raise ballot.build_error(
                 ballot.accepted_by, "the replicas could not agree on the key's document in time"
             )
-        # A pause that is shorter than a ballot would not let any of the rivals finish.
-        ballot_s = clock.monotonic_with_suspend_s() - ballot.started_s
-        self._pause_s = min(max(2 * self._pause_s, ballot_s), _RETRY_DELAY_MAX_S)
         await asyncio.sleep(self._entropy.uniform(0, self._pause_s))
         return False
 

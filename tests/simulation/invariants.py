@@ -548,10 +548,20 @@ class DiskWatch:
                 self._first_expires_ms.setdefault(document_id, record.create.expires_at_ms)
         for part in filter(None, (record.create, record.tombstone) if record else ()):
             self.stored_s.setdefault(document_id, {}).setdefault(part, self._true_s())
-        if record is not None and record.tombstone is not None and not is_expiry(record.tombstone):
+        if record and record.tombstone and self._is_from_request(document_id, record.tombstone):
             self.deleted[document_id] = None
             stored_s = self.tombstones_s.setdefault(document_id, {})
             stored_s.setdefault(record.tombstone.deleted_at_ms, self._true_s())
+
+    def _is_from_request(self, document_id, tombstone):
+        """Whether a tombstone does not merely erase a document that expired or was replaced.
+
+        The tombstone of a replaced document has the creation time of a later one.
+        """
+        return not is_expiry(tombstone) and not any(
+            part.generation > tombstone.generation and part.created_at_ms == tombstone.deleted_at_ms
+            for part in self.stored_s[document_id]
+        )
 
     def forget(self, machine, values):
         """Record that a machine's disk is about to be wiped or replaced.

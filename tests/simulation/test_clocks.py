@@ -193,7 +193,8 @@ async def test_a_node_that_starts_with_a_wrong_clock_is_never_ready(cluster, sec
     assert holders(cluster, expiring.document_id) == ["a1", "a2", "a3"]
     jump(cluster, -seconds, "a2")
     await asyncio.sleep(NOTICED_S)
-    assert (unready(cluster), codes(cluster, "a2")) == ([], [])
+    assert (unready(cluster), codes(cluster, "a2")) == ([], ["probation"] * wiped)
+    await cluster.until_none(lambda: codes(cluster, "a2"), 30.0)
 
 
 @BOTH_WAYS

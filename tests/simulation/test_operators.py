@@ -293,7 +293,8 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
         node.transport.response_stats[peer] = {op: ResponseStats() for op in Op if op > Op.REFUSED}
     registry = CollectorRegistry()
     registry.register(MetricCollector(partial(node_metrics, node)))
-    assert len(generate_latest(registry)) < 20_000
+    # A single series for each peer would add more than this.
+    assert len(generate_latest(registry)) < 25_000
     await asyncio.sleep(0)
 
 

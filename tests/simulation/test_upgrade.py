@@ -8,6 +8,7 @@ from kvnode.record import Record, Tombstone
 from kvnode.rpc import transport
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
+from kvnode.topology.formats import NEWEST_FORMAT
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 
@@ -29,12 +30,13 @@ async def restart_at_format_4(cluster):
 
 
 def run_previous_release(monkeypatch, name):
-    """Have a node claim no support for format 5 on its next connections."""
+    """Have a node claim no support for the newest format on its next connections."""
+    newest = f"format{NEWEST_FORMAT}"
     advertised_features = transport.advertised_features
     monkeypatch.setattr(
         transport,
         "advertised_features",
-        lambda own: [one for one in advertised_features(own) if (own, one) != (name, "format5")],
+        lambda own: [one for one in advertised_features(own) if (own, one) != (name, newest)],
     )
 
 
@@ -65,8 +67,8 @@ async def test_finalize_waits_for_every_member_and_reaches_all_regions(cluster):
     await cluster.lose("b2")
     await cluster.restart("b2", "b3")
     view = await upgrade.enable_newest_format()
-    assert (view.finalized, {node.format for node in view.nodes}) == (True, {5})
-    await until_all_store(cluster, 5)
+    assert (view.finalized, {node.format for node in view.nodes}) == (True, {NEWEST_FORMAT})
+    await until_all_store(cluster, NEWEST_FORMAT)
 
 
 @simulated()
@@ -74,7 +76,7 @@ async def test_wiped_node_adopts_the_clusters_storage_format_and_does_not_finali
     cluster,
 ):
     await restart_at_format_4(cluster)
-    for number in (4, 5):
+    for number in (4, NEWEST_FORMAT):
         await cluster.lose("a3")
         cluster.wipe("a3")
         await cluster.restart("a3")
@@ -99,6 +101,7 @@ async def test_node_on_the_previous_release_is_rejected_after_finalizing(cluster
         await cluster.lose("a3")
         cluster.nodes["a3"].start()
         await cluster.until(lambda: "a3" in first.handshake_failures, 10.0, "a3 was not refused")
-        assert first.handshake_failures["a3"].reason.endswith("supports only 4: upgrade a3")
+        reason = first.handshake_failures["a3"].reason
+        assert reason.endswith(f"supports only {NEWEST_FORMAT - 1}: upgrade a3")
         assert not first.connected("a3")
     await cluster.ready()

@@ -7,6 +7,7 @@ from functools import partial
 
 from kvnode import client
 from kvnode.capacity.capacity import Capacity
+from kvnode.codec import decode
 from kvnode.coordinator import take
 from kvnode.coordinator.take import _TakeAttempt
 from kvnode.coordinator.voters import Electorate
@@ -29,13 +30,15 @@ def _played(test):
     return first_failing(test, 2)
 
 
+def _always_vote(self, document_id, token, tombstone, done, _):
+    done(True)
+
+
 @ablation("I34: ", played(random_history, 0))
 def reservations_not_exclusive(patch):
     """An owner reserves for, and votes for, every take that arrives before the tombstone."""
     patch.setattr(TakeReservations, "_reservation_token", lambda *_: None)
-    patch.setattr(
-        TakeReservations, "_report_vote", lambda self, document_id, token, done, _: done(True)
-    )
+    patch.setattr(TakeReservations, "_report_vote", _always_vote)
 
 
 @ablation(
@@ -44,9 +47,7 @@ def reservations_not_exclusive(patch):
 )
 def votes_without_a_reservation(patch):
     """An owner votes for a take whose reservation it has lost."""
-    patch.setattr(
-        TakeReservations, "_report_vote", lambda self, document_id, token, done, _: done(True)
-    )
+    patch.setattr(TakeReservations, "_report_vote", _always_vote)
 
 
 @instead(
@@ -59,7 +60,7 @@ def votes_without_a_reservation(patch):
 )
 def vote_requires_the_first_tombstone(self, original, document_id, token, tombstone, done):
     """An owner votes only if CONSUME itself brings its first tombstone."""
-    is_first = not self._is_deleted(document_id)
+    is_first = not self._is_deleted(document_id, decode(document_id, tombstone))
     original(self, document_id, token, tombstone, lambda vote: done(vote and is_first))
 
 

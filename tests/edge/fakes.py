@@ -127,7 +127,7 @@ def _handler(node):
             body = json.dumps({"node": node.name}).encode()
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
-            self.send_header("Location", "/documents/x")
+            self.send_header("Location", "/documents/019b76da-a800-7abc-9def-0123456789ab")
             if degraded:
                 self.send_header(ENVOY_DEGRADED_HEADER, "true")
             with suppress(ConnectionError):  # whoever asked may have lost its patience

@@ -27,6 +27,7 @@ import asyncio
 import contextlib
 import gc
 import heapq
+import sys
 from enum import Enum, auto
 from itertools import count
 from random import Random
@@ -217,7 +218,9 @@ class SimLoop(asyncio.BaseEventLoop):
         return timer
 
     def call_soon(self, callback, *args, context=None):
-        if self._closed:
+        # ``close`` does not know the coroutines without a task, so the garbage collector closes
+        # those later. Their ``finally`` blocks may still complete futures.
+        if self._closed and not isinstance(sys.exception(), GeneratorExit):
             self._check_closed()
         handle = SimHandle(self._now_s, callback, args, self, context)
         self._ready.append(handle)

@@ -103,7 +103,7 @@ def erased_hint_not_marked(patch):
     _skip_marks(patch, Hints.store_hint)
 
 
-@_unmarked("w", played(random_keys, 16))
+@_unmarked("w", _with_conditions(random_keys, 23))
 def shipped_outbox_entry_not_marked(patch):
     _skip_marks(patch, Outbox.delete_acknowledged_entries)
 
@@ -124,6 +124,6 @@ def merged_quarantined_copy_not_marked(patch):
     _skip_marks(patch, Quarantine.remove)
 
 
-@_unmarked("c", _with_conditions(random_history, 1))
+@_unmarked("c", _with_conditions(random_history, 22))
 def erased_conflict_not_marked(patch):
     _skip_marks(patch, IdempotencyConflictLog.erase_fingerprints)

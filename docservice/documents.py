@@ -517,9 +517,11 @@ class DocumentService:
             fetched = await self._store.read(document_id, options, deadline_s)
             if options.quorum <= self.copies // 2 and self._may_be_stale(document_id, fetched):
                 majority = msgspec.structs.replace(options, quorum=self.copies // 2 + 1)
-                # The client has asked for one replica, so it does not fail for want of more.
+                # The client has asked for one replica, so it does not fail for want of more. A
+                # delete that follows this read needs some of the time too.
+                until_s = attempt_deadline_s(self._clock.monotonic_s(), deadline_s)
                 with suppress(Unavailable):
-                    confirmed = await self._store.read(document_id, majority, deadline_s)
+                    confirmed = await self._store.read(document_id, majority, until_s)
                     fetched = confirmed if confirmed.record is not None else fetched
         except Unavailable as error:
             if entry is None or entry.deleted or isinstance(error, ReadTimeout):

@@ -108,7 +108,7 @@ def test_merkle_tree_digests_match_the_stored_records(told):
         for family in (LifetimeFamily.EXPIRING, LifetimeFamily.DELETED):
             of_family = {
                 number: digest
-                for number in range(4)
+                for number in range(5)
                 if (digest := held.get(TimeBucket(family, partition, number), 0))
             }
             numbers[family] = of_family

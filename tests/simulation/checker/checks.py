@@ -183,7 +183,8 @@ def _takes(winners, evidence):
         purged_s = evidence.purged_s.get(document_id, inf)
         # After a purge, the key may have a new document.
         lives = {created_after(op.answer.stored_document, purged_s, bounds) for op in (one, other)}
-        may_be_reused = True in lives or one.by_key or other.by_key
+        generations = {op.answer.stored_document.generation for op in (one, other)}
+        may_be_reused = True in lives or one.by_key or other.by_key or len(generations) > 1
         is_reused = may_be_reused and one.answer.stored_document != other.answer.stored_document
         destroyed = evidence.atlas.destroyed_since(document_id, one.invoked_s)
         is_lost = document_id in evidence.atlas.lost or destroyed > bounds.copies // 2

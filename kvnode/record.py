@@ -1,13 +1,13 @@
 """Records, which hold a replica's state of one document, and ``merge``, which combines them.
 
 A record contains a *create* (the document as it was written), a *tombstone* (the marker of a
-delete), or both. Records are a state-based CRDT. They form a join-semilattice: ``merge`` returns
-the least record that contains both of its arguments.
+delete), or both. The records of one document are a state-based CRDT. They form a join-semilattice:
+``merge`` returns the least record that contains both of its arguments.
 
 Rules
 -----
 1. ``merge`` is the only way in which a stored record changes. It is commutative, associative and
-   idempotent, so messages may be late, lost, repeated and reordered.
+   idempotent, so messages may be late, lost, repeated and reordered. Rule 7 has the one exception.
 2. Of two creates, the one with the smaller (created_at_ms, checksum) wins. One id can have two
    different creates only if an idempotency key was sent to two nodes that had not seen each other's
    create.

@@ -24,7 +24,7 @@ Rules for deleted and absent documents
 --------------------------------------
 4. If any replica has a tombstone, the result is "deleted". The take first copies the tombstone to a
    majority in this region, so that the caller's later reads do not find the document. If the key
-   may have been reused, it takes the records of a majority to show that (``kvnode.generations``).
+   may have been reused, this result needs the records of a majority (``kvnode.generations``).
 5. A document is absent if a majority in every region has no record, and all other replicas have
    responded or timed out. Nothing is written for an absent or expired document.
 
@@ -134,7 +134,7 @@ class _TakeAttempt:
         self._nodes_yet_to_respond: list[NodeId] = []
         self._nodes_that_granted_reservation: list[NodeId] = []
         self._nodes_that_voted: list[NodeId] = []
-        #: A replica refuses only if it has a tombstone, or is on probation.
+        #: A replica rejects a reservation only if it has a tombstone, or is on probation.
         self._nodes_that_refused: list[NodeId] = []
         #: Whether a replica has reported that the document is reserved for another take.
         self._is_reserved_by_other_take = False
@@ -209,7 +209,7 @@ class _TakeAttempt:
         return node not in self._nodes_yet_to_respond
 
     def _must_give_up(self) -> bool:
-        """Return whether the document is deleted for good, or does not fit in memory."""
+        """Return whether the document is permanently deleted, or does not fit in memory."""
         return self._is_short_of_memory or self._context.replica.is_finally_deleted(
             self._document_id, self._merged_record
         )

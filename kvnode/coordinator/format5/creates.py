@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from functools import partial
 
 from kvnode.coordinator.context import CoordinatorContext
+from kvnode.coordinator.fast_election import allows_fast_election
 from kvnode.coordinator.format5.election import hold_election, hold_election_in_each_region
-from kvnode.coordinator.format5.fast_election import OneRoundKeyElection, allows_one_round_election
+from kvnode.coordinator.format5.fast_election import OneRoundKeyElection
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.writes import WriteStarter
 from kvnode.errors import (
@@ -67,7 +68,7 @@ class Format5Elections:
         if (
             options.quorum_in_each_region
             or CURRENT_SPAN.get() is not None
-            or not allows_one_round_election(plan)
+            or not allows_fast_election(plan)
             or not is_possible()
         ):
             return [None] * len(records)

@@ -22,7 +22,6 @@ Rules
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.format5.voter import Format5Voter
@@ -35,24 +34,8 @@ from kvnode.rpc.operations import Op
 from kvnode.store import EncodedRecords, WriteOptions, WriteResultOrError
 from kvnode.topology.ring import ReplicaTarget
 
-#: With more replicas, the votes of the coordinator and one peer are not a majority.
-_ONE_ROUND_ELECTION_REPLICAS_MAX: Final = 3
-
 #: The results of a write that may still be in flight.
 WriteResultsFuture = asyncio.Future[Sequence[WriteResultOrError]]
-
-
-def allows_one_round_election(plan: WritePlan) -> bool:
-    """Return whether the replicas can vote on an idempotency key in one round trip.
-
-    All replicas must be up, and this node must be one of them. This node and any one peer must form
-    a majority.
-    """
-    return (
-        plan.all_replicas_healthy
-        and plan.local_target is not None
-        and 1 < len(plan.targets) <= _ONE_ROUND_ELECTION_REPLICAS_MAX
-    )
 
 
 class OneRoundKeyElection:

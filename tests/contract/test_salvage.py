@@ -126,7 +126,8 @@ def test_corruption_never_exposes_an_older_value(rounds, bits, limit):
     with memory_directory() as path:
         directory = Path(path)
         held = _built(directory, rounds)
-        tables = sorted(directory.glob("*.ldb"))
+        # A compaction that was interrupted by closing the database can leave an empty file.
+        tables = sorted(table for table in directory.glob("*.ldb") if table.stat().st_size)
         for number, place in bits if tables else []:
             table = tables[number % len(tables)]
             content = bytearray(table.read_bytes())

@@ -8,6 +8,7 @@ document's replicas. Read the package in this order:
     record.py, codec.py   a replica's state of a document, ``merge``, and its encoding
     generations.py        when a key is free for its next document
     attributes.py         a document's metadata, such as its media type
+    subjects.py           the keyed hashes of the people whose data a document holds
     store.py              the interface through which the document service reaches records
     work.py               runs a coroutine without a task
     ports.py              the interfaces to the clock, randomness and disk space

@@ -55,6 +55,8 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     #: The document's tenant, which is "" for the default tenant. None if it was not recorded:
     #: before cluster format 6, or in a cluster that is not secure and so has no tenants.
     tenant: str | None = None
+    #: The hashes of the document's subjects, sorted (``kvnode.subjects``).
+    subjects: tuple[bytes, ...] = ()
 
     @classmethod
     def from_client_attributes(

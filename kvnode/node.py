@@ -81,6 +81,7 @@ from kvnode.storage.identity import (
     increase_incarnation,
     pop_replaced_database_marker,
 )
+from kvnode.subjects import SubjectHasher
 from kvnode.topology.ids import (
     DocumentId,
     NodeId,
@@ -91,6 +92,7 @@ from kvnode.topology.layout import Layout
 from kvnode.topology.rings import LayoutVersion, Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.tracing import Tracer
+from kvnode.views.erasure import UnwipedNode
 
 #: How long a starting node waits for its peers before it reports ready without them. Without this
 #: wait, a cluster that has just started would fail requests that need all replicas.
@@ -188,6 +190,13 @@ class Node:
     def tenant_scoped_document_id(self, document_id: DocumentId, tenant: str) -> DocumentId:
         """Return the id under which a tenant's document is stored."""
         return xor_id_with_tenant_mask(document_id, derive_tenant_id_xor_mask(self._secret, tenant))
+
+    def subject_hasher(self, tenant: str) -> SubjectHasher:
+        return SubjectHasher(self._secret, bytes.fromhex(self.settings.cluster_id), tenant)
+
+    def unwiped_nodes(self) -> list[UnwipedNode]:
+        """Return the former nodes whose disks may still have content."""
+        return []
 
     def all_peers(self) -> list[NodeId]:
         """Return the other nodes of all regions."""

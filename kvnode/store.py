@@ -422,3 +422,50 @@ class DocumentStore(Protocol):
         Raises:
             WriteTimeout: The document may have been erased without any caller receiving it.
         """
+
+
+class SubjectErasure(msgspec.Struct, frozen=True, array_like=True):
+    """The state of a subject's erasure, as an application sees it."""
+
+    erasure_id: bytes
+    requested_at_ms: int
+    #: The documents that the responding nodes have found.
+    document_count: int
+    #: The number of nodes in all regions.
+    node_count: int
+    #: The nodes that have dropped the content, so that it can no longer be read from them.
+    dropped_node_count: int
+    #: The nodes that have confirmed that none of their files contains the content.
+    confirmed_node_count: int
+    #: Former nodes whose disks may have the content, until an operator confirms their wiping.
+    unwiped_node_count: int
+
+    @property
+    def is_complete(self) -> bool:
+        return self.confirmed_node_count == self.node_count and not self.unwiped_node_count
+
+
+class SubjectEraser(Protocol):
+    """Erases all documents of a subject (``kvnode.subjects``) on behalf of an application.
+
+    Both methods may raise Unavailable, Overloaded or UpgradeNotFinalized, which mean that nothing
+    was erased.
+    """
+
+    async def erase_subject(
+        self, tenant: str, subject_hash: bytes, deadline_s: float
+    ) -> SubjectErasure | None:
+        """Erase a subject's documents, and return once the reachable nodes have dropped them.
+
+        It returns earlier if the deadline is near. The files are rewritten within the erasure
+        deadline. If an earlier erasure has left nothing to erase, the result is that erasure's
+        state. It is None if every node was searched, and none knows the subject.
+
+        Raises:
+            WriteTimeout: The outcome is unknown. It is safe to repeat the call.
+        """
+
+    async def subject_erasure(
+        self, tenant: str, erasure_id: bytes, deadline_s: float
+    ) -> SubjectErasure | None:
+        """Return the state of a tenant's erasure, or None if the cluster does not know it."""

@@ -1,4 +1,4 @@
-"""The requests and responses of ``POST /admin/lookup`` and ``POST /admin/erase``."""
+"""The requests and responses of the admin routes ``lookup``, ``erase`` and ``erasures/...``."""
 
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Annotated, Final, Literal
@@ -104,8 +104,9 @@ class NodeErasureReceipt(msgspec.Struct):
     node: str
     region: str
     #: "confirmed": no file on the node contains the content. "partial": the database is clean, but
-    #: one of ``old_database_directories`` may still contain it.
-    state: Literal["confirmed", "partial", "running", "failed", "unreachable"]
+    #: one of ``old_database_directories`` may still contain it. "interrupted": the node lacks a
+    #: page of the set or has restarted, so the erasure must be repeated.
+    state: Literal["confirmed", "partial", "running", "failed", "unreachable", "interrupted"]
     #: When the node finished rewriting its files, in UTC on its own clock.
     completed_at: str | None = None
     #: The kinds of rows that still had the content when the node received the request.
@@ -113,8 +114,12 @@ class NodeErasureReceipt(msgspec.Struct):
     rewritten_bytes: int = 0
     #: Directories of databases that the node no longer uses. An erasure does not rewrite them.
     old_database_directories: list[str] = msgspec.field(default_factory=list, name="set_aside")
-    #: Why the state is "failed" or "unreachable".
+    #: Why the state is "failed", "unreachable" or "interrupted".
     reason: str = ""
+    #: Whether no row of the node's database has the content any more, so that it cannot be read.
+    is_dropped: bool = False
+    #: How much of the current step is done, from 0 to 1. The steps are dropping and rewriting.
+    progress: float = 0.0
 
 
 class ErasureReceipt(msgspec.Struct):
@@ -135,3 +140,133 @@ class ErasureReceipt(msgspec.Struct):
     #: The key's generation that was erased, with all earlier ones. None if the document has no
     #: key, or before cluster format 6.
     generation: int | None = None
+
+
+#: The limit on the documents in one page of an erasure.
+DOCUMENTS_PER_PAGE_MAX: Final = 500
+#: The limit on the pages of one erasure.
+PAGES_PER_ERASURE_MAX: Final = 2000
+#: Identifies an erasure: 16 random bytes in hexadecimal.
+ErasureId = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$(?!\n)")]
+_UnixTimeMs = Annotated[int, msgspec.Meta(ge=0, le=1 << 47)]
+
+
+class DocumentToErase(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """Selects a document to erase. It must have exactly one of ``id`` and ``key``."""
+
+    id: str | None = None
+    key: str | None = None
+    tenant: str = ""
+    #: The generation of a key to erase, with all earlier ones. By default, this is its newest.
+    generation: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] | None = None
+
+
+class _ErasureRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
+    #: The requesting user, for the log. A secure cluster uses the authenticated name instead.
+    requested_by: str = msgspec.field(default="", name="by")
+    #: Erase even if no node has a document, because its content may still be in the files.
+    missing_ok: bool = False
+    #: Only report what would be erased.
+    dry_run: bool = False
+
+
+class EraseDocumentsRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True):
+    """Body of ``POST /admin/erasures/documents``: one page of a set of documents.
+
+    A repeated request may erase a key's next document, unless it specifies the generation. A dry
+    run returns the generations.
+    """
+
+    #: The caller chooses the id, and uses it for all pages of the set.
+    erasure: ErasureId
+    #: The pages are numbered from 0.
+    page: Annotated[int, msgspec.Meta(ge=0, lt=PAGES_PER_ERASURE_MAX)]
+    documents: Annotated[list[DocumentToErase], msgspec.Meta(max_length=DOCUMENTS_PER_PAGE_MAX)]
+
+
+class ErasedDocument(msgspec.Struct):
+    """What an erasure found of one document."""
+
+    id: str
+    tenant: str
+    #: None if the document could not be erased; ``error`` then has the reason.
+    result: ErasureResult | None
+    #: The key's generation that was erased, with all earlier ones. None if it has no key.
+    generation: int | None = None
+    #: The ids of the copies that ``stele recover`` created, which were erased too.
+    recovered_copies: list[str] = []
+    #: As in ``DocumentLookup``.
+    unchecked_nodes: dict[str, str] = {}
+    other_tenants: list[str] = []
+    error: str = ""
+
+
+class ErasedDocuments(msgspec.Struct):
+    """Response to ``POST /admin/erasures/documents``, in the order of the request."""
+
+    requested_by: str
+    erased_at_ms: int
+    documents: list[ErasedDocument]
+
+
+class EraseSubjectRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True):
+    """Body of ``POST /admin/erasures/subject``."""
+
+    subject: str
+    tenant: str = ""
+    #: From an earlier receipt, to spare the documents that were created since.
+    created_until_ms: _UnixTimeMs | None = None
+
+
+class EraseTenantRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True):
+    """Body of ``POST /admin/erasures/tenant``. The tenant must have a name.
+
+    Only a scan shows whether the tenant has documents, so the order is stored in any case.
+    """
+
+    tenant: str
+    #: From an earlier receipt, to spare the documents that were created since.
+    created_until_ms: _UnixTimeMs | None = None
+
+
+class ErasureStatusRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """Body of ``POST /admin/erasures/status``."""
+
+    erasure: ErasureId
+    #: For a set of documents, the number of its pages. The request then starts the file rewrite.
+    pages: Annotated[int, msgspec.Meta(ge=0, le=PAGES_PER_ERASURE_MAX)] | None = None
+
+
+class UnwipedNode(msgspec.Struct):
+    """A former node whose disk may have content, because nobody has confirmed that it is wiped."""
+
+    node: str
+    region: str
+    #: What happened to the node, such as "it was replaced".
+    reason: str
+
+
+class ErasureStatus(msgspec.Struct):
+    """The state of an erasure on all nodes."""
+
+    cluster_id: str
+    #: None if there is nothing to poll: after a subject's dry run, or if it was not found.
+    erasure: str | None
+    #: Every member of every region. In a dry run, "confirmed" means that the node was searched.
+    nodes: list[NodeErasureReceipt]
+    unwiped_nodes: list[UnwipedNode]
+    #: The time up to which the latest backup is complete; None if the cluster knows of none.
+    last_backup_at: str | None
+    #: The other fields describe the erasure of a subject or a tenant, as far as the responding
+    #: nodes have got. "already_erased" means that it found nothing, but an earlier one exists.
+    result: ErasureResult | None = None
+    document_count: int = 0
+    #: For a tenant, the documents that name no tenant, and so were not erased.
+    unattributed_count: int = 0
+    #: For a subject's dry run, the ids of its documents. Only some are listed if there are many.
+    ids: list[str] = []
+    erased_at_ms: int | None = None
+    #: The erasure covers the documents that were created up to this time.
+    created_until_ms: int | None = None
+    #: Set only in the response to the request that starts the erasure.
+    requested_by: str = ""

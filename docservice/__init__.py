@@ -5,6 +5,7 @@
     documents.py       creates, reads, deletes and takes documents
     keys.py            the rules for write-once keys, for /objects and Redis
     generations.py     limits a delete to one generation of a key
+    subjects.py        the people whose data a document holds
     format5.py         finishes a put that has lost, until the upgrade is finalized
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs

@@ -3,8 +3,8 @@
 Every create takes the same two steps. ``prepare_document`` converts it to bytes when it arrives,
 and ``new_documents`` builds the records of a whole batch.
 
-A *plain* document is text within the default size limit that has no attributes and is not a
-create-only write.
+A *plain* document is text within the default size limit that has no attributes or subjects, and is
+not a create-only write.
 
 Rules
 -----
@@ -68,6 +68,8 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     #: The Unix time at which the document expires, if that is before the end of its TTL. It is not
     #: part of the fingerprint, so a copy of a document can keep both its TTL and its expiry time.
     expires_at_ms: int = NEVER_EXPIRES_MS
+    #: From ``SubjectService.hashes_to_store``. They are part of the fingerprint.
+    subject_hashes: tuple[bytes, ...] = ()
 
 
 class PreparedDocument(msgspec.Struct, frozen=True, gc=False):
@@ -90,28 +92,28 @@ def prepare_document(
 
     ``tenant`` is None in a cluster that has no tenants.
     """
-    content, key, hashed, binary, stored = new.content, new.key, b"", False, None
+    content, key = new.content, new.key
     if isinstance(content, str):
-        content = content.encode()
+        content, binary = content.encode(), False
     else:
         binary = not _is_utf8(content)
+    attributes = hashed = b""
     if (
         binary
         or new.fail_if_key_exists
+        or new.subject_hashes
         or len(content) > DEFAULT_CONTENT_BYTES_MAX
         or (new.attributes is not NO_ATTRIBUTES and new.attributes != NO_ATTRIBUTES)
     ):
         nonce = entropy.random_bytes(_NONCE_BYTES) if new.fail_if_key_exists else b""
         stored = StoredAttributes.from_client_attributes(
-            new.attributes, binary=binary, key=key, nonce=nonce
+            new.attributes, binary=binary, key=key, nonce=nonce, subjects=new.subject_hashes
         )
-        hashed = encode_attributes(stored)
-    attributes = hashed
-    if cluster_format >= KEY_GENERATIONS_FORMAT:
-        if stored is None and (key is not None or tenant is not None):
-            attributes = encode_attributes(StoredAttributes(key=key, tenant=tenant))
-        elif stored is not None and tenant is not None:
+        attributes = hashed = encode_attributes(stored)
+        if tenant is not None and cluster_format >= KEY_GENERATIONS_FORMAT:
             attributes = encode_attributes(msgspec.structs.replace(stored, tenant=tenant))
+    elif (key is not None or tenant is not None) and cluster_format >= KEY_GENERATIONS_FORMAT:
+        attributes = encode_attributes(StoredAttributes(key=key, tenant=tenant))
     return PreparedDocument(content, attributes, new.ttl_s or 0, key, hashed, new.expires_at_ms)
 
 

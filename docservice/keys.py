@@ -8,8 +8,8 @@ Rules
 1. A key has no value if its document is absent, expired or deleted. Deleting or taking an absent
    key writes no tombstone, so the key can still be used.
 2. A put never overwrites. It succeeds if the key already has the same content, even with another
-   TTL or media type, and the document keeps those of the first put. A create-only put succeeds only
-   if it has created the document.
+   TTL or media type, and the document keeps those of the first put. It fails if it has a subject
+   that the document lacks. A create-only put succeeds only if it has created the document.
 3. A put gives the key a new value once its document has expired. With the setting
    ``documents.reuse_deleted_keys``, it also does after a delete or a take (``kvnode.generations``).
 4. Writes need a majority of the replicas, unless a request names another write quorum. Any two
@@ -187,8 +187,8 @@ class KeyService:
         """Store a document under its key. The put is create-only if ``new.fail_if_key_exists``.
 
         Raises:
-            IdempotencyKeyReused: The key has a readable value, and either its content differs or
-                the put is create-only.
+            IdempotencyKeyReused: The key has a readable value, and its content differs, it lacks
+                one of the subjects, or the put is create-only.
             IdempotencyKeyDeleted: The key's document was deleted, and the key is not reusable yet.
         """
         documents, is_create_only = self._documents, new.fail_if_key_exists

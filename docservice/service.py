@@ -2,9 +2,9 @@
 
 A protocol adapter, such as ``docservice.http``, parses a request and calls
 ``Service.authorize_and_charge_quota``, which returns a ``Caller``. The adapter then calls a method
-of ``Caller.document_service`` or ``Caller.key_service``, counts the bytes against the quota in
-``Caller.quota_account``, and formats the result. Every protocol thus gets authentication, quotas,
-tenants, sessions, events, metrics and batching.
+of one of that caller's services, counts the bytes against the quota in ``Caller.quota_account``,
+and formats the result. Every protocol thus gets authentication, quotas, tenants, sessions, events,
+metrics and batching.
 
 ``Caller`` objects are cached by token, and the least recently used are evicted first. An entry is
 valid until its token expires, or until revocations, quotas or an identity provider's keys change. A
@@ -18,17 +18,19 @@ from typing import Final
 import msgspec
 
 from docservice.authentication import Authenticator
-from docservice.documents import DocumentService
+from docservice.documents import DEFAULT_TENANT, DocumentService
 from docservice.events import DocumentEventLogger
 from docservice.keys import KeyService
 from docservice.quotas import QuotaAccount, Quotas
 from docservice.session import SessionTokenCodec
+from docservice.subjects import SubjectService
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.recent import ApproximateLruCache
 from kvnode.security.tokens import Grant, Scope
 from kvnode.store import DocumentStore, LocalReplica
+from kvnode.subjects import SubjectHasher
 from kvnode.topology.settings import ClusterSettings
 
 _AUTH_CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -44,6 +46,7 @@ class Caller(msgspec.Struct, frozen=True):
 
     document_service: DocumentService
     key_service: KeyService
+    subject_service: SubjectService
     permissions: Grant | None = None
     quota_account: QuotaAccount | None = None
 
@@ -82,6 +85,7 @@ class Service:
         self.session_tokens = SessionTokenCodec(secret)
         self.authenticator = authenticator
         self.quotas: Quotas | None = None
+        self._store, self._secret = store, secret
         self._clock, self._wall_ms = clock, clock.wall_ms
         #: The default tenant's documents. Adapters use the ``document_service`` of a caller.
         self.documents = DocumentService(
@@ -97,11 +101,7 @@ class Service:
             has_tenants=authenticator is not None,
         )
         #: The caller of all requests in a cluster without tokens; otherwise None.
-        self.anonymous_caller = (
-            Caller(self.documents, KeyService(self.documents, clock))
-            if authenticator is None
-            else None
-        )
+        self.anonymous_caller = self._new_caller(DEFAULT_TENANT) if authenticator is None else None
         self._callers_by_token: ApproximateLruCache[tuple[Caller, Grant, QuotaAccount]] = (
             ApproximateLruCache(_AUTH_CACHE_BYTES_MAX)
         )
@@ -144,11 +144,17 @@ class Service:
         assert self.quotas is not None
         grant = self.authenticator.verify_token(token, address)
         account = self.quotas.account_for_tenant(grant.tenant)
-        documents = self.documents.for_tenant(grant.tenant)
-        caller = Caller(documents, KeyService(documents, self._clock), grant, account)
-        cached = caller, grant, account
+        cached = self._new_caller(grant.tenant, grant, account), grant, account
         self._callers_by_token.put(token, cached, len(token) + _AUTH_CACHE_ENTRY_BYTES)
         return cached
+
+    def _new_caller(
+        self, tenant: str, grant: Grant | None = None, account: QuotaAccount | None = None
+    ) -> Caller:
+        documents = self.documents.for_tenant(tenant)
+        hasher = SubjectHasher(self._secret, bytes.fromhex(self.settings.cluster_id), tenant)
+        subjects = SubjectService(self._store, hasher)
+        return Caller(documents, KeyService(documents, self._clock), subjects, grant, account)
 
     def _reset_auth_cache_and_quotas(self) -> None:
         assert self.quotas is not None

@@ -60,11 +60,17 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
 
     @classmethod
     def from_client_attributes(
-        cls, given: Attributes, *, binary: bool, key: str | None, nonce: bytes
+        cls,
+        given: Attributes,
+        *,
+        binary: bool,
+        key: str | None,
+        nonce: bytes,
+        subjects: tuple[bytes, ...] = (),
     ) -> "StoredAttributes":
         """Build the stored attributes from a client's attributes and the internal fields."""
         # Positional arguments take half the time.
-        return cls(*msgspec.structs.astuple(given), binary, key, nonce)  # type: ignore[call-arg]
+        return cls(*msgspec.structs.astuple(given), binary, key, nonce, None, subjects)  # type: ignore[call-arg]
 
     @property
     def client_attributes(self) -> Attributes:

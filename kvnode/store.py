@@ -15,6 +15,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
+from kvnode.attributes import decode_attributes
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.codec import decode_without_verifying, encode
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
@@ -65,7 +66,8 @@ class WriteOptions(msgspec.Struct, frozen=True, gc=False):
     reuses_key: bool = False
     #: Whether such a create may also do so after a delete or a take (``kvnode.generations``).
     reuses_deleted_key: bool = False
-    #: Whether a create repeats the key's document even if only their contents are equal.
+    #: Whether a create repeats the key's document even if only their contents are equal. The
+    #: document must also have all of the create's subjects.
     compares_only_content: bool = False
 
     @property
@@ -282,12 +284,21 @@ def check_repeated_idempotency_key(
             deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms, held.generation)
         )
     assert held.create is not None
-    is_same_content = options.compares_only_content and held.create.checksum == wanted.checksum
-    if held.create.fingerprint != wanted.fingerprint and not is_same_content:
+    if held.create.fingerprint != wanted.fingerprint and not (
+        options.compares_only_content and _has_content_and_subjects_of(held.create, wanted)
+    ):
         raise IdempotencyKeyReused("the key was already used with a different body")
     if held.status(now_ms) is not Status.ACTIVE:
         raise IdempotencyKeyDeleted(deleted_or_expired_message(held.create.expires_at_ms, now_ms))
     return held.create
+
+
+def _has_content_and_subjects_of(held: Create, wanted: Create) -> bool:
+    """Whether ``held`` can stand for ``wanted``. An erasure would miss a subject that it lacks."""
+    if held.checksum != wanted.checksum:
+        return False
+    subjects = set(decode_attributes(wanted.attributes).subjects)
+    return not subjects or subjects.issubset(decode_attributes(held.attributes).subjects)
 
 
 #: Receives the result of ``LocalReplica.confirm_with_peer``: None if the peer has the same record,

@@ -17,7 +17,7 @@ from cluster.admin.fanout import first_response
 from cluster.commands.access import DocumentInvocation, explain_client_errors
 from cluster.commands.documents import describe_acks, parse_acks
 from cluster.commands.options import EncodingOption, path
-from cluster.commands.selection import decode_key_as_utf_8
+from cluster.commands.selection import decode_as_utf_8, decode_key_as_utf_8
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.loading.documents import Document, RejectedInput
@@ -97,6 +97,15 @@ def put(
             callback=decode_key_as_utf_8,
         ),
     ] = None,
+    subjects: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--subject",
+            metavar="SUBJECT",
+            help="A person whose data the document holds, such as user:42, for `stele erase "
+            "--subject`. May be repeated.",
+        ),
+    ] = None,
 ) -> None:
     """Create a document, and print its id.
 
@@ -112,7 +121,11 @@ def put(
     input_options = InputOptions(InputFormat.BINARY if binary else InputFormat.TEXT, encoding)
     content = _read_content(file, input_options, call.var, empty=empty)
     document = stele.NewDocument(
-        content, ttl, key, attributes=attributes_for_media_type(media_type)
+        content,
+        ttl,
+        key,
+        attributes=attributes_for_media_type(media_type),
+        subjects=[decode_as_utf_8(subject, "--subject") for subject in subjects or ()],
     )
     with explain_client_errors(
         f"retrying with --key {_shell_quote_key(key)} cannot create a duplicate"

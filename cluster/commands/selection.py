@@ -11,12 +11,18 @@ from docservice.client.arguments import KEY_RULE, is_key
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key, parse_document_id
 
 
-def decode_key_as_utf_8(key: str | None) -> str | None:
-    """Decode a key as UTF-8 whatever the locale, because keys are compared as bytes."""
+def decode_as_utf_8(value: str, option: str) -> str:
+    """Decode a key or a subject as UTF-8 whatever the locale, because it is compared as bytes."""
     try:
-        return key and os.fsencode(key).decode()
+        return os.fsencode(value).decode()
     except UnicodeError:
-        raise UsageError("--key is not valid UTF-8; convert it, for example with iconv.") from None
+        raise UsageError(
+            f"{option} is not valid UTF-8; convert it, for example with iconv."
+        ) from None
+
+
+def decode_key_as_utf_8(key: str | None) -> str | None:
+    return key and decode_as_utf_8(key, "--key")
 
 
 DocumentIdArgument = Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")]

@@ -99,6 +99,17 @@ def attributes(given: object, media_type: object) -> dict[str, Any]:
     return combined
 
 
+def texts(values: object, name: str) -> tuple[str, ...]:
+    """Validate that the argument ``name`` is a collection of strings, and return them.
+
+    A single string is rejected, because each of its characters would count as a value.
+    """
+    if isinstance(values, str | bytes | bytearray | Mapping) or not isinstance(values, Iterable):
+        conversion = f"{name}=[...]" if isinstance(values, str) else ""
+        raise wrong(values, name, expected="a list of str", conversion=conversion)
+    return tuple(text(value, f"an item of {name}") for value in values)
+
+
 def _copy_json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON value)
     """Return a deep copy of a value. Raises TypeError unless it consists of JSON types."""
     if isinstance(value, str):

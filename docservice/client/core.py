@@ -205,6 +205,7 @@ class ClientCore(ABC):
         key: str | None = None,
         media_type: str | None = None,
         attributes: Mapping[str, Any] | None = None,
+        subjects: Iterable[str] | None = None,
         how: How | None = None,
     ) -> CreatedDocument:
         """Create a document.
@@ -218,13 +219,15 @@ class ClientCore(ABC):
                 this call cannot create a second document.
             media_type: For example ``image/png``. Short for ``attributes={"media_type": ...}``.
             attributes: A JSON object that is stored beside the content.
+            subjects: The people whose data the document holds, such as ``["user:42"]``.
+                ``erase_subject`` finds the document by any of them. Reads never return them.
             how: The consistency of the request.
 
         Raises:
             KeyReused, Deleted: The key belongs to another document, or to a deleted document.
             SteleError: Any other error of ``docservice.client.errors``.
         """
-        document = NewDocument(content, ttl_seconds, key, media_type, attributes)
+        document = NewDocument(content, ttl_seconds, key, media_type, attributes, subjects=subjects)
         operation = wire.creating(document, InvalidHeader)
         return cast("CreatedDocument", await self._run_single_operation(operation, how))
 

@@ -127,7 +127,8 @@ _ERROR_CATALOGUE_TEXT: Final = """
     Idempotency-Key is 1 to 255 printable ASCII characters, quoted or not; send any other key as
     idempotency_key in the body. Stele-Timeout-Ms is a whole number of milliseconds, at least 1.
     Stele-TTL is a whole number of seconds. None of them may be repeated. Content-Digest and
-    Repr-Digest have the form sha-256=:BASE64:, and Content-MD5 is base64.
+    Repr-Digest have the form sha-256=:BASE64:, and Content-MD5 is base64. Stele-Subject is a
+    comma-separated list of percent-encoded subjects, and applies only to PUT /objects/KEY.
 400 invalid-session: The session token is not valid for this cluster
     Stele-Session must contain up to 32 unchanged tokens from earlier responses of this cluster,
     separated by commas. Omit the header to start a new session, without guarantees about earlier
@@ -159,12 +160,12 @@ _ERROR_CATALOGUE_TEXT: Final = """
 408 request-timeout (retryable): The request did not arrive in time
     The server timed out while reading the headers or the body. Nothing was done; retry the request.
 409 upgrade-not-finalized: The cluster upgrade is not finalized
-    Erasure, read-once, binary content, attributes and content over 2,048 bytes need the new storage
-    format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
+    Erasure, subjects, read-once, binary content, attributes and content over 2,048 bytes need a
+    newer format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
 409 object-conflict: The key already has different content
-    Documents never change, so PUT /objects/KEY stores nothing if the key has other bytes, or had a
-    document that was deleted recently. Use another key. With documents.reuse_deleted_keys, a
-    deleted key can be set again at once.
+    Documents never change, so PUT /objects/KEY stores nothing if the key has other bytes, lacks one
+    of the subjects, or had a document that was deleted recently. Use another key. With
+    documents.reuse_deleted_keys, a deleted key can be set again at once.
 410 deleted: The document is deleted
     The document was deleted or its TTL has expired, and it never comes back. Reads and creates with
     its idempotency key return this error for lifecycle.tombstone_retention_s after a delete (30
@@ -195,8 +196,8 @@ _ERROR_CATALOGUE_TEXT: Final = """
     The body is JSON, but a field is missing, unknown or of the wrong type, or a value is out of
     range. See /docs for the fields.
 422 key-reused: The idempotency key is already in use
-    A document with different content, TTL or attributes was already created with this key. Use a
-    new key for a new document.
+    A document with different content, TTL, attributes or subjects was already created with this
+    key. Use a new key for a new document.
 428 generation-required: The delete must name a generation
     The delete has Stele-Generation: unknown, and its key can be reused. Nothing was done. Send it
     again with the number in this error's field generation: in Stele-Generation, or in the field
@@ -448,7 +449,7 @@ class ExpectationFailed(ProblemError, code="expectation-failed"): ...
 class InvalidDocument(ProblemError, code="invalid-document"): ...
 
 
-#: The idempotency key belongs to a document with different content, TTL or attributes.
+#: The idempotency key belongs to a document with different content, TTL, attributes or subjects.
 class KeyReused(ProblemError, code="key-reused"): ...
 
 

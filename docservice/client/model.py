@@ -3,7 +3,7 @@
 Returned documents are also dataclasses, so that web frameworks can serialize them to JSON.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, get_args
@@ -122,7 +122,7 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NewDocument(msgspec.Struct, frozen=True):
-    """A document to create, with its TTL, idempotency key and attributes.
+    """A document to create, with its TTL, idempotency key, attributes and subjects.
 
     If a value is out of range, the create fails with the error that a server would return.
 
@@ -145,6 +145,11 @@ class NewDocument(msgspec.Struct, frozen=True):
     expires_at_ms: int | None = None
     #: Whether to create the document even if its key had another one, which has expired.
     reuse_expired_key: bool = False
+    #: The people whose data the document holds, such as ``["user:42"]``, for ``erase_subject``.
+    subjects: Iterable[str] | None = None
+    #: The subjects of an exported document, and the id of the key that hashed them.
+    subject_hashes: Iterable[str] | None = None
+    subject_key_id: str | None = None
 
     def __post_init__(self) -> None:
         # Subclasses of str and int are replaced by plain values.
@@ -163,3 +168,11 @@ class NewDocument(msgspec.Struct, frozen=True):
         if self.expires_at_ms is not None:
             expires_at_ms = arguments.whole(self.expires_at_ms, "expires_at_ms")
             _set_frozen_field(self, "expires_at_ms", expires_at_ms)
+        if self.subjects is not None:
+            _set_frozen_field(self, "subjects", arguments.texts(self.subjects, "subjects"))
+        if self.subject_hashes is not None:
+            hashes = arguments.texts(self.subject_hashes, "subject_hashes")
+            _set_frozen_field(self, "subject_hashes", hashes)
+            if hashes:
+                key_id = arguments.text(self.subject_key_id, "subject_key_id")
+                _set_frozen_field(self, "subject_key_id", key_id)

@@ -218,6 +218,11 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
         operation["expires_at_ms"] = document.expires_at_ms
     if document.reuse_expired_key:
         operation["reuse_expired_key"] = True
+    if document.subjects:
+        operation["subjects"] = document.subjects
+    if document.subject_hashes:
+        operation["subject_hashes"] = document.subject_hashes
+        operation["subject_key_id"] = document.subject_key_id
     return operation
 
 

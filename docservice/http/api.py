@@ -46,6 +46,7 @@ from docservice.http.headers import (
     parse_generation,
     parse_session,
     parse_timeout_ms,
+    reject_subject_header,
     request_log_fields,
     require_json_accepted,
     require_json_body,
@@ -315,6 +316,7 @@ class DocumentApi:
             raise method_not_allowed(method, "POST")
         require_json_body(headers)
         require_json_accepted(headers)
+        reject_subject_header(headers)
         if IDEMPOTENCY_KEY in headers:
             raise RequestRefused(
                 "invalid-header",

@@ -41,9 +41,11 @@ from docservice.creation import NewDocument
 from docservice.http import diagnostics
 from docservice.http.problems import Problem, quote_safely, rejection_with_advice
 from docservice.http.server.messages import RequestRefused
+from docservice.subjects import SUBJECT_RULE, SubjectService
 from kvnode import native
 from kvnode.attributes import NO_ATTRIBUTES, Attributes, client_attributes_json
 from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX, NEVER_EXPIRES_MS, Create
+from kvnode.subjects import SUBJECTS_PER_DOCUMENT_MAX
 from kvnode.topology.ids import format_document_id
 
 T = TypeVar("T")
@@ -107,6 +109,23 @@ _ReuseFlag = Annotated[
     bool,
     Meta(description="Create the document even if its key had another one, which has expired."),
 ]
+#: The limit is only in the schema, because ``SubjectService`` enforces it.
+_SUBJECTS_SCHEMA: Final = {"maxItems": SUBJECTS_PER_DOCUMENT_MAX}
+_Subjects = Annotated[
+    list[str],
+    Meta(
+        description="The people whose data the document holds, such as user:42. Each has "
+        f"{SUBJECT_RULE}. Only hashes are stored, and reads do not return them.",
+        extra_json_schema=_SUBJECTS_SCHEMA,
+    ),
+]
+_SubjectHashes = Annotated[
+    list[str],
+    Meta(description="The subjects of an exported document.", extra_json_schema=_SUBJECTS_SCHEMA),
+]
+_SubjectKeyId = Annotated[
+    str, Meta(description="From the export. It must be this tenant's if there are subject_hashes.")
+]
 _EraseFlag = Annotated[
     bool, Meta(description="Drop the content at once, so it cannot be recovered.")
 ]
@@ -132,6 +151,7 @@ class CreateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     idempotency_key: _IdempotencyKey | UnsetType | None = UNSET
     encoding: _Encoding | UnsetType | None = UNSET
     attributes: Attributes | UnsetType | None = UNSET
+    subjects: _Subjects | UnsetType | None = UNSET
 
 
 class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
@@ -139,6 +159,8 @@ class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
 
     expires_at_ms: _ExpiresAtMs | UnsetType | None = UNSET
     reuse_expired_key: _ReuseFlag | UnsetType | None = UNSET
+    subject_hashes: _SubjectHashes | UnsetType | None = UNSET
+    subject_key_id: _SubjectKeyId | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_valid_key(self.idempotency_key)
@@ -328,6 +350,15 @@ def to_new_document(
     )
 
 
+def with_subjects(new: NewDocument, create: CreateRequest, subjects: SubjectService) -> NewDocument:
+    """Add the subjects of a decoded create to its document. Raises StoreError."""
+    exported_hashes, key_id = [], ""
+    if isinstance(create, CreateOperation):
+        exported_hashes, key_id = create.subject_hashes or [], create.subject_key_id or ""
+    hashes = subjects.hashes_to_store(create.subjects or (), exported_hashes, key_id)
+    return msgspec.structs.replace(new, subject_hashes=hashes)
+
+
 def _decode_base64(content: str) -> bytes:
     try:
         return a2b_base64(content, strict_mode=True)
@@ -511,18 +542,18 @@ def _expected_json_string_count(
 
     If the actual JSON contains more strings, it has a duplicate field.
     """
-    count = _STRINGS_IN_OP_FIELD
-    for value in msgspec.structs.astuple(operation):
-        if value is UNSET:
-            continue
-        count += 2 if type(value) is str else 1
-        if type(value) is Attributes:
-            attributes: object = value
-            if b"null" in bytes(raw):
-                # The struct does not distinguish a null attribute from an omitted one.
-                given = msgspec.json.decode(raw, type=_RawAttributes).attributes
-                attributes = msgspec.json.decode(given)
-            count += count_json_strings(encode_json(attributes))
+    values = msgspec.structs.astuple(operation)
+    types = [*map(type, values)]
+    count = _STRINGS_IN_OP_FIELD + len(types) - types.count(UnsetType) + types.count(str)
+    if list in types:
+        count += sum(len(value) for value in values if type(value) is list)
+    if Attributes in types:
+        attributes = values[types.index(Attributes)]
+        if b"null" in bytes(raw):
+            # The struct does not distinguish a null attribute from an omitted one.
+            given = msgspec.json.decode(raw, type=_RawAttributes).attributes
+            attributes = msgspec.json.decode(given)
+        count += count_json_strings(encode_json(attributes))
     return count
 
 

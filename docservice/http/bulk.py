@@ -39,6 +39,7 @@ from docservice.http.bodies import (
     encode_json,
     metadata_fields,
     to_new_document,
+    with_subjects,
 )
 from docservice.http.headers import parse_generation
 from docservice.http.problems import quote_safely, rejection_with_advice
@@ -250,6 +251,8 @@ class BulkRunner:
             key, expires_at_ms = operation.idempotency_key, operation.expires_at_ms
             try:
                 new = to_new_document(operation, key or None, expires_at_ms or 0)
+                if operation.subjects or operation.subject_hashes:
+                    new = with_subjects(new, operation, request.caller.subject_service)
                 if options.reuses_key:
                     await _reject_repeat_of_expired_document(new, request)
                 wanted.append(new)

@@ -17,6 +17,7 @@ from docservice.http.bodies import (
     JsonBodyDecoder,
     create_request_bytes_max,
     to_new_document,
+    with_subjects,
 )
 from docservice.http.digests import DIGEST_HEADERS, verify_digests
 from docservice.http.headers import (
@@ -24,10 +25,12 @@ from docservice.http.headers import (
     IDEMPOTENCY_KEY,
     PREFER,
     SESSION_HEADER,
+    SUBJECT_HEADER,
     TIMEOUT_HEADER,
     idempotency_key,
     parse_session,
     parse_timeout_ms,
+    reject_subject_header,
     request_log_fields,
     require_json_accepted,
     require_json_body,
@@ -41,6 +44,8 @@ from docservice.session import Session
 from kvnode.ports import Clock
 from kvnode.store import WriteOptions
 
+#: Most creates have none of these headers, so one test covers them all.
+_RARE_HEADERS: Final = DIGEST_HEADERS | {SUBJECT_HEADER}
 #: A callback that receives the response, or None if the client has disconnected.
 _OnReply = Callable[[Reply | None], None]
 
@@ -138,12 +143,15 @@ class _CreateRequestState(msgspec.Struct):
         if caller.quota_account is not None:
             caller.quota_account.charge(len(body))
         try:
-            if not DIGEST_HEADERS.isdisjoint(self.request.headers):
+            if not _RARE_HEADERS.isdisjoint(self.request.headers):
+                reject_subject_header(self.request.headers)
                 verify_digests(self.request.headers, body)
             fields = api.body_reader.decode_create(body)
             if fields.idempotency_key:
                 key = _require_matching_idempotency_keys(key, fields.idempotency_key)
             new = to_new_document(fields, key)
+            if fields.subjects:
+                new = with_subjects(new, fields, caller.subject_service)
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
             self.on_result(error)
             return

@@ -4,8 +4,8 @@
 
 Rules
 -----
-1. A message never quotes a document's content, an idempotency key, or anything inside an array or
-   an object. It gives the value's JSON type or length instead.
+1. A message never quotes a document's content, an idempotency key, a subject, or anything inside
+   an array or an object. It gives the value's JSON type or length instead.
 2. A rejection must stay cheap, so only small objects are decoded, and only at their top level.
 3. A function returns an empty string if it has no explanation. The caller then reports the JSON
    decoder's own message.
@@ -43,7 +43,7 @@ _POSITIVE_INTEGER_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,14}")
 #: quotation mark after the name would be escaped there.
 _FIELD_NAME_PATTERN: Final = re.compile(
     rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase'
-    rb'|expires_at_ms|reuse_expired_key)"\s*:'
+    rb'|expires_at_ms|reuse_expired_key|subjects?|subject_hashes|subject_key_id)"\s*:'
 )
 
 
@@ -160,6 +160,14 @@ def _check_array(value: bytes) -> str:
     return "" if value.startswith(b"[") else f"is {_json_type_name(value)}; it must be an array"
 
 
+def _check_strings(value: bytes) -> str:
+    try:
+        msgspec.json.decode(value, type=list[str])
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return _check_array(value) or "has an item that is not a string"
+    return ""
+
+
 def _check_key(value: bytes) -> str:
     if is_key(key := _decode_json_string(value)):
         return ""
@@ -218,6 +226,7 @@ _CREATE_FIELD_CHECKS: Final[Mapping[str, _FieldCheck]] = {
     "idempotency_key": _check_key,
     "encoding": _check_encoding,
     "attributes": _check_attributes,
+    "subjects": _check_strings,
 }
 _ID_OR_KEY_CHECKS: Final[Mapping[str, _FieldCheck]] = {"id": _check_string, "key": _check_key}
 _FIELD_CHECKS_BY_OPERATION: Final[Mapping[str, Mapping[str, _FieldCheck]]] = {
@@ -225,6 +234,8 @@ _FIELD_CHECKS_BY_OPERATION: Final[Mapping[str, Mapping[str, _FieldCheck]]] = {
         **_CREATE_FIELD_CHECKS,
         "expires_at_ms": partial(_check_number, "milliseconds", EXPIRES_AT_MS_MAX),
         "reuse_expired_key": _check_boolean,
+        "subject_hashes": _check_strings,
+        "subject_key_id": _check_string,
     },
     "get": _ID_OR_KEY_CHECKS,
     "delete": {**_ID_OR_KEY_CHECKS, "erase": _check_boolean},

@@ -12,8 +12,8 @@ Rules
 3. A query parameter that is unknown, empty or repeated is rejected. Otherwise a client that
    misspelled ``w=all`` would silently get a weaker guarantee. Only /objects ignores unknown
    parameters, because build tools add their own. It still rejects those that resemble Stele's.
-4. Only an idempotency key is percent-decoded. All other valid values are plain ASCII, and each has
-   only one spelling.
+4. Only idempotency keys and subjects are percent-decoded. All other valid values are plain ASCII,
+   and each has only one spelling.
 
 Sources: RFC 9110 (Accept, Content-Type), RFC 7240 (Prefer), RFC 8941 section 3.3.3 (quoted
 Idempotency-Key), W3C Trace Context level 2 (traceparent).
@@ -21,6 +21,7 @@ Idempotency-Key), W3C Trace Context level 2 (traceparent).
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, get_args
@@ -56,6 +57,7 @@ REPR_DIGEST: Final = "repr-digest"
 CORS_REQUEST_METHOD: Final = "access-control-request-method"
 SESSION_HEADER: Final = "stele-session"
 GENERATION_HEADER: Final = "stele-generation"
+SUBJECT_HEADER: Final = "stele-subject"
 TIMEOUT_HEADER: Final = "stele-timeout-ms"
 TRACEPARENT: Final = "traceparent"
 TTL_HEADER: Final = "stele-ttl"
@@ -66,6 +68,7 @@ HEADER_NAMES: Final = (
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
     *(CORS_REQUEST_METHOD, SESSION_HEADER, TIMEOUT_HEADER, TRACEPARENT, CONTENT_RANGE, TTL_HEADER),
     *(CONTENT_DIGEST, CONTENT_MD5, REPR_DIGEST, RANGE, IF_RANGE, REFERER, GENERATION_HEADER),
+    SUBJECT_HEADER,
 )
 
 _GENERATION_DIGITS_MAX: Final = 20
@@ -199,6 +202,32 @@ def parse_generation(headers: Headers) -> WantedGeneration:
             f"{UNKNOWN_GENERATION}",
         )
     return int(value)
+
+
+def parse_subjects(headers: Headers) -> list[str]:
+    """Return the subjects in the Stele-Subject header. Raises RequestRefused.
+
+    An empty item is kept, so that an unset shell variable is rejected instead of ignored.
+    """
+    items = [item.strip(" \t") for item in joined_header_values(headers, SUBJECT_HEADER).split(",")]
+    # Browsers would send other characters as Latin-1, and curl as UTF-8.
+    if all(is_header(item) and not _INVALID_PERCENT_ESCAPE.search(item) for item in items):
+        with suppress(UnicodeDecodeError):
+            return [unquote_to_bytes(item).decode() for item in items]
+    raise RequestRefused(
+        "invalid-header",
+        "Stele-Subject must be a comma-separated list in printable ASCII; within a subject, "
+        "percent-encode commas, percent signs and the UTF-8 of other characters",
+    )
+
+
+def reject_subject_header(headers: Headers) -> None:
+    """Reject Stele-Subject on a JSON create. If it were ignored, no erasure would find the data."""
+    if SUBJECT_HEADER in headers:
+        raise RequestRefused(
+            "invalid-header",
+            "Stele-Subject applies only to PUT /objects/KEY; set the 'subjects' field in the body",
+        )
 
 
 def parse_session(headers: Headers, tokens: SessionTokenCodec) -> Session:

@@ -8,8 +8,8 @@ Rules
 1. The key is the rest of the path, percent-decoded. Slashes, dots and plus signs are part of it.
 2. Unknown query parameters are ignored, unless they resemble one of Stele's own.
 3. ``docservice.keys`` decides every outcome. A key without a value is 404. A PUT returns 201 for a
-   new key, and 200 if the key already has the same content. A conflict is 409, or 412 if the PUT
-   has ``If-None-Match: *`` and the key has a value.
+   new key, and 200 if the key already has the same content and subjects. A conflict is 409, or 412
+   if the PUT has ``If-None-Match: *`` and the key has a value.
 """
 
 from functools import lru_cache, partial
@@ -28,10 +28,12 @@ from docservice.http.headers import (
     CONTENT_TYPE,
     GENERATION_HEADER,
     IF_NONE_MATCH,
+    SUBJECT_HEADER,
     content_coding,
     drop_foreign_parameters,
     extract_erase_parameter,
     parse_consistency,
+    parse_subjects,
     parse_timeout_ms,
     parse_ttl_s,
     percent_decode_key,
@@ -44,9 +46,11 @@ from docservice.http.server.messages import Headers, HttpExchange, Request, Requ
 from docservice.keys import KeyQuorums, KeyService, UnchangedPutResult, object_quorums
 from docservice.service import Caller
 from docservice.session import Session
+from docservice.subjects import InvalidSubjects
 from kvnode.attributes import NO_ATTRIBUTES, Attributes
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.ports import Clock
+from kvnode.record import NEVER_EXPIRES_MS
 from kvnode.topology.settings import ClusterSettings
 from kvnode.work import await_callback_result
 
@@ -127,13 +131,16 @@ class ObjectApi:
             parse_ttl_s(headers, self._default_ttl_s),
             self._request_timeout_s(headers),
         )
+        subjects = _hash_subjects(headers, caller) if SUBJECT_HEADER in headers else ()
         content = await _read_content(exchange, self._content_bytes_max)
         if caller.quota_account is not None:
             caller.quota_account.charge(len(content))
         if not DIGEST_HEADERS.isdisjoint(headers):
             verify_digests(headers, content)
         new, request_id = (
-            NewDocument(content, ttl_seconds, key, attributes, exclusive),
+            NewDocument(
+                content, ttl_seconds, key, attributes, exclusive, NEVER_EXPIRES_MS, subjects
+            ),
             replies.new_create_request_id(),
         )
         deadline_s, get_log_fields = (
@@ -148,7 +155,8 @@ class ObjectApi:
                     "precondition-failed",
                     "The request has If-None-Match: *, but the key already has a document",
                 ) from None
-            detail = "The key has other content, and documents never change; use another key"
+            difference = "other content or lacks a subject" if subjects else "other content"
+            detail = f"The key has {difference}, and documents never change; use another key"
             raise RequestRefused("object-conflict", detail) from None
         except IdempotencyKeyDeleted as deleted:
             raise RequestRefused("object-conflict", str(deleted)) from None
@@ -228,6 +236,14 @@ def _attributes_from_headers(headers: Headers) -> Attributes:
             f"Content-Type is {quote_safely(media_type)}; it must be a media type such as "
             "image/png, in at most 255 ASCII characters",
         ) from None
+
+
+def _hash_subjects(headers: Headers, caller: Caller) -> tuple[bytes, ...]:
+    """Return the hashes of a PUT's subjects. Raises RequestRefused or UpgradeNotFinalized."""
+    try:
+        return caller.subject_service.hashes_to_store(parse_subjects(headers))
+    except InvalidSubjects as error:
+        raise RequestRefused("invalid-header", f"Stele-Subject is not valid. {error}") from None
 
 
 def _has_if_none_match_wildcard(headers: Headers) -> bool:

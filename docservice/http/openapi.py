@@ -246,6 +246,11 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
                 "Stele-TTL", "TTL in seconds (0 = no expiry).", type="integer", minimum=0
             ),
             _header_parameter(
+                "Stele-Subject",
+                "The people whose data the document holds, separated by commas. Within a subject, "
+                "percent-encode commas, percent signs and non-ASCII characters.",
+            ),
+            _header_parameter(
                 "If-None-Match",
                 "With `*`, fail if the key already has a document, even one with the same content.",
             ),

@@ -1,0 +1,84 @@
+"""The subjects of one tenant's documents: the people whose data the documents hold.
+
+Rules
+-----
+1. A subject is hashed as soon as it arrives (``kvnode.subjects``). Neither a subject nor its hash
+   appears in a response, a log line, a trace or a metric.
+2. Subjects need cluster format 6. A node of an earlier release would not index them, so an erasure
+   would miss its copies.
+3. A document that is copied from an export has only hashes. They are accepted only with this
+   tenant's key id, because no erasure would find a hash that another key has produced.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from kvnode.errors import StoreError, UpgradeNotFinalized
+from kvnode.store import DocumentStore
+from kvnode.subjects import (
+    SUBJECT_BYTES_MAX,
+    SUBJECT_HASH_BYTES,
+    SUBJECTS_PER_DOCUMENT_MAX,
+    SubjectHasher,
+)
+from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
+
+#: The requirement for a valid subject, as error messages state it.
+SUBJECT_RULE: Final = f"1 to {SUBJECT_BYTES_MAX} bytes in UTF-8"
+_HASH_PATTERN: Final = re.compile(f"[0-9a-f]{{{2 * SUBJECT_HASH_BYTES}}}")
+
+
+class InvalidSubjects(StoreError):
+    """A request has too many subjects, or an invalid subject or hash."""
+
+    code = "invalid-document"
+
+
+class SubjectService:
+    """Hashes the subjects of one tenant."""
+
+    def __init__(self, store: DocumentStore, hasher: SubjectHasher) -> None:
+        self._store = store
+        self._hasher = hasher
+
+    def hashes_to_store(
+        self, subjects: Sequence[str], exported_hashes: Sequence[str] = (), key_id: str = ""
+    ) -> tuple[bytes, ...]:
+        """Return the hashes for a new document. Raises InvalidSubjects or UpgradeNotFinalized.
+
+        Args:
+            exported_hashes: Further subjects, which are already hashed, in hexadecimal.
+            key_id: The id of the key that has produced ``exported_hashes``.
+        """
+        if (count := len(subjects) + len(exported_hashes)) > SUBJECTS_PER_DOCUMENT_MAX:
+            raise InvalidSubjects(
+                f"The document has {count:,} subjects; the limit is {SUBJECTS_PER_DOCUMENT_MAX}"
+            )
+        hashes = {*map(self._hash, subjects), *map(_parse_hash, exported_hashes)}
+        if exported_hashes and key_id != self._hasher.key_id:
+            raise InvalidSubjects(
+                "subject_key_id is missing, or belongs to another tenant or cluster, so no erasure "
+                "would find this document by its subject_hashes; load it into the original tenant "
+                "of the original cluster, or of a cluster that was created with --like"
+            )
+        if self._store.cluster_format() < KEY_GENERATIONS_FORMAT:
+            raise UpgradeNotFinalized(
+                f"Subjects need cluster format {KEY_GENERATIONS_FORMAT}; upgrade every node, then "
+                "run `stele upgrade finalize`"
+            )
+        return tuple(sorted(hashes))
+
+    def _hash(self, subject: str) -> bytes:
+        if not 0 < (size := len(subject.encode())) <= SUBJECT_BYTES_MAX:
+            raise InvalidSubjects(f"A subject has {size:,} bytes; it must have {SUBJECT_RULE}")
+        return self._hasher.hash(subject)
+
+
+def _parse_hash(text: str) -> bytes:
+    if not _HASH_PATTERN.fullmatch(text):
+        raise InvalidSubjects(
+            f"Each of subject_hashes must be {2 * SUBJECT_HASH_BYTES} lower-case hexadecimal "
+            "digits; send them as `stele export` wrote them"
+        )
+    return bytes.fromhex(text)

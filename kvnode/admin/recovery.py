@@ -23,15 +23,18 @@ from kvnode.node import Node
 from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Create, Record, Status
 from kvnode.services.backup.lines import line_to_record
 from kvnode.store import WriteOptions, single_result_or_raise
-from kvnode.topology.ids import DocumentId, format_document_id, id_from_idempotency_key
+from kvnode.topology.ids import (
+    RECOVERY_KEY_PREFIX,
+    DocumentId,
+    format_document_id,
+    id_from_idempotency_key,
+)
 from kvnode.views.backup import BackupLine, BackupPage, RecordsByIdRequest
 from kvnode.views.nodes import (
     RecoveredDocumentView,
 )
 
 _RECOVERY_TIMEOUT_S: Final = 5.0
-#: The prefix of a recovered document's idempotency key. Clients' keys cannot contain NUL.
-_RECOVERY_IDEMPOTENCY_KEY_PREFIX: Final = "\0recovered "
 
 
 class _RecoveryRequest(msgspec.Struct):
@@ -58,7 +61,7 @@ async def recover_deleted_document(
         node, node.tenant_scoped_document_id(document_id, tenant), id_text, now_ms
     )
     cluster_id = bytes.fromhex(node.settings.cluster_id)
-    recovery_key = f"{_RECOVERY_IDEMPOTENCY_KEY_PREFIX}{id_text}"
+    recovery_key = f"{RECOVERY_KEY_PREFIX}{id_text}"
     if record.tombstone is not None and record.tombstone.is_named:
         # All documents of a key have the same id, and generations restart after a purge.
         recovery_key += f" {record.created_at_ms}"

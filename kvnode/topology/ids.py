@@ -48,6 +48,8 @@ _UUID7_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 CLUSTER_ID_HEADER: Final = "Stele-Cluster"
 _UINT16_VALUE_COUNT: Final = 1 << 16
 _TENANT_MASK_HMAC_LABEL: Final = b"stele tenant "
+#: The start of the key of a document that ``stele recover`` created. The original's id follows.
+RECOVERY_KEY_PREFIX: Final = "\0recovered "
 _UUID_TEXT_LENGTH: Final = 36
 
 

@@ -53,6 +53,11 @@ def format_size(size_bytes: float) -> str:
     return f"{size_bytes:.1f} TiB"
 
 
+def format_iso_time(wall_ms: int) -> str:
+    """Format a Unix time in milliseconds as ``YYYY-MM-DDTHH:MM:SSZ``."""
+    return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def format_time(wall_ms: int) -> str:
     """Format a Unix time in milliseconds as ``YYYY-MM-DD HH:MM:SS`` in UTC."""
     return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}"

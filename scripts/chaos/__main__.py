@@ -117,7 +117,7 @@ def chaos(
     size = f"SEED={seed} REGIONS={regions} NODES={nodes} DURATION={duration:g}"
     print_raw(f"to repeat these faults: make chaos {size} PLAN={plan_file}")
     if not passed:
-        print_raw(f"FAILED: the cluster's files and logs are in {directory}")
+        print_raw(f"FAILED: the history, the logs and the cluster's files are in {directory}")
         raise typer.Exit(1)
     print_raw(f"PASSED: seed {seed}")
 
@@ -133,9 +133,8 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
         level = "quorum" if any(fault.kind in DESTRUCTIVE for fault in plan) else "one"
         target = msgspec.structs.replace(cluster.target(_TENANTS), consistency=level)
         runner = PlanRunner(cluster)
-        monitor = LoadMonitor(
-            {"clients": stack.enter_context(running_load(target))}, runner.describe_active
-        )
+        load = stack.enter_context(running_load(target, save_in=cluster.directory))
+        monitor = LoadMonitor({"clients": load}, runner.describe_active)
         monitor.run_step("faults are injected", lambda: runner.run_plan(plan, duration_s))
         return monitor.end(partial(cluster.wait_converged, RECOVERY_TIMEOUT_S), _files_of(cluster))
 

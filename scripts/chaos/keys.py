@@ -4,9 +4,9 @@ The cluster has real nodes in two regions, and reuses deleted keys. HTTP request
 load balancer, and Redis commands to the nodes. In each *round*, clients race to set every key and
 then to take it, until a take has won. The workload's checker judges all responses.
 
-The first round and the last two have no faults, so that the costs of the first and the last can be
-compared. The machine may change its speed in between, so a first round of new keys follows the last
-round as a control.
+Costs are measured without faults, in many short *samples*: rounds of a few keys. First rounds, of
+new keys, are sampled at the start. At the end, last rounds alternate with more first rounds, so
+that each pair runs at the same speed of the machine.
 
 Exit codes: 0 no violation; 1 a violation or a failure; 2 bad arguments; 130 interrupted.
 """
@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from itertools import cycle, islice
 from pathlib import Path
 from statistics import median
 from typing import Annotated, Final, NamedTuple
@@ -27,6 +28,7 @@ from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
 from cluster.local.balancer import region_urls
+from scripts.bench.rounds import ratio
 from scripts.bench.servers import Servers
 from scripts.chaos.plan import parse_kinds, random_plan
 from scripts.chaos.runner import RECOVERY_TIMEOUT_S, PlanRunner
@@ -53,6 +55,9 @@ _CONFIG: Final = (
     f"{REUSE_CONFIG}{redis_config(3)}[lifecycle]\nerasure_deadline_s = {_ERASURE_DEADLINE_S}\n"
 )
 _PROGRESS_EVERY_ROUNDS: Final = 10
+#: A multiple of the number of kinds of put and of regions, so that all samples have the same mix.
+_KEYS_PER_SAMPLE: Final = 20
+_SAMPLES_MAX: Final = 30
 _BLOCKED: Final = "blocked"
 #: The counts that the report shows, each with the rules whose violations it counts.
 _FINDINGS: Final = {
@@ -67,7 +72,7 @@ _FINDINGS: Final = {
 
 
 class Cost(NamedTuple):
-    """The cost of a round without faults, in milliseconds."""
+    """The cost of a sample, in milliseconds."""
 
     #: The CPU time of all nodes for one key.
     cpu_ms: float
@@ -76,29 +81,43 @@ class Cost(NamedTuple):
     take_ms: float
 
 
+class Samples(NamedTuple):
+    """The costs of rounds without faults."""
+
+    first_at_start: list[Cost]
+    first_at_end: list[Cost]
+    last: list[Cost]
+
+
 class Rounds:
     """Runs the rounds on a cluster."""
 
     def __init__(self, cluster: ProxiedCluster, load: Load, keys: int) -> None:
-        self._cluster, self._load, self._count = cluster, load, keys
-        self._keys = self._new_keys()
+        self._cluster, self._load = cluster, load
+        self._keys = self._new_keys(keys)
         self.violations: list[Violation] = []
 
-    def run_all(self, rounds: int, seed: int) -> dict[str, Cost]:
-        """Run all rounds, and return the costs of those without faults."""
-        # This round opens the connections, so that the first measured round does not pay for them.
-        self._play(self._new_keys())
-        costs = {"round 1": self._measure(self._keys)}
+    def run_all(self, rounds: int, seed: int) -> Samples:
+        """Run all rounds, and return the costs of the first and the last."""
+        size, count = min(len(self._keys), _KEYS_PER_SAMPLE), min(rounds, _SAMPLES_MAX)
+        # This round opens the connections, so that the samples do not pay for them.
+        self._play(self._keys)
+        samples = Samples([self._measure(self._new_keys(size)) for _ in range(count)], [], [])
         self._play_under_faults(range(2, rounds - 1), seed)
         # This round does the same for restarted nodes, and takes the values that are left over.
         self._play(self._keys)
-        costs[f"round {rounds}"] = self._measure(self._keys)
-        costs["round 1 of new keys"] = self._measure(self._new_keys())
-        return costs
+        used = cycle(self._keys)
+        for number in range(count):
+            pair = [
+                (samples.last, list(islice(used, min(size, len(self._keys))))),
+                (samples.first_at_end, self._new_keys(size)),
+            ]
+            for costs, keys in pair if number % 2 else reversed(pair):
+                costs.append(self._measure(keys))
+        return samples
 
-    def _new_keys(self) -> list[Document]:
-        regions = list(self._cluster.regions)
-        homes = (regions[index % len(regions)] for index in range(self._count))
+    def _new_keys(self, count: int) -> list[Document]:
+        homes = islice(cycle(self._cluster.regions), count)
         return [new_document("", region, has_key=True) for region in homes]
 
     def _play(self, keys: list[Document], *, overlap: bool = False) -> list[Operation]:
@@ -150,14 +169,18 @@ def _winners(operations: Sequence[Operation], effect: Effect) -> list[Operation]
     return [done for done in operations if done.effect is effect and done.result is Result.OK]
 
 
-def _print_costs(costs: dict[str, Cost]) -> None:
+def _print_costs(samples: Samples) -> None:
     numbers = ("CPU per key", "median put", "median take")
-    table = AutoFitTable(("without faults", *numbers), numbers=numbers)
-    for name, cost in costs.items():
-        table.add_row(name, *(f"{cost_ms:.1f} ms" for cost_ms in cost))
-    first, last, control = costs.values()
-    for name, base in (("last / first", first), ("last / new keys", control)):
-        table.add_row(name, *(f"{a / b:.2f}" for a, b in zip(last, base, strict=True)))
+    table = AutoFitTable((f"{len(samples.last)} samples each", *numbers), numbers=numbers)
+    names = ("first round, at the start", "first round, at the end", "last round")
+    at_start, at_end, last = ([*zip(*costs, strict=True)] for costs in samples)
+    for name, columns in zip(names, (at_start, at_end, last), strict=True):
+        table.add_row(name, *(f"{median(costs_ms):.1f} ms" for costs_ms in columns))
+    for name, base in (
+        ("last / first at the start", at_start),
+        ("last / first at the end", at_end),
+    ):
+        table.add_row(name, *map(str, map(ratio, last, base)))
     Console().print(table)
 
 
@@ -165,17 +188,20 @@ def _run(cluster: ProxiedCluster, keys: int, rounds: int, seed: int) -> bool:
     cluster.start_all()
     urls = {region: [url] for region, url in region_urls(cluster.settings).items()}
     target = replace(cluster.target(), http=urls, load_balancer=True)
-    with running_balancer(ENVOY, cluster.settings, cluster.directory), idle_load(target) as load:
+    with (
+        running_balancer(ENVOY, cluster.settings, cluster.directory),
+        idle_load(target, save_in=cluster.directory) as load,
+    ):
         say(f"{keys:,} keys, {rounds:,} rounds, seed {seed}")
         playing = Rounds(cluster, load, keys)
-        costs = playing.run_all(rounds, seed)
+        samples = playing.run_all(rounds, seed)
         cluster.wait_converged(RECOVERY_TIMEOUT_S)
         raced = list(load.history)
         directories = [*map(cluster.var.node_directory, cluster.nodes)]
         violations = playing.violations
         violations += final_checks(load, Files(lambda: directories, _ERASURE_DEADLINE_S))
     print_kinds(raced, target, only_sent=True)
-    _print_costs(costs)
+    _print_costs(samples)
     for finding, rules in _FINDINGS.items():
         print_raw(f"{finding}: {sum(violation.rule in rules for violation in violations):,}")
     unknown = sum(done.result is Result.UNKNOWN for done in raced)
@@ -200,7 +226,7 @@ def main(
             passed = False
             typer.echo(f"keys: {error}", err=True)
     if not passed:
-        typer.echo(f"FAILED: the nodes' logs are in {directory}", err=True)
+        typer.echo(f"FAILED: the history and the nodes' logs are in {directory}", err=True)
         raise typer.Exit(1)
     shutil.rmtree(directory)
     print_raw("PASSED")

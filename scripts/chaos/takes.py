@@ -144,7 +144,8 @@ def _print_row(name: str, *cells: int | str) -> None:
 def _run_phases(cluster: ProxiedCluster, documents: int) -> list[Violation]:
     cluster.start_all()
     # Phases destroy a replica, so the documents must be on a majority.
-    with idle_load(msgspec.structs.replace(cluster.target(), consistency="quorum")) as load:
+    target = msgspec.structs.replace(cluster.target(), consistency="quorum")
+    with idle_load(target, save_in=cluster.directory) as load:
         races, violations = Races(cluster, load), []
         typer.echo(f"{'':<25}{'documents by winners':>30}{'failed takes':>20}")
         _print_row("", "total", "one", "none", "several", "rejected", "unknown")
@@ -166,7 +167,7 @@ def takes(
             passed = False
             typer.echo(f"takes: {error}", err=True)
     if not passed:
-        typer.echo(f"The nodes' logs are in {directory}.", err=True)
+        typer.echo(f"The history and the nodes' logs are in {directory}.", err=True)
         raise typer.Exit(1)
     shutil.rmtree(directory)
     typer.echo("No document had two winners.")

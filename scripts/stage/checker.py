@@ -11,19 +11,23 @@ Rules
 2. A failed request with an unknown outcome may take effect at any later time, or never.
 3. A read must reflect an earlier write only if the documentation promises that (``must_see``).
 4. A key holds a series of values, and each is judged on its own. A value gives way to the next only
-   after it may have expired or may have been removed, and a request removes at most one value.
+   after it may have expired or may have been removed, and a request removes at most one of the
+   values that were elected in a region.
 5. Before a cluster has finalized format 6, its election has defects, which ``_is_format_5_defect``
    describes. They are tolerated for the requests of that time only.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
+from itertools import combinations, islice
+from math import inf
 from typing import Final, NamedTuple
 
 from scripts.stage.workload.history import (
     ABSENT,
     FAILED,
     MARK_BYTES,
+    UNKNOWN_REGION,
     Effect,
     Operation,
     Quorum,
@@ -77,6 +81,7 @@ class DocumentHistory:
             self._creates_by_value.setdefault(create.value, []).append(create)
         # A busy key has hundreds of values, and the rules ask about each of them many times.
         self.possible_removals_of = cache(self._possible_removals_of)
+        self.replaced_by_s = cache(self._replaced_by_s)
         self.acknowledged_removals_of = cache(self._acknowledged_removals_of)
 
     def with_effect(self, *effects: Effect) -> list[Operation]:
@@ -89,6 +94,10 @@ class DocumentHistory:
         """Whether the elections of two values share a region, so that neither misses the other."""
         firsts, seconds = self.creates_of(first), self.creates_of(second)
         return bool(firsts and seconds) and _share_a_region(firsts[0], seconds[0])
+
+    def is_elected_in(self, region: str, value: str) -> bool:
+        """Whether a value's election is known to have included a region."""
+        return any(_reaches(create, region) for create in self.creates_of(value)[:1])
 
     def may_have_ended(self, value: str, by_s: float) -> bool:
         """Whether a value may have been removed, or may have expired, by the given time."""
@@ -130,6 +139,19 @@ class DocumentHistory:
                 )
                 if not has_ended:
                     yield value
+
+    def _replaced_by_s(self, value: str) -> float:
+        """Return the time at which a stored value was first known to have a successor, or inf."""
+        successors = (
+            proof.ended_s
+            for successor, proof in self.proofs.items()
+            if self.compete(value, successor)
+            and all(
+                create.started_s > self.proofs[value].ended_s
+                for create in self.creates_of(successor)
+            )
+        )
+        return next(successors, inf)
 
     def _possible_removals_of(self, value: str) -> list[Operation]:
         """Return the removals, except those of another value and those that preceded the value."""
@@ -194,7 +216,11 @@ def _possibly_applied(operations: Iterable[Operation]) -> list[Operation]:
 
 
 def _share_a_region(first: Operation, second: Operation) -> bool:
-    return first.region == second.region or Quorum.EVERY_REGION in (first.quorum, second.quorum)
+    return _reaches(first, second.region) or second.quorum is Quorum.EVERY_REGION
+
+
+def _reaches(request: Operation, region: str) -> bool:
+    return request.quorum is Quorum.EVERY_REGION or request.region == region != UNKNOWN_REGION
 
 
 # Safety -------------------------------------------------------------------------------------------
@@ -275,29 +301,58 @@ def values_expire(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
 def keys_have_one_value(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
     """Of two competing values, one has ended before the other is acknowledged or readable."""
     proofs = list(history.proofs.values())
-    for index, last in enumerate(proofs):
-        rivals = [
-            proof
-            for proof in proofs[:index]
-            if history.compete(proof.value, last.value)
-            and not history.may_have_expired(proof.value, last.ended_s)
-            and not history.may_have_expired(last.value, proof.ended_s)
-        ]
-        overlaps = any(
-            not history.may_have_ended(rival.value, last.ended_s)
-            and not history.may_have_ended(last.value, rival.ended_s)
-            for rival in rivals
-        )
-        # Without this count, one removal with an unknown outcome would excuse every later value.
-        removals = {
-            id(removal)
-            for proof in (*rivals, last)
-            for removal in history.possible_removals_of(proof.value)
-            if removal.started_s < last.ended_s
+    culprits = [
+        last
+        for rival, last in combinations(proofs, 2)
+        if history.compete(rival.value, last.value)
+        and not history.may_have_ended(rival.value, last.ended_s)
+        and not history.may_have_ended(last.value, rival.ended_s)
+    ]
+    # By that test alone, one removal with an unknown outcome would excuse every later value.
+    for region in {create.region for create in history.creates}:
+        elected = [proof for proof in proofs if history.is_elected_in(region, proof.value)]
+        culprits += islice(_values_beyond_removals(history, elected), 1)
+    if culprits:
+        yield min(culprits, key=lambda proof: proof.ended_s), "the key has two values"
+
+
+def _values_beyond_removals(
+    history: DocumentHistory, proofs: list[Operation]
+) -> Iterator[Operation]:
+    """Yield each proof by whose time the removals can't have ended all values but one.
+
+    The values must compete with each other, so that each needs a removal of its own. Values of
+    different regions don't: they may conflict, and one removal then ends both. The values are
+    paired with removals by a maximum bipartite matching, which grows along augmenting paths.
+    """
+    # By the ``id`` of a removal, the value that it has ended.
+    matching: dict[int, str] = {}
+    # For each value that has not expired, the time by which it has ended unless it is the last.
+    deadlines_s: dict[str, float] = {}
+
+    def match(value: str, visited: set[int]) -> bool:
+        possible = history.possible_removals_of(value)
+        removals = [id(removal) for removal in possible if removal.started_s < deadlines_s[value]]
+        for removal in sorted(removals, key=matching.__contains__):
+            if removal not in visited:
+                visited.add(removal)
+                if removal not in matching or match(matching[removal], visited):
+                    matching[removal] = value
+                    return True
+        return False
+
+    previous_s = -inf
+    for proof in proofs:
+        by_s = dict.fromkeys(deadlines_s, proof.ended_s) | {proof.value: previous_s}
+        deadlines_s = {
+            value: min(at_s, history.replaced_by_s(value))
+            for value, at_s in by_s.items()
+            if not history.may_have_expired(value, at_s)
         }
-        if overlaps or len(removals) < len(rivals):
-            yield last, "the key has two values"
-            return
+        matching = {removal: value for removal, value in matching.items() if value in deadlines_s}
+        if sum(not match(value, set()) for value in deadlines_s.keys() - matching.values()) > 1:
+            yield proof
+        previous_s = proof.ended_s
 
 
 def takes_have_one_winner(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:

@@ -19,6 +19,7 @@ from scripts.stage.workload.kinds import CLIENT_DELETE, Kind
 from scripts.stage.workload.process import Command, Fill, ReadBack, SendEach, Start
 from scripts.stage.workload.target import Target
 
+HISTORY_FILE: Final = "history.json"
 _LEDGER_DOCUMENTS: Final = 1_000
 _LEDGER_DELETE_EVERY: Final = 5
 #: Imports the workload from the sources in its last argument, and runs it. A container has neither
@@ -51,6 +52,13 @@ class Launcher(NamedTuple):
 
 
 _HERE: Final = Launcher()
+
+
+class SavedHistory(msgspec.Struct):
+    """The content of a HISTORY_FILE: all that the checker needs."""
+
+    target: Target
+    operations: list[Operation]
 
 
 class Load:
@@ -98,8 +106,14 @@ def _require_success(operations: list[Operation], count: int) -> list[Document]:
 
 
 @contextmanager
-def idle_load(target: Target, launcher: Launcher = _HERE) -> Iterator[Load]:
-    """Run the workload's process for the duration of a ``with`` block, with its clients stopped."""
+def idle_load(
+    target: Target, launcher: Launcher = _HERE, *, save_in: Path | None = None
+) -> Iterator[Load]:
+    """Run the workload's process for the duration of a ``with`` block, with its clients stopped.
+
+    Args:
+        save_in: A directory in which the history is saved at the end, for ``scripts.recheck``.
+    """
     arguments = (_LOADER, msgspec.json.encode(target).decode(), _packed_sources())
     with subprocess.Popen(
         [*launcher.prefix, launcher.python, "-P", "-c", *arguments],
@@ -108,16 +122,22 @@ def idle_load(target: Target, launcher: Launcher = _HERE) -> Iterator[Load]:
         cwd=launcher.cwd,
         env=launcher.env,
     ) as process:
+        load = Load(target, process)
         try:
-            yield Load(target, process)
+            yield load
         finally:
             process.kill()
+            if save_in is not None:
+                saved = SavedHistory(load.target, load.history)
+                (save_in / HISTORY_FILE).write_bytes(msgspec.json.encode(saved))
 
 
 @contextmanager
-def running_load(target: Target, launcher: Launcher = _HERE) -> Iterator[Load]:
-    """Run the workload for the duration of a ``with`` block."""
-    with idle_load(target, launcher) as load:
+def running_load(
+    target: Target, launcher: Launcher = _HERE, *, save_in: Path | None = None
+) -> Iterator[Load]:
+    """Run the workload for the duration of a ``with`` block. The arguments are ``idle_load``'s."""
+    with idle_load(target, launcher, save_in=save_in) as load:
         load.run(Start())
         yield load
 

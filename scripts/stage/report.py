@@ -72,19 +72,22 @@ def print_violations(violations: Sequence[Violation]) -> bool:
         print_raw(f"WRONG: {violation}")
         if violation.history and violation.culprit and violation.rule not in explained:
             explained.add(violation.rule)
-            _print_history(violation.history.operations, violation.culprit)
+            operations = violation.history.operations
+            index = operations.index(violation.culprit)
+            print_history(
+                operations[max(0, index - _CONTEXT) : index + _CONTEXT + 1], operations[index]
+            )
     if len(violations) > _VIOLATIONS_SHOWN_MAX:
         print_raw(f"WRONG: {len(violations) - _VIOLATIONS_SHOWN_MAX:,} more violations")
     return not violations
 
 
-def _print_history(history: Sequence[Operation], culprit: Operation) -> None:
-    """Print the operations around the culprit, with times relative to its start."""
-    index = history.index(culprit)
-    for operation in history[max(0, index - _CONTEXT) : index + _CONTEXT + 1]:
-        start_s, end_s = (at - culprit.started_s for at in (operation.started_s, operation.ended_s))
+def print_history(history: Sequence[Operation], marked: Operation) -> None:
+    """Print operations. One of them is marked, and the times are relative to its start."""
+    for operation in history:
+        start_s, end_s = (at - marked.started_s for at in (operation.started_s, operation.ended_s))
         print_raw(
-            f"{'>' if operation is culprit else ' '} {start_s:7.3f} {end_s:7.3f} "
-            f"{operation.region} {operation.kind}: {operation.result.value} "
+            f"{'>' if operation is marked else ' '} {start_s:7.3f} {end_s:7.3f} "
+            f"{operation.region or '?'} {operation.kind}: {operation.result.value} "
             f"{operation.value[MARK_BYTES + 1 :]} {operation.detail}".rstrip()
         )

@@ -1,5 +1,6 @@
 """Each rule of the workload's checker, on made-up histories that just break it and just keep it."""
 
+import random
 from functools import partial
 
 import msgspec
@@ -59,6 +60,7 @@ def broken_rules(*steps, **fields):
 
 
 X, Y = create(OK, "x"), create(OK, "y")
+Y_IN_B, GLOBAL_Z = create(OK, "y", region="b"), put(OK, "z", quorum=EVERYWHERE)
 BRIEF = create(OK, "x", ttl_s=3)
 IN_SESSION = {"quorum": WEAK, "session": "s"}
 BLOCKED = [final(take(NOT_FOUND)), final(create(IN_USE, "z"))]
@@ -108,6 +110,11 @@ BAD = {
         [REUSE, X, take(OK, "x"), Y, put(OK, "z")],
         [REUSE, X, delete(), Y, put(OK, "z")],
         [REUSE, X, take(UNKNOWN), Y, put(OK, "z")],
+        [REUSE, X, [delete(), delete()], delete(UNKNOWN), Y, put(OK, "z"), put(OK, "w")],
+        [REUSE, X, Y_IN_B, GLOBAL_Z],
+        [REUSE, X, Y_IN_B, take(OK, "x"), [GLOBAL_Z, put(OK, "w", region="b")]],
+        [REUSE, X, Y_IN_B, take(UNKNOWN), GLOBAL_Z, put(OK, "w", quorum=EVERYWHERE)],
+        [REUSE, put(UNKNOWN, "x", region=""), read(OK, "x"), GLOBAL_Z],
     ],
     checker.takes_have_one_winner: [
         [X, [take(OK, "x"), take(OK, "x")]],
@@ -156,6 +163,12 @@ GOOD = {
     "a key set after its expiry": [BRIEF, 5, Y, read(OK, "y")],
     "a key set after its purge": [X, take(), 100, Y, take()],
     "a conflict between regions": [[X, create(OK, "y", region="b")]],
+    "one take ends a conflict": [REUSE, X, Y_IN_B, take(OK, "x", quorum=EVERYWHERE), GLOBAL_Z],
+    "a conflict with an unknown region": [X, put(UNKNOWN, "y", region=""), read(OK, "y")],
+    "a conflict of two unknown regions": [
+        *(put(UNKNOWN, "x", region=""), put(UNKNOWN, "y", region="")),
+        *(read(OK, "x", quorum=WEAK), read(OK, "y")),
+    ],
     "two tenants with one key": [X, create(OK, "y", tenant="bank"), read(OK, "x")],
     "a race of creates": [[X, create(IN_USE, "y")], read(OK, "x")],
     "a create of a deleted key": [delete(), create(GONE, "x")],
@@ -189,6 +202,35 @@ def test_bad_history_breaks_exactly_its_rule(rule, steps):
 @pytest.mark.parametrize("name", GOOD)
 def test_allowed_history_breaks_no_rule(name):
     assert broken_rules(*GOOD[name]) == set()
+
+
+def run_on_model(rng):
+    """Return correct steps for a key in two regions. They end with a live value in both."""
+    steps, live = [], {"a": None, "b": None}
+    for number in range(25):
+        regions = rng.choice(("a", "b", "ab"))
+        how = {"region": regions[0], "quorum": EVERYWHERE if regions == "ab" else REGION}
+        values = [value for value in live.values() if value]
+        if not any(live[region] for region in regions):
+            steps.append(put(OK, str(number), **how))
+            live |= dict.fromkeys(regions, str(number))
+        elif rng.random() < 0.7:
+            # A take erases both sides of a conflict, and returns the earlier value.
+            responses = [(OK, min(values, key=int)), (OK, "")]
+            # The rule judges each region on its own, so an unknown take that one region does not
+            # need could excuse a second winner there.
+            responses += [(UNKNOWN, "")] * (live["a"] == live["b"])
+            steps.append(take(*rng.choice(responses), quorum=EVERYWHERE))
+            live = dict.fromkeys(live)
+    return [*steps, *[take(quorum=EVERYWHERE)] * any(live.values()), GLOBAL_Z]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_one_value_rule_accepts_conflicts_between_regions_and_finds_a_second_winner(seed):
+    rng, rule = random.Random(seed), checker.keys_have_one_value.__name__
+    steps = run_on_model(rng)
+    assert rule not in broken_rules(REUSE, *steps)
+    assert rule in broken_rules(REUSE, *steps, put(OK, "second", region=rng.choice("ab")))
 
 
 def test_every_rule_has_a_bad_history():

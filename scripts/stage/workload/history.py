@@ -10,6 +10,8 @@ import msgspec
 #: Each content starts with a unique *mark*, by which a search finds it in a node's files.
 MARK_PATTERN: Final = rb"MARK[0-9a-f]{24}"
 MARK_BYTES: Final = 28
+#: The region of a request that a load balancer may have sent anywhere, if no node responded.
+UNKNOWN_REGION: Final = ""
 
 
 class Effect(Enum):

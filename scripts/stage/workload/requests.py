@@ -10,6 +10,7 @@ from scripts.stage.workload import kinds
 from scripts.stage.workload.connections import Connections, NoResponse, NotSent
 from scripts.stage.workload.history import (
     MARK_BYTES,
+    UNKNOWN_REGION,
     Document,
     Effect,
     Operation,
@@ -103,7 +104,7 @@ class Requests:
                 kind=kind.name,
                 effect=kind.effect,
                 document=document,
-                region=reply.region or region,
+                region=self._region_of(kind, reply, region),
                 started_s=started_s,
                 ended_s=ended_s,
                 result=self._result_of(kind, reply),
@@ -122,6 +123,12 @@ class Requests:
             operations.append(operation)
         self._unreported += operations
         return operations
+
+    def _region_of(self, kind: Kind, reply: Reply, addressed: str) -> str:
+        target = self.target
+        may_fail_over = target.load_balancer and len(target.http) > 1 and not kind.needs.redis
+        is_unknown = may_fail_over and self._result_of(kind, reply) is Result.UNKNOWN
+        return reply.region or (UNKNOWN_REGION if is_unknown else addressed)
 
     def _result_of(self, kind: Kind, reply: Reply) -> Result:
         # Behind a load balancer, a response describes only the last of several attempts.

@@ -453,7 +453,9 @@ class DocumentService:
                         get_log_fields,
                     )
             elif isinstance(result, IdempotencyKeyDeleted):
-                session.add_entry(document_id, self._session_entry_for_deletion(None))
+                fields: tuple[Any, ...] = result.tombstone_fields
+                ended = Record(tombstone=Tombstone(*fields)) if fields else None
+                session.add_entry(document_id, self._session_entry_for_deletion(ended))
         return results
 
     async def ensure_stored_on_quorum(

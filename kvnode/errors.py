@@ -137,6 +137,12 @@ class IdempotencyKeyDeleted(StoreError):
 
     code = "deleted"
 
+    def __init__(self, detail: str = "", tombstone_fields: tuple[int, ...] = ()) -> None:
+        super().__init__(detail)
+        #: The fields of a ``kvnode.record.Tombstone`` that says which document has ended, for the
+        #: client's session. Empty if that is unknown.
+        self.tombstone_fields = tombstone_fields
+
 
 class ReplicaFenced(StoreError):
     """This replica of the partition may be stale, and is out of service until it is rebuilt."""

@@ -19,7 +19,7 @@ from kvnode.attributes import decode_attributes
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.codec import decode_without_verifying, encode
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
-from kvnode.record import Create, Record, Status, VersionSeenByClient
+from kvnode.record import Create, Record, Status, Tombstone, VersionSeenByClient
 from kvnode.topology.ids import PartitionId
 from kvnode.work import start
 
@@ -281,7 +281,8 @@ def check_repeated_idempotency_key(
     """
     if held.tombstone is not None:
         raise IdempotencyKeyDeleted(
-            deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms, held.generation)
+            deleted_or_expired_message(held.tombstone.purge_at_ms, now_ms, held.generation),
+            msgspec.structs.astuple(held.tombstone),
         )
     assert held.create is not None
     if held.create.fingerprint != wanted.fingerprint and not (
@@ -289,7 +290,11 @@ def check_repeated_idempotency_key(
     ):
         raise IdempotencyKeyReused("the key was already used with a different body")
     if held.status(now_ms) is not Status.ACTIVE:
-        raise IdempotencyKeyDeleted(deleted_or_expired_message(held.create.expires_at_ms, now_ms))
+        expired_at_ms = held.create.expires_at_ms
+        raise IdempotencyKeyDeleted(
+            deleted_or_expired_message(expired_at_ms, now_ms),
+            msgspec.structs.astuple(Tombstone(expired_at_ms, expired_at_ms).naming(held)),
+        )
     return held.create
 
 

@@ -107,8 +107,10 @@ class KeyVoter:
         stored = replica.records.get_including_uncommitted(document_id)
         header, is_live = None, False
         if stored is not None:
-            record, header = replica.decode_stored(document_id, stored), header_of(stored)
+            record = replica.decode_stored(document_id, stored)
             is_live = record.status(self._wall_ms()) is Status.ACTIVE
+            stored = replica.as_reported(document_id, stored)
+            header = header_of(stored)
             replica.votes.drop_if_covered(document_id, stored)
         # An unreadable vote starts a probation, so the vote is read first.
         vote = replica.votes.get(document_id)

@@ -50,6 +50,10 @@ Rules for times
    Rule 7 still detects a replica that missed the delete.
 10. A deleted document keeps its content until its recovery window or its TTL has passed, whichever
     comes first. If no recovery window is set, the content is purged with the tombstone.
+11. A key's tombstone from cluster format 5 is unnamed, so ``merge`` would apply it to the key's
+    next document too (``kvnode.record``). That document can exist as soon as one replica has purged
+    the tombstone. So from format 6, a replica treats the tombstone as named once it has promised
+    that purge.
 """
 
 from enum import Enum, auto
@@ -274,6 +278,21 @@ class ExpiryAndPurgePolicy:
         assert deleted.tombstone is not None
         bucket = deleted.tombstone.purge_at_ms // self.bucket_ms
         return bucket < self._purge_states[partition].purged_up_to_bucket
+
+    def name_tombstone_if_purging(self, partition: int, record: Record) -> Record:
+        """Name a key's unnamed tombstone if other replicas may have purged it (rule 11).
+
+        Returns ``record`` itself in any other case.
+        """
+        tombstone, state = record.tombstone, self._purge_states[partition]
+        if (
+            tombstone is None
+            or tombstone.is_named
+            or tombstone.purge_at_ms // self.bucket_ms >= state.purge_agreed_up_to_bucket
+            or record.created_at_ms >= tombstone.purge_at_ms
+        ):
+            return record
+        return Record(record.create, tombstone.naming(record))
 
     def resolve_late_tombstone(self, partition: int, alive: Record, merged: Record) -> Record:
         """Return the record to store when a tombstone arrives for the live record ``alive``.

@@ -228,10 +228,15 @@ class Replica:
         """Return a durable record and its encoding, or None. Raises CorruptRecord."""
         try:
             encoded = self.records.get_durable(document_id)
-            return None if encoded is None else (decode(document_id, encoded), encoded)
+            if encoded is None:
+                return None
+            record = decode(document_id, encoded)
         except CorruptRecord:
             self.corrupt_record_count += 1
             raise
+        if record.tombstone and (named := self.as_reported(document_id, encoded)) is not encoded:
+            return decode_without_verifying(named), named
+        return record, encoded
 
     def fetch(
         self, document_id: bytes, known_header: bytes | None
@@ -258,9 +263,25 @@ class Replica:
             return FetchResult.UNKNOWN, None
         if encoded is None:
             return (FetchResult.ABSENT if owned else FetchResult.UNKNOWN), None
+        if has_tombstone(encoded):
+            encoded = self.as_reported(document_id, encoded)
         if known_header is not None and header_of(encoded) == known_header:
             return FetchResult.SAME, None
         return FetchResult.FOUND, encoded
+
+    def as_reported(self, document_id: bytes, encoded: bytes) -> bytes:
+        """Return a verified record as reads must see it (``kvnode.replica.lifecycle``, rule 11)."""
+        if not (has_tombstone(encoded) and is_derived_from_key(document_id)):
+            return encoded
+        record = decode_without_verifying(encoded)
+        named = self._name_tombstone_if_purging(document_id, record)
+        return encoded if named is record else encode(document_id, named)
+
+    def _name_tombstone_if_purging(self, document_id: bytes, record: Record) -> Record:
+        if not (is_derived_from_key(document_id) and self._node_state.format.allows_generations):
+            return record
+        partition = partition_of(document_id, self._partitions)
+        return self.lifecycle.name_tombstone_if_purging(partition, record)
 
     def is_finally_deleted(self, document_id: bytes, record: Record | None) -> bool:
         """Return whether one replica's record proves that no other has a later, live document."""
@@ -513,6 +534,9 @@ class Replica:
             return ours
         if self.fenced[partition] and lifecycle.was_purged_before_reuse(partition, ours, theirs):
             return theirs
+        named = self._name_tombstone_if_purging(document_id, ours)
+        if named is not ours and supersedes(theirs, named):
+            ours = named
         merged = merge(ours, theirs)
         if supersedes(theirs, ours):
             self._delete_format5_vote(document_id, encode(document_id, ours))

@@ -83,7 +83,8 @@ class RpcFailure(msgspec.Struct):
     code: str
     detail: str
     may_have_executed: bool
-    #: Further fields of the peer's error response: the acknowledgements received and required.
+    #: Further fields of the peer's error response: the acknowledgements received and required, and
+    #: for some codes more (``PROTOCOL.md``).
     acked_and_required_counts: Fields = []
 
 

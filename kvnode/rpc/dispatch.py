@@ -17,7 +17,13 @@ import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-from kvnode.errors import NotActiveMember, StoreError, Unavailable, drop_tracebacks
+from kvnode.errors import (
+    IdempotencyKeyDeleted,
+    NotActiveMember,
+    StoreError,
+    Unavailable,
+    drop_tracebacks,
+)
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.frames import Message, ProtocolError
 from kvnode.rpc.operations import Fields, Op
@@ -193,5 +199,6 @@ async def _run_and_respond(
 def _send_error_response(connection: Responder, request_id: int, error: StoreError) -> None:
     counts = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
     code = error.rpc_code if isinstance(error, NotActiveMember) else error.code
-    connection.reply_with_error(request_id, code, str(error), *counts)
+    tombstone = error.tombstone_fields if isinstance(error, IdempotencyKeyDeleted) else ()
+    connection.reply_with_error(request_id, code, str(error), *counts, *tombstone)
     drop_tracebacks(error)

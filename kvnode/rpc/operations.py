@@ -56,6 +56,8 @@ class Op(IntEnum):
     ACCEPT = 66
     #: PREPARE and ACCEPT in one request, for several unused keys.
     ACCEPT_FIRST = 67
+    #: Lists a replica's open votes, for a peer on probation (kvnode.services.repair.vote_copier).
+    VOTES = 68
 
     # That election in earlier formats (kvnode.coordinator.format5).
     #: Asks a replica to vote on which content is stored for an idempotency key.
@@ -259,6 +261,7 @@ RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.PREPARE: PrepareResponse,
     Op.ACCEPT: _define_response_struct(is_accepted=bool),
     Op.ACCEPT_FIRST: _define_response_struct(rejected=list[int]),
+    Op.VOTES: _define_response_struct(votes=list[tuple[bytes, bytes]], unreadable=list[int]),
     Op.RESERVE: _define_response_struct(state=int, record=bytes | None),
     Op.CONSUME: _define_response_struct(vote=bool),
     Op.PROMISE: _define_response_struct(veto=str | None, absent=list[str]),

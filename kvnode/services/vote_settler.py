@@ -3,7 +3,7 @@
 A vote is normally deleted a moment after it was cast, when the elected record arrives. It stays if
 its coordinator has failed, or if this replica has missed the record. Such a vote blocks nothing,
 but it holds content, and only its voters know of it. So it should not wait for the key's next
-create, or for a layout change or a lost disk to remove some of those voters.
+create, or for a layout change to remove some of those voters.
 """
 
 from typing import Final
@@ -33,7 +33,7 @@ class VoteSettler:
         self._ids_in_this_pass: list[bytes] = []
 
     def has_old_votes_in_moving_partitions(self) -> bool:
-        """Return whether a layout change must wait, because it does not transfer votes."""
+        """Return whether a layout change must wait, since new replicas may lack these votes."""
         ring = self._context.placement.ring
         return any(
             partition_of(document_id, ring.partitions) in ring.moving_partitions

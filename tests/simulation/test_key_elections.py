@@ -6,6 +6,8 @@ messages.
 
 import asyncio
 from collections import Counter
+from functools import partial
+from hashlib import sha256
 
 import pytest
 from msgspec.structs import replace
@@ -19,19 +21,25 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
+from kvnode.generations import Proposal
 from kvnode.record import Create, Record
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
+from kvnode.replica.votes import Vote
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import idempotency_vote_key, record_key
+from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import DocumentSettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.formats import in_format
 from tests.simulation.run import simulated
-from tests.simulation.test_lifecycle import ending
+from tests.simulation.test_erasure import on
+from tests.simulation.test_lifecycle import ending, holders
 from tests.simulation.test_takes import UNREPAIRED, intercept, is_on_probation, moving
 
 OWNERS = A1, A2, A3 = "a1", "a2", "a3"
@@ -133,6 +141,10 @@ class Key:
 
     async def take(self, via, **how):
         return await _value(self.cluster.take_key(via, self.name, **how))
+
+    def first_node_of_document_service(self):
+        partition = partition_of(self.id, self.cluster.ring.partitions)
+        return self.cluster.docs._client._placement.read_plan(partition, sloppy=True)[0].node
 
     def voters(self):
         return [
@@ -253,6 +265,68 @@ async def test_rebuilt_replica_does_not_vote_on_probation(cluster):
     assert await key.set("a4", "third") == "exists"
 
 
+@simulated(reusing(settings_of(5)))
+async def test_rebuilt_replica_gets_its_lost_vote_back(cluster):
+    """The acknowledged record is only in hints, and the other voter can't finish the election."""
+    key, sloppy = Key(cluster), object_quorums(cluster.settings, sloppy=True)
+    for sender in ("a4", "a5"):
+        key.lose(sender, [Op.MERGE], *OWNERS)
+    key.lose("a4", [Op.ACCEPT], A3)
+    key.lose(A1, [Op.PREPARE], A2, A3)
+    assert await key.set("a4", "first", sloppy, create_only=False) == "created"
+    cluster.wipe(A2)
+    await cluster.restart(A2)
+    key.control(A2)
+    key.lose(A2, [Op.PREPARE], A1, A3)
+    await cluster.until(lambda: is_on_probation(cluster, A2), 10.0, "a2 is not on probation")
+    await cluster.until(lambda: not is_on_probation(cluster, A2), 60.0, "a2 is on probation")
+    key.lose(A3, ELECTION, A1)
+    assert await key.set(A3, "second") == "exists"
+    assert await key.get(A3) == "first"
+    await key.release()
+
+
+@pytest.mark.parametrize("content_bytes", [1, 600_000])
+@simulated(settings_of())
+async def test_replica_copies_the_highest_votes_of_readable_partitions(cluster, content_bytes):
+    """There are more votes than fit in one page, by their number or by their size."""
+    ids = [id_of_key(str(number)) for number in range(300 if content_bytes == 1 else 4)]
+    partitions = {partition_of(each, cluster.ring.partitions) for each in ids}
+    unreadable = partition_of(ids[-1], cluster.ring.partitions)
+    proposal = Proposal(Create(bytes(content_bytes), 1, 0, sha256(bytes(content_bytes)).digest()))
+
+    async def vote(node, ballots):
+        for document_id, ballot in ballots.items():
+            node.replica.votes.put(document_id, Vote(ballot, False, proposal).encode(document_id))
+
+    async def copy(node):
+        for partition in partitions:
+            node.replica.probation.start(partition)
+        copied = await node.background.probation_review.vote_copier.copy(A1, partitions)
+        votes = {each: node.replica.votes.get(each).ballot for each in node.replica.votes.open}
+        return copied, votes, node.replica.promises.get(ids[1])[0]
+
+    await on(cluster, A1, partial(vote, ballots=dict.fromkeys(ids, 5)))
+    await on(cluster, A2, partial(vote, ballots={ids[0]: 6, ids[1]: 4}))
+    cluster.nodes[A1].serving.replica.fenced[unreadable] = True
+    expected = {
+        each: 5 for each in ids if partition_of(each, cluster.ring.partitions) != unreadable
+    }
+    assert await on(cluster, A2, copy) == (partitions - {unreadable}, expected | {ids[0]: 6}, 5)
+
+
+@simulated(FIVE)
+async def test_probation_ends_although_a_vote_cannot_be_settled_before(cluster):
+    key = Key(cluster)
+    key.lose(A1, [Op.PREPARE], A2, A3)
+    await key.abandon("a4", "first", voters=[A1])
+    cluster.wipe(A2, A3)
+    await cluster.restart(A2, A3)
+    await key.release(ops=[Op.PREPARE, Op.COMPARE])
+    await cluster.until_none(key.voters, 60.0)
+    assert await key.get("a5") == "first"
+
+
 @simulated(reusing(settings_of(4, regions="ab")))
 async def test_vote_of_a_global_election_is_not_finished_in_one_region(cluster):
     key = Key(cluster)
@@ -284,6 +358,18 @@ async def test_key_is_free_after_a_cut_between_regions(cluster):
     assert [await key.set(via, via) for via in (A1, "b1")] == ["unavailable"] * 2
     await cluster.heal()
     assert await key.set(A2, "later") == "created"
+
+
+@simulated(reusing(settings_of(regions="ab")))
+async def test_one_take_ends_both_documents_of_a_conflict_between_regions(cluster):
+    key, regional = Key(cluster, "key"), object_quorums(cluster.settings)
+    cluster.cut_off("b")
+    for via in (A1, "b1"):
+        assert await key.set(via, via, regional, create_only=False) == "created"
+    await cluster.heal()
+    assert await key.take("b1") == A1
+    assert await key.set("b1", "next") == "created"
+    assert await key.get(A1) == "next"
 
 
 # True outcomes ------------------------------------------------------------------------------------
@@ -361,14 +447,23 @@ async def test_loser_is_not_rejected_for_a_document_that_was_not_elected(cluster
 @simulated(FIVE)
 async def test_document_service_does_not_repeat_a_put_as_the_next_generation(cluster):
     key = Key(cluster)
-    first = cluster.docs._client._placement.read_plan(
-        cluster.ring.partitions * int.from_bytes(key.id[14:]) >> 16, sloppy=True
-    )[0].node
-    cluster.loop.network.cut(first, DOCS)
+    cluster.loop.network.cut(key.first_node_of_document_service(), DOCS)
     setting = await key.start_set(DOCS, "once")
     assert await key.take("a4") == "once"
     assert await setting == "unknown"
     assert await key.get("a4") is None
+
+
+@pytest.mark.parametrize(("is_own", "outcome"), [(True, "created"), (False, "unchanged")])
+@simulated(FIVE)
+async def test_resent_put_is_created_only_if_the_document_is_its_own(cluster, is_own, outcome):
+    key = Key(cluster)
+    await key.set(A1, "first")
+    await key.take(A1)
+    if not is_own:
+        await key.set(A1, "second", create_only=False)
+    cluster.loop.network.cut(key.first_node_of_document_service(), DOCS)
+    assert await key.set(DOCS, "second", create_only=False) == outcome
 
 
 # Votes that are left over -------------------------------------------------------------------------
@@ -387,7 +482,8 @@ async def test_layout_change_waits_for_open_votes(cluster):
     document_id = await moving(cluster, RebalancePhase.FILL)
     partition = cluster.ring.partitions * int.from_bytes(document_id[14:]) >> 16
     key = Key(cluster, next(cluster.keys_in(partition)))
-    key.lose(A1, [Op.ACCEPT], A2, A3, "a4")
+    for sender in (A1, "a4"):
+        key.lose(sender, [Op.ACCEPT], *OWNERS, "a4")
     assert await key.set(A1, "first") == "unknown"
     await asyncio.sleep(60)
     assert not cluster.rings.layouts["a"].is_stable, "the vote was left behind"
@@ -485,3 +581,71 @@ async def test_old_document_stays_deleted_after_its_successor_has_expired(cluste
     key.lose(A1, [Op.FETCH], A2)
     assert await key.get(A1) is None
     assert await key.set(A3, "third") == "created"
+
+
+# Purges -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("misses_commit", [False, True])
+@in_format(5)
+@simulated(ending(hints=HintSettings(total_bytes_max=0)))
+async def test_tombstone_of_format_5_does_not_hide_the_next_document(cluster, misses_commit):
+    key = Key(cluster, "key")
+    await cluster.create(A1, "first", key=key.name, write=3)
+    await cluster.delete(A1, key.id, write=3)
+
+    async def finalize(node):
+        node.state.format.upgrade_to(6)
+
+    async def stall():
+        return RunOutcome.IDLE
+
+    for owner in OWNERS:
+        await on(cluster, owner, finalize)
+    cluster.nodes[A2].serving.background.sweep.run_once = stall
+    await cluster.until(lambda: holders(cluster, key.id) == [A2], 60.0, "not purged")
+    key.lose(A1, ELECTION if misses_commit else [Op.PREPARE, Op.ACCEPT_FIRST], A2)
+    assert await key.set(A1, "second") == "created"
+    await asyncio.sleep(STEP_S)
+    if not misses_commit:
+        assert cluster.nodes[A2].stored(key.id).tombstone is None, "stored as deleted"
+    await cluster.lose(A3)
+    assert await key.get(A2) == "second"
+    assert await key.take(A2) == "second"
+
+
+@pytest.mark.parametrize("via", [A1, DOCS])
+@pytest.mark.parametrize("ttl_s", [None, 1])
+@simulated(ending())
+async def test_session_of_a_rejected_create_does_not_hide_the_next_document(cluster, via, ttl_s):
+    create = partial(cluster.create, via, "same", key="key", ttl_s=ttl_s, write=3)
+    first, rejected = await create(), SimSession()
+    if ttl_s is None:
+        await cluster.delete(A1, first.document_id, write=3)
+    await asyncio.sleep(2)
+    while len(holders(cluster, first.document_id)) == len(OWNERS):
+        with pytest.raises(IdempotencyKeyDeleted):
+            await create(session=(rejected := SimSession()))
+        await asyncio.sleep(0.5)
+    await cluster.until_none(lambda: holders(cluster, first.document_id), 5.0)
+    key = Key(cluster, "key")
+    assert await key.set(A2, "next") == "created"
+    assert await key.get(via, session=rejected) == "next"
+
+
+@pytest.mark.parametrize("via", [A1, DOCS])
+@simulated(FIVE)
+async def test_session_of_a_rejected_create_hides_the_deleted_generation(cluster, via):
+    key, session, weak = Key(cluster), SimSession(), object_quorums(cluster.settings)
+    stale = A2 if key.first_node_of_document_service() == A3 else A3
+    await key.set(A1, "first")
+    await key.take(A1)
+    await key.set(A1, "second")
+    # After its start, a node confirms its reads until it has caught up.
+    await asyncio.sleep(10)
+    key.lose(A1, [Op.MERGE, Op.CONSUME], stale)
+    assert await key.take(A1) == "second"
+    with pytest.raises(IdempotencyKeyDeleted):
+        await cluster.create(via, "third", key=key.name, session=session)
+    assert await key.get(stale, weak) == "second"
+    assert await key.get(stale, weak, session=session) is None

@@ -44,6 +44,7 @@ from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.removal.receipts import EraseRequestQueue
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
+from kvnode.services.repair.vote_copier import VoteCopier
 from kvnode.storage.commit import PENDING_BYTES_MAX
 from kvnode.store import ReadOptions, ReadResult, TakeResult, WriteOptions, WriteResult
 from kvnode.system import SystemClock, SystemEntropy
@@ -180,6 +181,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **KeyVoterHandlers(voter, new_capacity()).handlers(),
             **Format5VoterHandlers(format5_voter, new_capacity()).handlers(),
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
+            **VoteCopier(context).handlers(),
             **gossip.handlers(),
             **lease_manager.handlers(),
             **RollingUpgrade(context).handlers(),
@@ -272,6 +274,7 @@ RECORDED = {
     Op.PREPARE: ([ID, 1, 9, 5, None], [0, None, False, None, None, False]),
     Op.ACCEPT: ([ID, 1, (9).to_bytes(8, "big") + bytes(9) + ENCODED], [True]),
     Op.ACCEPT_FIRST: ([1, 9, [ID, ENCODED]], [[]]),
+    Op.VOTES: ([[0], b""], [[], []]),
     Op.RESERVE: ([ID, bytes(16), 1, None], [0, None]),
     Op.CONSUME: ([ID, bytes(16), ERASURE], [False]),
     Op.RELEASE: ([ID, bytes(16)], []),
@@ -330,6 +333,7 @@ CHECKED = {
     Op.PREPARE: {4: (bytes,)},
     Op.ACCEPT: {},
     Op.ACCEPT_FIRST: {},
+    Op.VOTES: {},
     Op.SEEN: {},
     Op.SILENT: {1: (bytes,)},
     Op.INSPECT: {},

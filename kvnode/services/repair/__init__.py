@@ -7,6 +7,7 @@
     ledger.py        tracks completed and requested repairs, and rebuilds fenced partitions
     catchup.py       repairs this node after a start, a pause or a network partition
     probation.py     lets a rebuilt replica count toward majorities again
+    vote_copier.py   restores the votes of such a replica from its peers
     scrub.py         verifies every record's checksum, and replaces corrupt records
 
 Invariant: a hint is deleted only when its target has durably acknowledged it, or when a repair has

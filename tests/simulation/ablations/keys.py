@@ -23,6 +23,7 @@ from kvnode.replica.lifecycle import ExpiryAndPurgePolicy
 from kvnode.replica.probation import Probation
 from kvnode.replica.replica import Replica
 from kvnode.replica.votes import KeyVotes, Promises
+from kvnode.services.repair.vote_copier import VoteCopier
 from kvnode.services.service import RunOutcome
 from kvnode.services.vote_settler import VoteSettler
 from tests.simulation import test_key_elections as scenarios
@@ -341,3 +342,33 @@ def replicas_vote_twice_for_a_generation(patch):
 )
 def purged_documents_replace_their_successors(*_):
     return False
+
+
+@instead(
+    VoteCopier,
+    "_adopt",
+    "'created' == 'exists'",
+    _scenario("rebuilt_replica_gets_its_lost_vote_back"),
+)
+def lost_votes_not_copied(*_):
+    return True
+
+
+@instead(
+    ExpiryAndPurgePolicy,
+    "name_tombstone_if_purging",
+    "None == 'second'",
+    _scenario("tombstone_of_format_5_does_not_hide_the_next_document", misses_commit=True),
+)
+def unnamed_tombstones_never_end(self, partition, record):
+    return record
+
+
+@instead(
+    kvnode.client,
+    "_tombstone_fields",
+    "'second' is None",
+    _scenario("session_of_a_rejected_create_hides_the_deleted_generation", via=scenarios.DOCS),
+)
+def rejections_do_not_name_the_deleted_document(_):
+    return ()

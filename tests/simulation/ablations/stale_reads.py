@@ -124,9 +124,9 @@ def probation_hidden_from_older_coordinators(patch):
     "'unavailable' == 'found'",
     partial(tests.test_rebuilt_replica_counts_for_reads_while_another_region_is_cut_off, 0),
 )
-def reads_wait_for_all_regions(self, original, partition, after):
+def reads_wait_for_all_regions(self, original, partition):
     """A replica counts for reads only once it may vote again."""
-    original(self, partition, after)
+    original(self, partition)
     if partition in self._replica.probation:
         self._replica.probation.excluded_from_reads.add(partition)
 

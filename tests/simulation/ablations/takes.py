@@ -124,7 +124,7 @@ def probation_ends_with_a_restart(self):
 
 
 @instead(ProbationReview, "_missing_repairs", _TWO_WINNERS, _REBUILT)
-def probation_ends_without_repairs(self, region, partition, after):
+def probation_ends_without_repairs(self, region, partition):
     """Probation ends after a fixed time, even if no repair has completed."""
     return []
 

@@ -152,7 +152,7 @@ class KeyElections:
         everything = range(len(records))
         started_s = self._context.clock.monotonic_with_suspend_s()
         rejected, was_sent = await self._request_votes(plan, epoch, ballot, records, deadline_s)
-        voted = [position for position in everything if position not in rejected]
+        voted = [at for at in everything if at not in rejected] if rejected else everything
         if self._context.clock.monotonic_with_suspend_s() - started_s > BALLOT_TIMEOUT_MAX_S:
             voted, was_sent = [], True
         elected = await self._store_as_own_vote(epoch, ballot, records, voted, deadline_s)
@@ -225,7 +225,9 @@ class KeyElections:
         if not positions:
             return []
         context, flat = self._context, records.flat
-        pairs = [(flat[2 * position], flat[2 * position + 1]) for position in positions]
+        pairs = list(zip(flat[::2], flat[1::2], strict=True))
+        if len(positions) < len(pairs):
+            pairs = [pairs[at] for at in positions]
         try:
             outvoted = context.key_voter.accept_own_proposals(epoch, ballot, pairs)
         except StoreError:
@@ -238,16 +240,19 @@ class KeyElections:
         discrepancies = await wait.result
         if discrepancies is None:
             return []
+        if not discrepancies:
+            return positions
         return [at for index, at in enumerate(positions) if index not in discrepancies]
 
     async def _commit(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[WriteResultOrError]:
+        """Send elected records, which are durable on this node, to the other replicas."""
         if not records.flat:
             return []
-        writes = self._writes
+        write = partial(self._writes.start, already_stored=True)
         # The replicas may have changed during the election.
-        results = await writes.write_per_replica_set(writes.start, records, options, deadline_s)
+        results = await self._writes.write_per_replica_set(write, records, options, deadline_s)
         if isinstance(results, UniformWriteResults):
             return results
         return [_result_of(*pair) for pair in zip(records, results, strict=True)]

@@ -134,25 +134,27 @@ class Write:
         self._results_by_position: dict[int, WriteResultOrError] = {}
         self.results: asyncio.Future[Sequence[WriteResultOrError]] = context.loop.create_future()
 
-    def start(self, *, already_sent: bool = False) -> None:
+    def start(self, *, already_sent: bool = False, already_stored: bool = False) -> None:
         """Store the documents locally, and send them to the other replicas.
 
         Args:
             already_sent: The caller has already sent the documents to the other replicas, and will
                 pass each response to ``on_replica_response``. This is allowed only if all replicas
                 are up.
+            already_stored: The caller has just seen these records become durable on this node.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
-        if (
-            context.clock_guard.is_wrong_or_jumped_back
-            and not self._adjust_or_reject_after_clock_jump()
-        ):
-            return
+        if context.clock_guard.is_wrong_or_jumped_back:
+            if not self._adjust_or_reject_after_clock_jump():
+                return
+            already_stored = False
         if plan.local_target is None:
             # Without a local copy, this node's replica has no chance to notice a clock jump.
             context.clock_guard.wall_ms()
         if plan.all_replicas_healthy and quorum <= len(plan.targets):
-            absent = self._store_and_send_batch(already_sent=already_sent)
+            # An outbox entry refers to the local copy, so the two must be written together.
+            already_stored = already_stored and self.is_outbox_durable
+            absent = self._store_and_send_batch(already_sent, already_stored)
         else:
             for position in range(len(self.records)):
                 self._get_or_create_document_write(position).start()
@@ -162,7 +164,7 @@ class Write:
         if not self.is_outbox_durable:
             self._append_to_outbox(absent)
 
-    def _store_and_send_batch(self, *, already_sent: bool) -> Container[int]:
+    def _store_and_send_batch(self, already_sent: bool, already_stored: bool) -> Container[int]:
         """Store and send all documents as one batch.
 
         Returns the positions of the documents that this node has not stored on its own disk.
@@ -174,7 +176,9 @@ class Write:
             absent = range(len(self.records))
         else:
             needed -= 1
-            if discrepancies := context.merge_locally(flat, plan.local_target, self, span):
+            if already_stored:
+                self.on_replica_response(plan.local_target, {})
+            elif discrepancies := context.merge_locally(flat, plan.local_target, self, span):
                 absent = {at for at, held in discrepancies.items() if isinstance(held, RpcFailure)}
         if not already_sent:
             context.merges.send(

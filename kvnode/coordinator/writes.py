@@ -55,6 +55,7 @@ class WriteStarter:
         *,
         from_replica: bool = False,
         count_quarantined: bool = False,
+        already_stored: bool = False,
     ) -> "asyncio.Future[Sequence[WriteResultOrError]]":
         """Start writing records in this region. All records must have the same replicas."""
         context, records = self._context, EncodedRecords.from_pairs(records)
@@ -71,7 +72,7 @@ class WriteStarter:
             from_replica=from_replica,
             count_quarantined=count_quarantined,
         )
-        write.start()
+        write.start(already_stored=already_stored)
         return write.results
 
     def write_per_replica_set(

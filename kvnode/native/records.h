@@ -17,6 +17,11 @@ namespace stele {
 // documents with a TTL.
 PyObject* MergePlain(PyObject* module, PyObject* arguments);
 
+// are_first_documents(pairs) -> bool
+//
+// Returns whether every record is small, intact and of generation 0, and has no tombstone.
+PyObject* AreFirstDocuments(PyObject* module, PyObject* pairs);
+
 }  // namespace stele
 
 #endif  // STELE_NATIVE_RECORDS_H_

@@ -21,13 +21,15 @@ Rules
    until the key's record changes or the claim times out. Withholding a promise is always safe.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 import msgspec
 
+from kvnode import native
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import generation_of, has_tombstone, header_of, verify
 from kvnode.errors import CorruptRecord, DiskLow, NotPartitionOwner, ReplicaFenced
@@ -36,7 +38,7 @@ from kvnode.record import Status
 from kvnode.replica.cluster_state import ClusterFormat
 from kvnode.replica.probation import describe_probation
 from kvnode.replica.replica import Replica
-from kvnode.replica.votes import BALLOT_LIMIT, decode_vote, encode_first_vote
+from kvnode.replica.votes import BALLOT_LIMIT, decode_vote
 from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op, PrepareResponse
@@ -45,6 +47,7 @@ from kvnode.topology.ids import partition_of
 
 #: Long enough for a round trip to another region, and short enough to survive a failed claimant.
 _CLAIM_TIMEOUT_S: Final = 0.5
+_id_of_pair: Final = itemgetter(0)
 #: Receives the fields of a response.
 ResponseFieldsCallback = Callable[[Fields], None]
 
@@ -122,7 +125,7 @@ class KeyVoter:
         if not (is_live or self._claim(document_id, rank, header)):
             promised = max(promised, ballot)
         if ballot > promised:
-            replica.promises.put(document_id, ballot, voted_header)
+            replica.promises.put(ballot, [document_id], [voted_header])
         # A vote implies that the record is obsolete, and both might not fit in one message.
         stored = None if vote else stored
         is_known = stored is not None and header == known_header
@@ -161,7 +164,7 @@ class KeyVoter:
         is_accepted = vote.ballot >= promised and not vote.proposal.is_covered_by(record)
         if is_accepted:
             header = replica.votes.put(document_id, encoded_vote)
-            replica.promises.put(document_id, vote.ballot, header)
+            replica.promises.put(vote.ballot, [document_id], [header])
         replica.when_durable(partial(done, [is_accepted]), deferrable=False)
 
     def promise_for_unused_keys(
@@ -172,24 +175,28 @@ class KeyVoter:
         Returns the positions of the other (id, record) pairs.
         """
         replica, promises, contested = self._replica, self._replica.promises, []
-        self._require_voting_right(epoch, [document_id for document_id, _ in pairs])
+        document_ids = [*map(_id_of_pair, pairs)]
+        self._require_voting_right(epoch, document_ids)
         self._require_space_for_votes(pairs)
-        for position, (document_id, _) in enumerate(pairs):
+        unused: dict[bytes, None] = {}
+        for position, document_id in enumerate(document_ids):
             try:
-                is_unused = (
+                if (
                     ballot > promises.get(document_id)[0]
+                    and document_id not in unused
                     and document_id not in self._claims
                     and document_id not in replica.votes.open
                     and replica.records.get_including_uncommitted(document_id) is None
                     and not replica.format5_votes.has_vote(document_id)
-                )
+                ):
+                    unused[document_id] = None
+                else:
+                    contested.append(position)
             except CorruptRecord:
                 # The full election encounters the same corruption, and reports it.
-                is_unused = False
-            if is_unused:
-                promises.put(document_id, ballot, None)
-            else:
                 contested.append(position)
+        if unused:
+            promises.put(ballot, unused, unused.values())
         return contested
 
     def accept_for_unused_keys(
@@ -202,10 +209,11 @@ class KeyVoter:
         """Promise and vote for the first documents of keys, and report those that got no vote."""
         replica = self._replica
         contested = self.promise_for_unused_keys(epoch, ballot, pairs)
-        for position, (document_id, encoded) in enumerate(pairs):
-            if position not in contested:
-                header = replica.votes.put(document_id, encode_first_vote(ballot, encoded))
-                replica.promises.put(document_id, ballot, header)
+        if contested:
+            pairs = [pair for position, pair in enumerate(pairs) if position not in contested]
+        if pairs:
+            headers = replica.votes.put_first(ballot, pairs)
+            replica.promises.put(ballot, map(_id_of_pair, pairs), headers)
         replica.when_durable(partial(done, [contested]), deferrable=False)
 
     def accept_own_proposals(
@@ -217,16 +225,18 @@ class KeyVoter:
         the records before its next ``await``.
         """
         replica, promises, contested = self._replica, self._replica.promises, []
-        self._require_voting_right(epoch, [document_id for document_id, _ in pairs])
+        self._require_voting_right(epoch, map(_id_of_pair, pairs))
         self._require_space_for_votes(pairs)
+        headers = {}
         for position, (document_id, encoded) in enumerate(pairs):
             if promises.get(document_id)[0] == ballot and document_id not in replica.votes.open:
-                promises.put(document_id, ballot, header_of(encoded))
+                headers[document_id] = header_of(encoded)
             else:
                 contested.append(position)
+        promises.put(ballot, headers, headers.values())
         return contested
 
-    def _require_voting_right(self, epoch: int, document_ids: Sequence[bytes]) -> None:
+    def _require_voting_right(self, epoch: int, document_ids: Iterable[bytes]) -> None:
         replica = self._replica
         self._cluster_format.require(KEY_GENERATIONS_FORMAT, "an election with ballots")
         if epoch < self._get_layout_epoch():
@@ -301,13 +311,20 @@ class KeyVoterHandlers:
     ) -> None:
         epoch, ballot, flat = fields
         pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
-        for document_id, encoded in pairs:
-            verify(document_id, encoded)
-            if has_tombstone(encoded) or generation_of(encoded):
-                raise ValueError("an ACCEPT_FIRST request may only have first documents of keys")
+        _verify_first_documents(pairs)
         memory = self._capacity.count_record(sum(map(len, flat)))
         done = partial(_reply, connection, request_id, memory)
         self._voter.accept_for_unused_keys(_check_number(epoch), _check_number(ballot), pairs, done)
+
+
+def _verify_first_documents(pairs: list[tuple[bytes, bytes]]) -> None:
+    """Raise an error unless each record is intact, is of generation 0, and has no tombstone."""
+    if native.core is not None and native.core.are_first_documents(pairs):
+        return
+    for document_id, encoded in pairs:
+        verify(document_id, encoded)
+        if has_tombstone(encoded) or generation_of(encoded):
+            raise ValueError("an ACCEPT_FIRST request may only have first documents of keys")
 
 
 def _check_number(number: object) -> int:

@@ -367,10 +367,10 @@ class Replica:
         others = self._merge_fast_path(
             pairs, is_verified=checked, vouched=sender_purged is not None
         )
-        if self.votes.open:
-            for position, pair in enumerate(pairs):
-                if pair[0] in self.votes.open and position not in others:
-                    self.votes.drop_if_covered(*pair)
+        if open_votes := self.votes.open:
+            for position, (document_id, encoded) in enumerate(pairs):
+                if document_id in open_votes and position not in others:
+                    self.votes.drop_if_covered(document_id, encoded)
         if others:
             batch = _MergeBatch(pairs, discrepancies, done, sender_purged, deferrable, checked)
             self._merge_until_commit_is_full(batch, others)

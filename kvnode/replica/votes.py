@@ -21,10 +21,12 @@ Rules for promises
    floors. Safety does not depend on the clock.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import repeat
 from math import inf
-from typing import Final, NamedTuple
+from operator import itemgetter
+from typing import Final
 
 import msgspec
 
@@ -87,7 +89,7 @@ def encode_first_vote(ballot: int, encoded_record: bytes) -> bytes:
     return _VOTE_ROW_HEADER.pack(ballot, False, 0) + encoded_record
 
 
-class _OpenVote(NamedTuple):
+class _OpenVote(msgspec.Struct, frozen=True, gc=False):
     #: The header of the proposed record.
     header: bytes
     #: Since when the key has had some vote, as a reading of ``Clock.monotonic_s``.
@@ -125,12 +127,17 @@ class Promises:
         """Return the promised ballot, and the header of the last vote's record if it is known."""
         return self._newer.get(document_id) or self._older.get(document_id) or (self._floor, None)
 
-    def put(self, document_id: bytes, ballot: int, voted_header: bytes | None) -> None:
-        """Promise a ballot. The promise may be reported once the pending writes are durable."""
+    def put(
+        self, ballot: int, document_ids: Iterable[bytes], voted_headers: Iterable[bytes | None]
+    ) -> None:
+        """Promise a ballot for some keys, each with the header of its last vote's record.
+
+        The promises may be reported once the pending writes are durable.
+        """
         if len(self._newer) >= _PROMISES_PER_GROUP:
-            self._floor = max([self._floor, *(promised for promised, _ in self._older.values())])
+            self._floor = max([self._floor, *map(itemgetter(0), self._older.values())])
             self._newer, self._older = {}, self._newer
-        self._newer[document_id] = ballot, voted_header
+        self._newer.update(zip(document_ids, zip(repeat(ballot), voted_headers), strict=True))
         if ballot > self._highest_seen:  # noqa: PLR1730 (half the time of a call)
             self._highest_seen = ballot
         if ballot + _CEILING_MARGIN > self._ceiling:
@@ -186,6 +193,19 @@ class KeyVotes:
         self.open[document_id] = _OpenVote(header, since_s)
         self._engine.put(key_vote_key(document_id), encoded_vote)
         return header
+
+    def put_first(self, ballot: int, pairs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
+        """Store votes for the verified first documents of keys that have no vote.
+
+        Returns the headers of the records.
+        """
+        now_s, headers, rows = self._now_s(), [], {}
+        for document_id, encoded in pairs:
+            headers.append(header := header_of(encoded))
+            self.open[document_id] = _OpenVote(header, now_s)
+            rows[key_vote_key(document_id)] = encode_first_vote(ballot, encoded)
+        self._engine.put_all(rows)
+        return headers
 
     def get(self, document_id: bytes) -> Vote | None:
         """Return a key's vote, durable or not. An unreadable vote is dropped (rule 3)."""

@@ -58,7 +58,8 @@ def partition_of(document_id: bytes, partitions: int) -> PartitionId:
 
     Those bits are uniformly random. ``partitions`` is a power of two in 1..65536.
     """
-    return partition_of_id_tail(document_id[14] << 8 | document_id[15], partitions)
+    # Calling ``partition_of_id_tail`` and ``PartitionId`` would double the cost.
+    return (document_id[14] << 8 | document_id[15]) * partitions >> 16  # type: ignore[return-value]
 
 
 def partition_of_id_tail(tail: int, partitions: int) -> PartitionId:

@@ -1,4 +1,4 @@
-"""The boundaries at which ``core.merge_plain`` leaves a record to Python."""
+"""The boundaries at which the core leaves a replica's incoming records to Python."""
 
 from hashlib import sha256
 
@@ -128,3 +128,14 @@ def test_core_merges_a_delete_only_if_the_tombstone_purge_time_is_in_the_allowed
 def test_id_filter_rejects_sizes_that_are_not_powers_of_two(sizes):
     with pytest.raises(ValueError, match="power of two"):
         core.IdFilter(0, **sizes)
+
+
+def test_only_small_intact_first_documents_pass_as_such():
+    first = created(attributes=b"attributes")
+    later = Create(b"text", CREATED_MS, NEVER_EXPIRES_MS, bytes(32), generation=1)
+    ended = Record(Create(b"text", CREATED_MS, NEVER_EXPIRES_MS, bytes(32)), Tombstone(2000, 5000))
+    others = [deleted(), encode(ID, ended), encode(ID, Record(later)), first[:-1], first[:3]]
+    assert core.are_first_documents([(ID, created()), (ID, first)])
+    assert not core.are_first_documents([(bytes(16), first)])
+    for other in (*others, created(bytes(UNCOUNTED_RECORD_BYTES_MAX))):
+        assert not core.are_first_documents([(ID, first), (ID, other)])

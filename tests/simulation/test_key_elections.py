@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from functools import partial
 from hashlib import sha256
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -239,6 +240,14 @@ async def test_fast_path_commits_only_once_the_coordinators_copy_is_durable(clus
     assert await key.set(A1, "first") == "created"
     assert was_durable == [True, True], "sent before it was durable"
     await cluster.until_none(key.voters, STEP_S)
+
+
+@simulated(FIVE)
+async def test_fast_path_merges_the_coordinators_copy_once(cluster):
+    key, replica = Key(cluster), cluster.nodes[A1].serving.replica
+    replica.merge_all = Mock(wraps=replica.merge_all)
+    assert await key.set(A1, "first") == "created"
+    assert replica.merge_all.call_count == 1
 
 
 @pytest.mark.parametrize("hung", [A2, A3])

@@ -206,6 +206,13 @@ async def test_vote_stays_until_a_record_covers_it():
 
 
 @virtually
+async def test_fast_path_votes_once_for_a_key_that_a_request_repeats():
+    voter, pairs = Voter(), [(ID, encode(ID, Record(document(at_ms)))) for at_ms in (1, 2)]
+    assert await voter.call(voter.voter.accept_for_unused_keys, 1, 5, pairs) == [[1]]
+    assert voter.replica.votes.get(ID).proposal.create == document(1)
+
+
+@virtually
 async def test_fenced_replica_drops_its_votes():
     voter = Voter()
     await voter.accept(5, document(1))

@@ -61,7 +61,7 @@ def lowest_ballot_finished(_):
     KeyVoter, "accept", "'exists', 'created'", _scenario("replica_does_not_vote_below_its_promise")
 )
 def promises_broken(self, original, document_id, *rest):
-    self._replica.promises.put(document_id, 0, None)
+    self._replica.promises.put(0, [document_id], [None])
     original(self, document_id, *rest)
 
 

@@ -7,6 +7,7 @@ all layers and their files.
     FORMAT.md      the format, for programs that read it without Stele
     storage.py     the files, in a directory or a tar stream     s3.py     in S3
     s3_advice.py   the remedy for each S3 error
+    s3_leftovers.py  removes old versions and unfinished uploads from a bucket
     locations.py   chooses the storage for a path or URL
     manifest.py    lists the files of a backup
     reading.py     reads the newest state of each document, and verifies files
@@ -15,6 +16,7 @@ all layers and their files.
     comparing.py   finds what the backup lacks     nodes.py       queries the nodes over HTTP
     writing.py     writes and merges layers        erasing.py     removes erased content
     generations.py decides whether the cluster's record of a key is older than the backup's
+    forgetting.py  updates a backup after an erasure     scope.py  recognises the erased documents
 
     restoring.py   sends documents to a cluster    identity.py    counts lost keys and tenants
     exporting.py   writes documents as files that ``stele load`` reads

@@ -11,8 +11,8 @@ Rules
 1. An ordinary delete removes nothing. A deleted document stays recoverable from the backup as long
    as it is recoverable from the cluster. When its recovery window ends, the cluster erases or
    purges it.
-2. A document that has disappeared from the cluster without being deleted is never removed
-   (``cluster.backup.comparing``, rule 4).
+2. A document that has disappeared from the cluster without being deleted is not removed
+   (``cluster.backup.comparing``, rule 4), unless an erasure names it (rule 6).
 3. Tombstones stay, without content. A restore needs them if the cluster's disks are old copies that
    still have the deleted documents. For the same reason, an expired generation above 0 leaves a
    tombstone.
@@ -24,18 +24,22 @@ Rules
 5. A run avoids reading data files that hold no obsolete content. A part's ``review_at_ms`` shows
    whether any of its documents may have expired or been purged. Its index file shows whether it has
    an old version of any other document.
+6. A run for ``stele erase --backup`` then checks its result: it reads every line, and erases those
+   that the erasure covers (``cluster.backup.scope``). Their ids leave the index, because the
+   cluster has no record to compare them with.
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import dropwhile, groupby
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.generations import line_of_expired
+from cluster.backup.generations import line_of_erased, line_of_expired
 from cluster.backup.index import (
     ERASED_IDS_FAMILY,
     KEY_SUMMARIES_FAMILY,
@@ -46,57 +50,53 @@ from cluster.backup.index import (
 )
 from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest
 from cluster.backup.reading import Backup, document_id_of, read_lines, verify_size_and_checksum
+from cluster.backup.scope import ErasureScope
 from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, BackupError, Storage
 from cluster.backup.writing import commit_file, earliest_nonzero_time, write_file
 from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, leaf_number_of
-from kvnode.services.backup.lines import line_to_record
-from kvnode.views.backup import DELETED, EXPIRING, LASTING, BackupLine, MerkleTreeRange
+from kvnode.services.backup.lines import line_to_record, required_record_version
+from kvnode.views.backup import (
+    DELETED,
+    EXPIRING,
+    LASTING,
+    BackupClusterInfo,
+    BackupLine,
+    MerkleTreeRange,
+)
 
 _FILE_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
-_KEEP_NO_VERSIONS: Final[frozenset[int]] = frozenset()
+#: The digests of some versions of a document. A tuple takes a quarter of the memory of a set.
+_Digests = tuple[int, ...]
+_KEEP_NO_VERSIONS: Final[_Digests] = ()
 
 
-def remove_obsolete_content(
-    storage: Storage, manifest: Manifest, now_ms: int, retention_ms: int
-) -> tuple[list[BackupLayer], int]:
-    """Remove the content of erased, expired and purged documents from a backup's files.
+class ScopeFindings(NamedTuple):
+    """What a search of all lines has found for an erasure."""
 
-    Returns the updated layers for the manifest, and the number of records whose content was
-    removed. ``retention_ms`` is the time for which the cluster keeps tombstones.
-    """
-    erasure = _ObsoleteContentRemover(storage, manifest, now_ms, retention_ms)
-    erasure.find_obsolete_content()
-    layers = [
-        replace(
-            layer,
-            parts=[*map(erasure.rewrite_data_and_index_files, layer.parts)],
-            erasure_applied=True,
-        )
-        if layer.kind == "records"
-        else layer
-        for layer in manifest.layers
-    ]
-    return layers, erasure.removed_content_count
+    #: The ids of the documents whose content the backup still had.
+    ids: list[bytes]
+    #: For the erasure of a tenant, the number of lines with content of an unknown tenant.
+    unattributed_count: int
 
 
-class _ObsoleteContentRemover:
+class ContentRemover:
     """Removes erased, expired and purged content from a backup.
 
-    Call ``find_obsolete_content`` once to find that content. Then call
-    ``rewrite_data_and_index_files`` for each ``LayerPart`` (a data file and its index file).
+    Call either ``find_obsolete_content`` or ``find_content_in_scope``, and then ``rewrite_layers``.
     """
 
     def __init__(
-        self, storage: Storage, manifest: Manifest, now_ms: int, retention_ms: int
+        self, storage: Storage, manifest: Manifest, now_ms: int, cluster_info: BackupClusterInfo
     ) -> None:
         self._storage, self._manifest, self._now_ms = storage, manifest, now_ms
-        self._retention_ms = retention_ms
+        self._cluster_info = cluster_info
+        self._scope: ErasureScope | None = None
         self._layers = [layer for layer in manifest.layers if layer.kind == "records"]
         self._index = Index(storage, self._layers)
         self._current_bucket = now_ms // manifest.bucket_ms
         #: The digests of the versions to keep, for each document that also has obsolete versions.
-        self._digests_to_keep_by_id: dict[bytes, frozenset[int]] = {}
+        self._digests_to_keep_by_id: dict[bytes, _Digests] = {}
         #: The digests of the documents that have expired in the current time bucket. Earlier
         #: buckets need no such list, because all their documents have expired. Ids would not do,
         #: because a key's next document may be in the same bucket.
@@ -117,7 +117,7 @@ class _ObsoleteContentRemover:
         changed = {part.index.name for layer in pending for part in layer.parts}
         new = Backup(self._storage, replace(self._manifest, layers=pending))
         for partition, lines in new.newest_records_by_partition():
-            keep: dict[bytes, frozenset[int]] = {}
+            keep: dict[bytes, _Digests] = {}
             is_removal = False
             for line in lines:
                 if (digests := _version_digests_to_keep(line)) is not None:
@@ -136,13 +136,38 @@ class _ObsoleteContentRemover:
                 self._mark_expired_or_purged_obsolete(part)
         self._queue_expired_index_rewrites()
 
+    def find_content_in_scope(self, scope: ErasureScope) -> ScopeFindings:
+        """Read all data files to find the content that an erasure covers, without changing any."""
+        self._scope, unattributed = scope, 0
+        keep: defaultdict[int, dict[bytes, _Digests]] = defaultdict(dict)
+        for part in (part for layer in self._layers for part in layer.parts):
+            for partition, line, _ in read_lines(
+                self._storage, part.data, self._manifest.partitions
+            ):
+                if scope.covers(line):
+                    keep[partition][document_id_of(line)] = _KEEP_NO_VERSIONS
+                    self._files_to_rewrite.add(part.data.name)
+                    continue
+                unattributed += scope.is_unattributed(line)
+                if (
+                    partition in keep
+                    and not line.purged
+                    and document_id_of(line) in keep[partition]
+                ):
+                    keep[partition][document_id_of(line)] += (_record_digest(line),)
+        for partition, digests_by_id in keep.items():
+            self._digests_to_keep_by_id |= digests_by_id
+            buckets = self._index.expiry_and_purge_buckets(partition)
+            self._queue_outdated_index_rewrites(partition, digests_by_id, buckets)
+        return ScopeFindings([*self._digests_to_keep_by_id], unattributed)
+
     def _queue_outdated_index_rewrites(
-        self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[MerkleTreeRange]
+        self, partition: int, keep: Mapping[bytes, _Digests], buckets: list[MerkleTreeRange]
     ) -> None:
         """Find the index files that list an outdated version of a document, to rewrite them later.
 
         Args:
-            keep: The documents to check. Each key is a document id, and its value is the set of
+            keep: The documents to check. Each key is a document id, and its value has the
                 digests of the versions that may stay in the backup.
             buckets: The time buckets to search. The documents' Merkle tree leaves are always
                 searched.
@@ -236,8 +261,17 @@ class _ObsoleteContentRemover:
             and tree_range.first_leaf_or_bucket == self._current_bucket
         )
 
-    def rewrite_data_and_index_files(self, part: LayerPart) -> LayerPart:
-        """Remove the content that ``find_obsolete_content`` found from one part.
+    def rewrite_layers(self) -> list[BackupLayer]:
+        """Remove the content that was found, and return the layers for the manifest."""
+        return [
+            replace(layer, parts=[*map(self._rewrite_part, layer.parts)], erasure_applied=True)
+            if layer.kind == "records"
+            else layer
+            for layer in self._manifest.layers
+        ]
+
+    def _rewrite_part(self, part: LayerPart) -> LayerPart:
+        """Remove the content that was found from one part.
 
         A part is a data file and its index file. Files that change are written under new names.
         Returns the part's new entry for the manifest.
@@ -278,31 +312,36 @@ class _ObsoleteContentRemover:
     def _rewrite_data_file(self, part: LayerPart) -> LayerPart:
         self._verify_file_checksum(part.data)
         name, count = _next_file_revision_name(part.data.name, DATA_FILE_SUFFIX), 0
+        version = part.record_version
         with self._storage.create_file(name) as file:
             compressor = zstd.ZstdCompressor()
             for line, text, is_obsolete in self._lines_with_obsolete_flag(part):
                 self.removed_content_count += is_obsolete
-                kept = self._tombstone_json(line) if is_obsolete else text
+                kept = b"" if is_obsolete else text
+                if is_obsolete and (tombstone := self._tombstone_of(line)):
+                    kept = msgspec.json.encode(tombstone) + b"\n"
+                    version = max(version, required_record_version(tombstone))
                 count += bool(kept)
                 file.write(compressor.compress(kept))
             file.write(compressor.flush())
-            return replace(part, lines=count, data=commit_file(self._storage, name, file))
+            data = commit_file(self._storage, name, file)
+        return replace(part, lines=count, data=data, record_version=version)
 
-    def _tombstone_json(self, line: BackupLine) -> bytes:
-        """Return the JSON of the tombstone that stays of a line (rule 3), or b"" if none does."""
+    def _tombstone_of(self, line: BackupLine) -> BackupLine | None:
+        """Return the tombstone that stays of a line (rule 3), if any."""
+        if self._scope is not None and self._scope.covers(line):
+            return line_of_erased(line, self._now_ms, self._cluster_info)
         if line.deleted_at_ms is not None:
-            tombstone = BackupLine(
+            return BackupLine(
                 line.id,
                 deleted_at_ms=line.deleted_at_ms,
                 delete_at_ms=line.delete_at_ms,
                 generation=line.generation,
                 deleted_document=line.deleted_document,
             )
-        elif line.generation and 0 < line.expires_at_ms <= self._now_ms:
-            tombstone = line_of_expired(line, self._retention_ms)
-        else:
-            return b""
-        return msgspec.json.encode(tombstone) + b"\n"
+        if line.generation and 0 < line.expires_at_ms <= self._now_ms:
+            return line_of_expired(line, self._cluster_info.retention_ms)
+        return None
 
     def _rewrite_index(self, index: BackupFile) -> BackupFile:
         self._verify_file_checksum(index)
@@ -340,7 +379,7 @@ class _ObsoleteContentRemover:
             )
 
 
-def _version_digests_to_keep(newest: BackupLine) -> frozenset[int] | None:
+def _version_digests_to_keep(newest: BackupLine) -> _Digests | None:
     """Return the digests of the versions of a document that may stay in the backup.
 
     ``newest`` is the document's latest backed-up state. Returns None if all versions may stay. That
@@ -353,8 +392,8 @@ def _version_digests_to_keep(newest: BackupLine) -> frozenset[int] | None:
     if newest.content is None and not (newest.erased or newest.generation):
         return None
     if newest.content is None or newest.deleted_at_ms is None:
-        return frozenset({_record_digest(newest)})
-    return frozenset({_record_digest(newest), _record_digest(replace(newest, deleted_at_ms=None))})
+        return (_record_digest(newest),)
+    return _record_digest(newest), _record_digest(replace(newest, deleted_at_ms=None))
 
 
 def _record_digest(line: BackupLine) -> int:

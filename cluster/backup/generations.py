@@ -9,12 +9,12 @@ has a *summary* of each key's newest record: the fields that order generations, 
 import struct
 from typing import Final
 
-from kvnode.codec import encode
+from kvnode.codec import encode, required_version
 from kvnode.generations import tombstone_of_expired
 from kvnode.record import Create, Record, Tombstone, supersedes
 from kvnode.services.backup.lines import record_to_line
-from kvnode.topology.ids import parse_document_id
-from kvnode.views.backup import BackupLine
+from kvnode.topology.ids import is_derived_from_key, parse_document_id
+from kvnode.views.backup import BackupClusterInfo, BackupLine
 
 #: The allowance for clock error in the timestamps of records, which nodes assign.
 CLOCK_SKEW_ALLOWANCE_MS: Final = 10_000
@@ -64,3 +64,14 @@ def line_of_expired(line: BackupLine, retention_ms: int) -> BackupLine:
     assert document_id is not None
     expired = tombstone_of_expired(record_from_summary(summarise(line)), retention_ms)
     return record_to_line(document_id, encode(document_id, expired))
+
+
+def line_of_erased(line: BackupLine, now_ms: int, cluster_info: BackupClusterInfo) -> BackupLine:
+    """Return the tombstone that the cluster would store if it erased a line's document now."""
+    document_id = parse_document_id(line.id)
+    assert document_id is not None
+    tombstone = Tombstone(now_ms, now_ms + cluster_info.retention_ms, erased=True)
+    named_version = required_version(0, 0, erased=True, has_generation=True)
+    if is_derived_from_key(document_id) and cluster_info.record_version >= named_version:
+        tombstone = tombstone.naming(record_from_summary(summarise(line)))
+    return record_to_line(document_id, encode(document_id, Record(None, tombstone)))

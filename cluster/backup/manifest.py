@@ -12,11 +12,11 @@ from typing import IO, Final, Literal
 import msgspec
 
 from cluster.backup.locations import Location, storage_at
+from cluster.backup.storage import MANIFEST_FILE as MANIFEST_FILE  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import Storage
 from kvnode.views.backup import AccessEntry, BackupClusterInfo
 
-MANIFEST_FILE: Final = "manifest.json"
 #: The newest format version that this release reads. A backup is written with the lowest version
 #: that supports all its records, so older releases can use it until it has a newer record.
 MANIFEST_VERSION_MAX: Final = 3

@@ -14,6 +14,8 @@ Rules
    because another writer may have taken over.
 4. Every upload has a checksum, which buckets with Object Lock require. It is Content-MD5 wherever
    possible, because many compatible servers reject the newer checksum headers.
+5. A file is uploaded in one request if S3 allows that. The parts of an unfinished multipart upload
+   would keep its content, and not every server lists such uploads reliably.
 """
 
 import base64
@@ -35,11 +37,14 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
 from cluster.backup.s3_advice import advice_for_exception, advice_for_response
+from cluster.backup.s3_leftovers import LeftoverRemover
 from cluster.backup.storage import (
     ALL_LAYER_DIRECTORY_SUFFIXES,
+    MANIFEST_FILE,
     BackupError,
     BackupLocked,
     RemoteStorage,
+    RetainedCopies,
 )
 
 LOCK_TTL_S: Final = 90.0
@@ -52,8 +57,9 @@ _CLIENT_CONFIG: Final = Config(
     # The manifest has the SHA-256 of every file.
     response_checksum_validation="when_required",
 )
-#: Without threads, a transfer holds one chunk in memory and stops at once on Ctrl-C.
-_TRANSFER_CONFIG: Final = TransferConfig(use_threads=False)
+#: Without threads, a transfer holds one chunk in memory and stops at once on Ctrl-C. S3 accepts up
+#: to 5 GB in one request (rule 5).
+_TRANSFER_CONFIG: Final = TransferConfig(use_threads=False, multipart_threshold=5 * 10**9)
 _NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
 #: The end of the name of an Amazon S3 directory bucket, which does not support Content-MD5.
 _DIRECTORY_BUCKET_SUFFIX: Final = "--x-s3"
@@ -69,6 +75,7 @@ class S3(RemoteStorage):
         #: When the last successful renewal of the lock started. This is wall-clock time, because
         #: the monotonic clock stops while a machine is suspended.
         self._lock_renewed_at_s = 0.0
+        self._has_seen_version_id = False
         uses_md5 = _should_use_md5(bucket)
         sdk_checksums = "when_required" if uses_md5 else "when_supported"
         config = _CLIENT_CONFIG.merge(Config(request_checksum_calculation=sdk_checksums))
@@ -115,16 +122,6 @@ class S3(RemoteStorage):
             if _is_layer_file(name) and name not in keep:
                 self._require_lock()
                 self._delete(name)
-        # A killed run may have left an incomplete upload, which holds content too.
-        with self._translate_errors(""):
-            paginator = self._client.get_paginator("list_multipart_uploads")
-            for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix):
-                for upload in page.get("Uploads", ()):
-                    name = upload["Key"].removeprefix(self._prefix)
-                    if _is_layer_file(name):
-                        self._require_lock()
-                        abort = self._client.abort_multipart_upload
-                        abort(**self._bucket_and_key_arguments(name), UploadId=upload["UploadId"])
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -146,18 +143,21 @@ class S3(RemoteStorage):
             with suppress(OSError):
                 self._delete(own_lock)
 
-    def retained_copies_warning(self) -> str:
-        try:
-            status = self._client.get_bucket_versioning(Bucket=self._bucket).get("Status")
-        except (BotoCoreError, ClientError):
-            # The call needs a permission of its own, and not every server has it.
-            return ""
-        if status is None:
-            return ""
-        return (
-            f"bucket {self._bucket} keeps old versions of objects, so erased content stays there "
-            "until they expire; add a lifecycle rule that expires noncurrent versions"
+    def remove_retained_copies(self) -> RetainedCopies:
+        def is_backup_file(key: str) -> bool:
+            name = key.removeprefix(self._prefix)
+            return key.startswith(self._prefix) and (name == MANIFEST_FILE or _is_layer_file(name))
+
+        def is_lock(key: str) -> bool:
+            return key.startswith(self._prefix + _LOCK_PREFIX)
+
+        remover = LeftoverRemover(
+            self._client, self._bucket, self._prefix, is_backup_file, is_lock, self._require_lock
         )
+        with self._translate_errors(""):
+            remover.abort_uploads()
+            remover.delete_old_versions(has_seen_version_id=self._has_seen_version_id)
+        return remover.result
 
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:  # noqa: ARG002
         self._require_lock()
@@ -170,7 +170,8 @@ class S3(RemoteStorage):
         """Create or renew a lock object, and return the time at which the request started."""
         started_s = time.time()
         with self._translate_errors(name):
-            self._client.put_object(**self._bucket_and_key_arguments(name), Body=b"")
+            response = self._client.put_object(**self._bucket_and_key_arguments(name), Body=b"")
+        self._has_seen_version_id |= "VersionId" in response
         return started_s
 
     def _raise_if_locked_by_other_writer(self, own_lock: str) -> None:
@@ -213,7 +214,9 @@ class S3(RemoteStorage):
 
     def _delete(self, name: str) -> None:
         with self._translate_errors(name):
-            self._client.delete_object(**self._bucket_and_key_arguments(name))
+            response = self._client.delete_object(**self._bucket_and_key_arguments(name))
+        # Where versioning is suspended, only a delete shows it.
+        self._has_seen_version_id |= bool(response.get("DeleteMarker"))
 
     def _bucket_and_key_arguments(self, name: str) -> dict[str, Any]:
         return {"Bucket": self._bucket, "Key": self._prefix + name}

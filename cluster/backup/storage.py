@@ -18,6 +18,7 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -29,10 +30,13 @@ from kvnode.storage.disk import SYSTEM_FILE_NAMES, replace_file, sync_directory
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
 LAYER_DIRECTORY_SUFFIX: Final = ".records"
+MANIFEST_FILE: Final = "manifest.json"
 #: The suffixes of layer directories. Only older releases wrote ".deletions" layers, which hold
 #: nothing but tombstones.
 ALL_LAYER_DIRECTORY_SUFFIXES: Final = (LAYER_DIRECTORY_SUFFIX, ".deletions")
 _LOCK_FILE: Final = ".records.lock"
+#: NFS, SMB and FUSE give such a name to a deleted file that some process still has open.
+_DELETED_OPEN_FILE_PREFIXES: Final = (".nfs", ".__nfs", ".__smb", ".smbdelete", ".fuse_hidden")
 
 
 class BackupError(CommandError):
@@ -43,6 +47,15 @@ class BackupError(CommandError):
 
 class BackupLocked(Exception):
     """Another process holds the backup's lock."""
+
+
+@dataclass
+class RetainedCopies:
+    """What became of the copies that a storage keeps of deleted files."""
+
+    removed_count: int = 0
+    #: The copies that remain and the checks that failed, each with a remedy and no final period.
+    problems: list[str] = field(default_factory=list)
 
 
 class Storage(ABC):
@@ -92,9 +105,9 @@ class Storage(ABC):
         Raises BackupLocked if another process holds the lock.
         """
 
-    def retained_copies_warning(self) -> str:
-        """Return a warning if this storage keeps copies of deleted files, or "" otherwise."""
-        return ""
+    def remove_retained_copies(self) -> RetainedCopies:
+        """Remove the copies that this storage keeps of deleted files. This requires the lock."""
+        return RetainedCopies()
 
 
 class DirectoryStorage(Storage):
@@ -147,6 +160,16 @@ class DirectoryStorage(Storage):
                 if is_ours and f"{layer.name}/{path.name}" not in keep:
                     path.unlink()
                     sync_directory(layer)
+
+    def remove_retained_copies(self) -> RetainedCopies:
+        return RetainedCopies(
+            problems=[
+                f"{path} was deleted while it was open, and may have erased content; end the "
+                "process that reads it"
+                for path in sorted(self.path.glob(f"*{LAYER_DIRECTORY_SUFFIX}/.*"))
+                if path.name.startswith(_DELETED_OPEN_FILE_PREFIXES)
+            ]
+        )
 
     @contextmanager
     def lock(self) -> Iterator[None]:

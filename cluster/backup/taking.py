@@ -16,14 +16,16 @@ Rules
    run therefore needs no cleanup: the next run finds what is missing, as usual.
 5. A run ends by removing the content that the cluster no longer holds (``cluster.backup.erasing``).
 6. Files that the manifest does not name may still hold erased content. So a run deletes those files
-   before it starts, and after each step that replaces files.
+   before it starts, and after each step that replaces files. Its last step is to remove the copies
+   that the storage keeps of deleted files. A first run skips that step, because those copies may be
+   all that is left of a backup that was deleted by mistake.
 """
 
 import asyncio
 import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
 from itertools import count
 from typing import Final
@@ -32,7 +34,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.comparing import BackupComparison
-from cluster.backup.erasing import remove_obsolete_content
+from cluster.backup.erasing import ContentRemover, ScopeFindings
 from cluster.backup.index import Index
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.manifest import (
@@ -44,11 +46,13 @@ from cluster.backup.manifest import (
     write_manifest,
 )
 from cluster.backup.nodes import NodeConnectionPool
+from cluster.backup.scope import ErasureScope
 from cluster.backup.storage import (
     ALL_LAYER_DIRECTORY_SUFFIXES,
     LAYER_DIRECTORY_SUFFIX,
     BackupError,
     BackupLocked,
+    RetainedCopies,
     Storage,
 )
 from cluster.backup.writing import LayerWriter, PartitionGroupBuffer, layers_to_merge, merge_layers
@@ -87,6 +91,9 @@ class BackupRunResult(msgspec.Struct, frozen=True):
     size_bytes: int
     #: The number of lines whose content was removed from the backup.
     erased_record_count: int
+    retained_copies: RetainedCopies
+    #: What the search for an erasure's documents has found after the ordinary run.
+    scope_findings: ScopeFindings
 
 
 async def take_backup(
@@ -95,12 +102,14 @@ async def take_backup(
     now_ms: Callable[[], int],
     *,
     report: Callable[[int, int], None] = lambda *_: None,
+    scope: ErasureScope | None = None,
 ) -> BackupRunResult:
     """Back up a cluster: add its changes to an existing backup, or start a new backup.
 
     Args:
         report: The progress callback. Its arguments are the number of partitions just finished, and
             the number of records written for them.
+        scope: Documents whose content must leave the backup, even if no node reports their erasure.
     """
     storage = storage_at(location)
     async with _backup_write_lock(storage):
@@ -130,12 +139,23 @@ async def take_backup(
             await _read_all_partitions(nodes, index, writer, report)
         layer = replace(writer.layer, finished_ms=now_ms())
         manifest, erased = _add_layer_to_manifest(storage, before, layer), 0
+        findings, retained = ScopeFindings([], 0), RetainedCopies()
         if not is_first:
-            retention_ms = nodes.cluster_info.retention_ms
-            layers, erased = remove_obsolete_content(storage, manifest, started_ms, retention_ms)
-            manifest = _write_manifest_and_prune_files(storage, manifest, layers)
+            remover = ContentRemover(storage, manifest, started_ms, nodes.cluster_info)
+            remover.find_obsolete_content()
+            manifest = _write_manifest_and_prune_files(storage, manifest, remover.rewrite_layers())
+            erased += remover.removed_content_count
+        if scope is not None:
+            remover = ContentRemover(storage, manifest, started_ms, nodes.cluster_info)
+            findings = remover.find_content_in_scope(scope)
+            manifest = _write_manifest_and_prune_files(storage, manifest, remover.rewrite_layers())
+            erased += remover.removed_content_count
         manifest = _merge_small_layers(storage, manifest)
-    return BackupRunResult(layer, manifest, writer.record_count, writer.size_bytes, erased)
+        if scope is not None or not is_first:
+            retained = storage.remove_retained_copies()
+    return BackupRunResult(
+        layer, manifest, writer.record_count, writer.size_bytes, erased, retained, findings
+    )
 
 
 async def _read_all_partitions(
@@ -228,6 +248,19 @@ def _read_or_create_manifest(storage: Storage, cluster_info: BackupClusterInfo) 
     if mismatch := describe_cluster_mismatch(storage, manifest, cluster_info):
         raise BackupError(f"{mismatch}; choose another location.")
     return manifest
+
+
+def check_is_backup_of(storage: Storage, cluster_info: BackupClusterInfo) -> None:
+    """Raise BackupError unless a location has files of this cluster's backup. Raises OSError."""
+    if manifest := read_manifest(storage):
+        if mismatch := describe_cluster_mismatch(storage, manifest, cluster_info):
+            raise BackupError(f"{mismatch}; pass the location of this cluster's backup.")
+        return
+    with suppress(FileNotFoundError):
+        # An interrupted first run leaves content, but no manifest.
+        if any(name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) for name in storage.top_level_names()):
+            return
+    raise BackupError(f"{storage} is not a backup; pass the TARGET of `stele backup`.")
 
 
 def _add_layer_to_manifest(storage: Storage, before: Manifest, layer: BackupLayer) -> Manifest:

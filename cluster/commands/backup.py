@@ -87,21 +87,23 @@ def backup(
         target = storage_at(arguments[-1])
         with explain_write_errors(target, f"fix that, then {_RESUME_ADVICE}"):
             result = run_backup(settings, target, call.console, interrupt_advice=_RESUME_ADVICE)
-    layer = result.new_layer
-    if layer.is_complete:
-        # Record the backup in the cluster, so that `stele doctor` can warn when it is old.
-        request = routes.restore_tokens_and_quotas_request(
-            [encode_last_backup_time(layer.complete_to_ms)]
-        )
-        try:
-            fanout.first_response(settings.node, request)
-        except (api.RequestRejected, fanout.ClusterUnreachable) as error:
-            print_stderr(f"stele: cannot record this backup for `stele doctor`: {error}")
-    if result.erased_record_count and (warning := target.retained_copies_warning()):
-        print_stderr(f"stele: {warning}.")
+    record_backup_time(settings, result.new_layer)
+    for problem in result.retained_copies.problems if result.erased_record_count else ():
+        print_stderr(f"stele: {problem}.")
     _print_result(
         call, result, str(target) if arguments[-1] == _STDOUT_PATH else arguments[-1], started_s
     )
+
+
+def record_backup_time(settings: ClusterSettings, layer: BackupLayer) -> None:
+    """Record a complete run in the cluster, so that ``stele doctor`` can warn when it is old."""
+    if not layer.is_complete:
+        return
+    entry = encode_last_backup_time(layer.complete_to_ms)
+    try:
+        fanout.first_response(settings.node, routes.restore_tokens_and_quotas_request([entry]))
+    except (api.RequestRejected, fanout.ClusterUnreachable) as error:
+        print_stderr(f"stele: cannot record this backup for `stele doctor`: {error}")
 
 
 def _back_up_to_stdout(
@@ -173,6 +175,7 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
         "doubtful_partitions": layer.doubtful,
         "lost": layer.lost,
         "erased": result.erased_record_count,
+        "retained_copies": result.retained_copies.problems,
     }
     rate = result.written_record_count / seconds
     lines = [
@@ -184,7 +187,10 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
         lines.append(f"and all writes from before {format_time(layer.complete_to_ms)} UTC")
     if result.erased_record_count:
         erased = format_count(result.erased_record_count, "record")
-        lines.append(f"removed the erased, expired or purged content of {erased}")
+        where = ", but only from its current files" * bool(result.retained_copies.problems)
+        lines.append(f"removed the erased, expired or purged content of {erased}{where}")
+    if removed := result.retained_copies.removed_count:
+        lines.append(f"deleted {format_count(removed, 'old version')} of its files")
     call.print_final_result(value, *lines)
     incomplete = warn_if_incomplete([layer], call.console)
     if layer.lost:

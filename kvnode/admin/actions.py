@@ -9,11 +9,12 @@ from kvnode.admin.erasure import erase
 from kvnode.admin.listener import Route, RouteResult
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
+from kvnode.admin.stored_names import translate_to_stored_names
 from kvnode.errors import AdminRequestRefused
 from kvnode.node import Node
 from kvnode.services.jobs import Job
 from kvnode.topology.settings import ClusterSettings, host_and_port
-from kvnode.views.backup import RestoreBatch
+from kvnode.views.backup import RestoreBatch, StoredNamesRequest
 from kvnode.views.erasure import EraseRequest, LookupRequest
 from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
@@ -68,6 +69,7 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
         Route("POST", "lookup", partial(serve_lookup, node), LookupRequest),
         Route("POST", "erase", partial(erase, node), EraseRequest, True),
         Route("POST", "backup", background.backup_reader.handle_encoded_request, bytes),
+        Route("POST", "backup/names", partial(translate_to_stored_names, node), StoredNamesRequest),
         Route("POST", "restore", background.restorer.restore_batch, RestoreBatch),
         Route("POST", "repair", background.antientropy.repair_now),
         Route("POST", "trust", background.ledger.unfence_all),

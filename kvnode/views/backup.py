@@ -27,6 +27,8 @@ LASTING, EXPIRING, DELETED = range(3)
 MERKLE_TREES_PER_REQUEST_MAX: Final = 64
 #: The limit on ids per request for records.
 IDS_PER_REQUEST_MAX: Final = 128
+#: The limit on ids, and on subjects, per ``StoredNamesRequest``.
+STORED_IDS_PER_REQUEST_MAX: Final = 1_000
 #: The limit on token and quota entries per restore request.
 RESTORE_TOKEN_QUOTA_ENTRIES_MAX: Final = 1_000
 #: The limit on lines per restore batch.
@@ -287,6 +289,21 @@ class BackupPage(msgspec.Struct, frozen=True):
     #: How many ids at the end of ``RecordsByIdRequest.ids`` were skipped because the response
     #: reached its size limit. The caller must request them again.
     skipped_id_count: int = msgspec.field(default=0, name="skipped")
+
+
+class StoredNamesRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Body of ``POST /admin/backup/names``: ids and subjects, as a tenant uses them."""
+
+    tenant: str
+    ids: Annotated[list[str], msgspec.Meta(max_length=STORED_IDS_PER_REQUEST_MAX)] = []
+    subjects: Annotated[list[str], msgspec.Meta(max_length=STORED_IDS_PER_REQUEST_MAX)] = []
+
+
+class StoredNames(msgspec.Struct, frozen=True):
+    """Response to ``StoredNamesRequest``: its ids and subjects, as backups have them."""
+
+    ids: list[str]
+    subject_hashes: list[bytes]
 
 
 def encode_last_backup_time(complete_to_ms: int) -> AccessEntry:

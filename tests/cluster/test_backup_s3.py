@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from cluster.backup.locations import storage_at
-from cluster.backup.storage import BackupLocked
+from cluster.backup.storage import BackupLocked, RetainedCopies
 from scripts.stage.search import search, traces_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -89,7 +89,7 @@ def test_lock_excludes_other_writers_and_expires(bucket, monkeypatch):
         with pytest.raises(BackupLocked), second.lock():
             pass
         bucket.create_multipart_upload(Bucket="backups", Key="prod/1.records/000.jsonl.zst")
-        first.remove_unused_layer_files(keep=())
+        assert first.remove_retained_copies() == RetainedCopies(1, [])
         assert not bucket.list_multipart_uploads(Bucket="backups").get("Uploads")
         monkeypatch.setattr("cluster.backup.s3.LOCK_TTL_S", -1.0)
         with second.lock(), pytest.raises(OSError, match="lock could not be renewed"):

@@ -4,6 +4,7 @@ import pytest
 
 from tests.simulation import (
     test_backup,
+    test_backup_forgetting,
     test_backup_generations,
     test_client_deletes,
     test_crash_points,
@@ -31,7 +32,7 @@ REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
     *(exports, format5, keys),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
-    *(test_erasing_generations, test_client_deletes),
+    *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

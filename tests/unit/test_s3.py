@@ -66,6 +66,11 @@ def uploads(monkeypatch):
         server.shutdown()
 
 
+@pytest.fixture(autouse=True)
+def _small_multipart_uploads(monkeypatch):
+    monkeypatch.setattr("cluster.backup.s3._TRANSFER_CONFIG.multipart_threshold", 8 * 2**20)
+
+
 def upload_each_kind():
     """Upload a lock, a manifest, a small file and a file of two parts. Returns all their bytes."""
     storage, large = storage_at("s3://bucket/prod"), Random(1).randbytes(9_000_000)

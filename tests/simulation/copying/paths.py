@@ -116,7 +116,7 @@ def _service_with_tokens(store, settings, *, clock, log, **options):
     return Service(store, settings, clock=clock, log=log, authenticator=authenticator, **options)
 
 
-def _simulate(scenario, settings):
+def simulate_with_tokens(scenario, settings):
     settings = replace(settings, documents=DocumentSettings(content_bytes_max=CONTENT_BYTES_MAX))
     with patch.object(machine, "Service", _service_with_tokens):
         return simulate(scenario, 0, settings, conditions=Conditions(programs=True))
@@ -161,9 +161,9 @@ def _through_backup(copies, directory, bring_in, secret=machine.SECRET, **target
         await cluster.until_none(lambda: unlevel(cluster), _COPIED_WITHIN_S)
         await copies.inspect(cluster, *cluster.nodes)
 
-    source = _simulate(back_up, settings_of())
+    source = simulate_with_tokens(back_up, settings_of())
     with patch.object(machine, "SECRET", secret):
-        _simulate(fill_another, replace(settings_of(4, partitions=8), **target))
+        simulate_with_tokens(fill_another, replace(settings_of(4, partitions=8), **target))
 
 
 async def _restore(cluster, backup, _):
@@ -242,7 +242,7 @@ def recover(copies, _):
         await cluster.until_none(lambda: unlevel(cluster), _COPIED_WITHIN_S)
         await copies.inspect(cluster, *cluster.nodes)
 
-    _simulate(scenario, settings_of())
+    simulate_with_tokens(scenario, settings_of())
 
 
 def _on_probation(cluster):
@@ -274,7 +274,7 @@ def rebuild(copies, _):
             await _rebuild(cluster, node)
         await copies.inspect(cluster, *cluster.nodes)
 
-    _simulate(scenario, settings_of())
+    simulate_with_tokens(scenario, settings_of())
 
 
 def rebalancing(copies, _):
@@ -288,7 +288,7 @@ def rebalancing(copies, _):
         await copies.inspect(cluster, "a4")
         assert _delivered_hints(cluster) == 0
 
-    _simulate(scenario, settings_of(spares=1))
+    simulate_with_tokens(scenario, settings_of(spares=1))
 
 
 def regions(copies, _):
@@ -303,7 +303,7 @@ def regions(copies, _):
         await copies.inspect(cluster, *cluster.region("b"))
         assert await _repaired_records(cluster) == 0
 
-    _simulate(scenario, settings_of(regions="ab"))
+    simulate_with_tokens(scenario, settings_of(regions="ab"))
 
 
 def region_rebuild(copies, _):
@@ -315,7 +315,7 @@ def region_rebuild(copies, _):
         await _rebuild(cluster, *cluster.region("b"))
         await copies.inspect(cluster, *cluster.region("b"))
 
-    _simulate(scenario, settings_of(regions="ab"))
+    simulate_with_tokens(scenario, settings_of(regions="ab"))
 
 
 async def _fill_while_a3_is_down(copies, cluster):
@@ -334,7 +334,7 @@ def hinted_handoff(copies, _):
         assert _delivered_hints(cluster) > 0
         assert await _repaired_records(cluster) == 0
 
-    _simulate(scenario, settings_of())
+    simulate_with_tokens(scenario, settings_of())
 
 
 def anti_entropy(copies, _):
@@ -344,7 +344,7 @@ def anti_entropy(copies, _):
         assert _delivered_hints(cluster) == 0
         assert await _repaired_records(cluster) >= len(KINDS)
 
-    _simulate(scenario, settings_of(hints=NO_HINTS))
+    simulate_with_tokens(scenario, settings_of(hints=NO_HINTS))
 
 
 PATHS = [

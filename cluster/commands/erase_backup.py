@@ -1,0 +1,68 @@
+"""The option ``--backup`` of ``stele erase``, which removes erased content from a backup."""
+
+import asyncio
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec.structs import replace
+from rich.console import Console
+
+from cluster.admin import api
+from cluster.admin.fanout import first_response
+from cluster.backup.forgetting import BackupErasure, erase_in_backup
+from cluster.backup.locations import is_url, storage_at
+from cluster.backup.nodes import NodeConnectionPool, fetch_backup_info
+from cluster.backup.scope import ErasedItem, build_scope
+from cluster.backup.taking import check_is_backup_of
+from cluster.commands.backup import explain_write_errors, now_ms, record_backup_time
+from cluster.errors import CommandError, UsageError
+from cluster.terminal import progress_bars
+from kvnode.topology.settings import ClusterSettings
+from kvnode.views.backup import StoredNames, StoredNamesRequest
+
+
+def check_backup_target(settings: ClusterSettings, target: str) -> None:
+    """Raise CommandError unless ``target`` is a backup of this cluster that can be updated."""
+    if target == "-" or (not is_url(target) and Path(target).is_file()):
+        raise UsageError(
+            f"--backup {target} is not a directory or an S3 URL. A tar file cannot be updated: "
+            "delete it after the erasure, and take a new backup."
+        )
+    storage = storage_at(target)
+    with explain_write_errors(storage, "nothing was erased"):
+        check_is_backup_of(storage, first_response(settings.node, fetch_backup_info))
+
+
+def erase_from_backup(
+    settings: ClusterSettings,
+    target: str,
+    console: Console,
+    erased: Iterable[ErasedItem],
+    erased_at_ms: int,
+) -> BackupErasure:
+    """Update a backup after an erasure in the cluster. A failure is returned as pending.
+
+    Args:
+        erased: All that was requested, even if the cluster had none of it.
+        erased_at_ms: The time of the erasure. Documents that were created later are spared.
+    """
+
+    def fetch_stored_names(request: StoredNamesRequest) -> StoredNames:
+        return first_response(settings.node, api.post("/admin/backup/names", StoredNames, request))
+
+    try:
+        storage = storage_at(target)
+        with (
+            explain_write_errors(storage, "fix that"),
+            NodeConnectionPool(settings) as nodes,
+            progress_bars(console) as start_bar,
+        ):
+            check_is_backup_of(storage, nodes.cluster_info)
+            scope = build_scope(erased, erased_at_ms, nodes.cluster_info, fetch_stored_names)
+            report = start_bar("updating the backup", nodes.cluster_info.partitions)
+            erasure, run = asyncio.run(erase_in_backup(nodes, storage, scope, now_ms, report))
+    except CommandError as error:
+        problem = f"{target} may still have the content: {str(error).rstrip('.')}"
+        return BackupErasure(target, [f"{problem}. Then repeat this command."])
+    record_backup_time(settings, run.new_layer)
+    return replace(erasure, target=target)

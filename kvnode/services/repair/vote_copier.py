@@ -73,7 +73,7 @@ class VoteCopier(ServiceBase):
             return False
         promised, _ = replica.promises.get(document_id)
         header = replica.votes.put(document_id, encoded)
-        replica.promises.put(document_id, max(promised, vote.ballot), header)
+        replica.promises.put(max(promised, vote.ballot), [document_id], [header])
         return True
 
     def _partition_of(self, document_id: bytes) -> int:

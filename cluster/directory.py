@@ -66,7 +66,6 @@ OPERATOR_CREDENTIALS_FILE: Final = "operator.stele"
 #: Suffixes of the files that ``--var`` accepts in place of a directory: an operator file, or
 #: cluster.toml for a cluster without TLS.
 _CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
-_NODE_ARCHIVE_DIRECTORY_PREFIX: Final = "replaced-"
 _FILE_NAMES_CREATED_BY_STELE: Final = (
     *(
         _CLUSTER_FILE,
@@ -141,27 +140,20 @@ class ClusterDirectory:
         Returns the subdirectory, or None if there were no files. The files are not moved elsewhere,
         because the node's directory may be a mount point.
         """
+        from kvnode.storage.places import SetAside
+
         directory = self.node_directory(node)
         entries = _list_entries(directory) if directory.exists() else []
-        entries = [
-            path for path in entries if not path.name.startswith(_NODE_ARCHIVE_DIRECTORY_PREFIX)
-        ]
+        earlier = SetAside.REPLACED.find(directory)
+        entries = [path for path in entries if path not in earlier]
         if not entries:
             return None
-        aside = directory / f"{_NODE_ARCHIVE_DIRECTORY_PREFIX}{timestamp}"
+        aside = SetAside.REPLACED.path(directory, timestamp)
         aside.mkdir(mode=0o700)
         # Move CURRENT first, so that an interruption leaves nothing that looks like a database.
         for path in sorted(entries, key=lambda path: path.name != "CURRENT"):
             path.rename(aside / path.name)
         return aside
-
-    def archived_database_directories(self, node: str) -> list[Path]:
-        """Return the old databases that ``stele replace`` has kept for a node, oldest first."""
-        renamed = sorted((self.root / "nodes").glob(f"{node}.{_NODE_ARCHIVE_DIRECTORY_PREFIX}*"))
-        return [
-            *renamed,
-            *sorted(self.node_directory(node).glob(f"{_NODE_ARCHIVE_DIRECTORY_PREFIX}*")),
-        ]
 
     def log_file(self, node: str) -> Path:
         return self.root / "log" / f"{node}.log"
@@ -373,8 +365,10 @@ def _list_entries(directory: Path) -> list[Path]:
 
 def has_database(directory: Path) -> bool:
     """Return whether a node's directory holds a database, even a corrupt one."""
-    files = ("CURRENT", "MANIFEST-*", "*.ldb", "taking-back*")
-    return any(next(directory.glob(name), None) for name in files)
+    from kvnode.storage.places import SetAside
+
+    files = (next(directory.glob(name), None) for name in ("CURRENT", "MANIFEST-*", "*.ldb"))
+    return any(files) or bool(SetAside.RECOVERY_COPY.find(directory))
 
 
 def _remove_path(path: Path) -> None:

@@ -245,7 +245,9 @@ def recoverable_damaged_databases(var: ClusterDirectory, node: str) -> tuple[str
     When a node considers its database corrupt, it moves the files into a ``damaged-*`` directory.
     ``kvnode.replica.old_databases`` decides which of these directories are recoverable.
     """
-    set_aside = var.node_directory(node).glob("damaged-*")
+    from kvnode.storage.places import SetAside  # noqa: PLC0415 (slow to import)
+
+    set_aside = SetAside.DAMAGED.find(var.node_directory(node))
     if all((aside / "TAKEN-BACK").exists() for aside in set_aside):
         return ()
     try:

@@ -249,11 +249,17 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
         if recoverable := processes.recoverable_damaged_databases(var, name):
             severity = None if is_served else Severity.CRITICAL
             yield make_finding("recoverable", name, severity=severity, directory=list(recoverable))
-        elif old := [
-            *sorted(var.node_directory(name).glob("damaged-*")),
-            *var.archived_database_directories(name),
-        ]:
-            yield make_finding("aside", name, directory=list(map(str, old)))
+        else:
+            yield from _old_database_findings(var, name)
+
+
+def _old_database_findings(var: ClusterDirectory, node: str) -> Iterator[Finding]:
+    from kvnode.storage.places import places_outside_database  # noqa: PLC0415 (slow to import)
+
+    # The node's own finding explains a directory that is missing or unreadable.
+    with suppress(OSError):
+        if places := places_outside_database(var.node_directory(node)):
+            yield make_finding("aside", node, directory=list(map(str, places)))
 
 
 def explain_stuck_startup(var: ClusterDirectory, settings: ClusterSettings) -> str:

@@ -15,8 +15,11 @@
 //    kernel must also allocate blocks and write the new size, which doubled the time and CPU of a
 //    commit. On a full copy-on-write file system, a write over these zeros can fail halfway. The
 //    log is then truncated before that record when it is closed.
+// 7. LevelDB's MANIFEST and LOG would grow until the database is reopened. So the MANIFEST is
+//    compacted (manifest.h), and LOG, which only describes compactions, is emptied regularly.
 //
-// No sync of LevelDB is dropped or delayed, and closed files have the same content as without this.
+// No sync of LevelDB is dropped or delayed, and closed tables and write-ahead logs have the same
+// content as without this.
 
 #ifndef STELE_NATIVE_ENV_H_
 #define STELE_NATIVE_ENV_H_
@@ -55,6 +58,7 @@ class Env final : public leveldb::EnvWrapper {
   }
 
   leveldb::Status NewWritableFile(const std::string& name, leveldb::WritableFile** file) override;
+  leveldb::Status NewLogger(const std::string& name, leveldb::Logger** logger) override;
   leveldb::Status RemoveFile(const std::string& name) override;
   void Schedule(void (*function)(void*), void* argument) override;
 

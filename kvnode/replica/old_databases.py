@@ -65,12 +65,9 @@ from kvnode.storage.keys import (
     scan_range,
 )
 from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes, truncate_torn_batches
-from kvnode.storage.recovery.replacement import (
-    OLD_DATABASE_DIRECTORY_PREFIX,
-    RECOVERED_MARKER_NAME,
-    RECOVERY_TEMP_DIRECTORY,
-)
+from kvnode.storage.recovery.replacement import RECOVERED_MARKER_NAME
 from kvnode.system import SystemClock
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -95,7 +92,7 @@ def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Pat
     Databases that have already been recovered are omitted. The oldest is first. Raises OSError.
     """
     found = []
-    for aside in sorted(directory.glob(f"{OLD_DATABASE_DIRECTORY_PREFIX}*")):
+    for aside in SetAside.DAMAGED.find(directory):
         if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
             inspection = find_corruption_and_torn_writes(aside, synced=synced)
             if inspection.corruption_message is None and inspection.torn_writes:
@@ -108,7 +105,7 @@ def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeS
 
     The node must be stopped. Raises CannotStart.
     """
-    synced, copy = settings.storage.fsync == "always", directory / RECOVERY_TEMP_DIRECTORY
+    synced, copy = settings.storage.fsync == "always", SetAside.RECOVERY_COPY.path(directory)
     try:
         for aside in reversed(find_recoverable_databases(directory, synced=synced)):
             shutil.rmtree(copy, ignore_errors=True)

@@ -4,6 +4,7 @@
     commit.py      group commit: many writes, one batch, one fsync
     leveldb.py     the LevelDB engine; writer.py is the thread that writes its batches
     tables.py      lists LevelDB's files, to verify that erasure has rewritten them
+    places.py      the places beside the database that may hold content
     database.py    creates and opens databases
     recovery/      handles corrupt files, and writes torn by a power cut
     identity.py    a database's cluster, node and start count

@@ -41,7 +41,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import Final
+from typing import Final, TypeVar
 
 from kvnode.errors import CorruptBlock
 from kvnode.ports import CorruptionTolerantScanResult
@@ -71,6 +71,8 @@ WRITE_BUFFER_BYTES: Final = 64 * 1024 * 1024
 _COMMIT_DURATION_EWMA_WEIGHT: Final = 0.1
 #: After this long without a commit, the average is considered out of date.
 _AVERAGE_COMMIT_TIME_TTL_S: Final = 60.0
+
+_T = TypeVar("_T")
 
 
 class DiskErasureFailed(Exception):
@@ -178,7 +180,10 @@ class Engine(ABC):
 
     @abstractmethod
     def size_bytes(self, start: bytes, stop: bytes) -> int:
-        """Estimate the disk space of the keys with start <= key < stop."""
+        """Estimate the disk space of the keys with start <= key < stop.
+
+        This takes time in proportion to the database, so use ``run_in_background``.
+        """
 
     @abstractmethod
     def _start_writing_batch(self, changes: KeyValueChanges) -> None:
@@ -192,10 +197,14 @@ class Engine(ABC):
         """Return the native core's database handle, or None if this engine does not use it."""
         return None
 
+    async def run_in_background(self, call: Callable[[], _T]) -> _T:
+        """Run a slow call outside the event loop, while the database stays open."""
+        return call()
+
     def old_database_directories(self) -> list[str]:
         """Return the directories that hold old databases of this node, such as corrupt ones.
 
-        Erasing a document does not remove it from these directories.
+        Erasing a document does not remove it from these directories. Raises OSError.
         """
         return []
 

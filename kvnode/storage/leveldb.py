@@ -9,6 +9,10 @@ All acknowledged writes are in its log, and nothing in the failed batch was ackn
 
 Reopening needs space too. Until there is enough, the engine serves reads from the old handle, and
 checks the disk every second. If reopening runs out of space, the database is opened read-only.
+
+LevelDB's MANIFEST and LOG grow with every compaction until the database is reopened. The native
+core limits both files while the database is open (``kvnode/native/env.h``). plyvel can't, so the
+engine then reopens the database occasionally, which blocks the event loop.
 """
 
 import asyncio
@@ -37,16 +41,23 @@ from kvnode.storage.database import (
 )
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.notes import DiskFullNote, read_disk_full_notes, write_disk_full_note
-from kvnode.storage.recovery.replacement import (
-    OLD_DATABASE_DIRECTORY_PREFIX,
-    RECOVERY_TEMP_DIRECTORY,
-    truncate_torn_writes,
+from kvnode.storage.places import places_outside_database, still_exists
+from kvnode.storage.recovery.replacement import truncate_torn_writes
+from kvnode.storage.tables import (
+    Table,
+    file_numbers,
+    manifest_and_info_log_bytes,
+    tables_in_range,
+    unused_table_numbers,
 )
-from kvnode.storage.tables import Table, file_numbers, live_tables
 
 FSYNC_INTERVAL_S: Final = 1.0
 #: How often an engine that is out of space checks the disk.
 SPACE_CHECK_INTERVAL_S: Final = 1.0
+#: With plyvel, the database is reopened once its MANIFEST and LOG have doubled and grown by this
+#: much more. That takes about 100 GB of compactions.
+REOPEN_SLACK_BYTES: Final = 8 * 1024 * 1024
+REOPEN_CHECK_INTERVAL_S: Final = 10.0
 #: Parameters of mallopt(3).
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
@@ -121,6 +132,13 @@ class LevelDBEngine(Engine):
         loop.add_reader(self._write_done_eventfd, self._on_batch_written)
         self._compaction_executor = ThreadPoolExecutor(1, thread_name_prefix="leveldb-compactor")
         self._last_compaction_task: Future[Any] | None = None
+        #: The result of the last search for places outside the database, or why it failed.
+        self._places: list[Path] | OSError = _places_or_error(directory)
+        self._reopen_timer: asyncio.TimerHandle | None = None
+        #: The size of the MANIFEST and LOG at which plyvel's database is reopened; 0 if unknown.
+        self._reopen_at_bytes = 0
+        if leveldb is not core:
+            self._reopen_periodically()
 
     def _open_writable(self) -> leveldb.DB:
         return open_database(self._directory, write_buffer_bytes=self._write_buffer_bytes)
@@ -206,11 +224,11 @@ class LevelDBEngine(Engine):
         """Compact all tables that overlap a key range, and return the number of bytes written."""
         if self.out_of_space:
             await self.wait_until_durable()
-        before_bytes = self._total_table_bytes_written()
-        await self._run_in_compaction_thread(
-            partial(self._database.compact_range, start=start, stop=stop)
+        before_bytes = await self.run_in_background(self._total_table_bytes_written)
+        await self.run_in_background(partial(self._database.compact_range, start=start, stop=stop))
+        return await self.run_in_background(
+            partial(self._estimate_compacted_bytes, before_bytes, start, stop)
         )
-        return self._estimate_compacted_bytes(before_bytes, start, stop)
 
     async def erase_deleted_from_disk(self, start: bytes, stop: bytes) -> int:
         """Rewrite every table that overlaps with the range, and check that the old files are gone.
@@ -232,20 +250,28 @@ class LevelDBEngine(Engine):
         """
         try:
             await self._wait_for_commits()
-            before_bytes = self._total_table_bytes_written()
+            before_bytes = await self.run_in_background(self._total_table_bytes_written)
             await self._flush_write_ahead_logs()
             await self._rewrite_tables(start, stop)
             await self._remove_obsolete_tables()
-            await self._run_in_compaction_thread(partial(sync_directory, self._directory))
+            await self.run_in_background(partial(sync_directory, self._directory))
         except (OSError, CorruptBlock) as error:
             raise DiskErasureFailed(f"the database's files can't be read: {error}") from error
-        return self._estimate_compacted_bytes(before_bytes, start, stop)
+        self._places = await self.run_in_background(partial(_places_or_error, self._directory))
+        written_bytes = await self.run_in_background(
+            partial(self._estimate_compacted_bytes, before_bytes, start, stop)
+        )
+        # During a pass the compaction thread is rarely idle, so the timer could miss its chance.
+        if leveldb is not core:
+            self.call_when_durable(self._reopen_if_files_are_large)
+        return written_bytes
 
     async def _flush_write_ahead_logs(self) -> None:
-        logs = file_numbers(self._directory, ".log")
+        list_logs = partial(file_numbers, self._directory, ".log")
+        logs = await self.run_in_background(list_logs)
         for _ in range(_DISK_ERASURE_ATTEMPTS_MAX):
             await self._compact_range(_KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
-            if not logs & file_numbers(self._directory, ".log"):
+            if not logs & await self.run_in_background(list_logs):
                 return
         raise DiskErasureFailed("LevelDB did not flush its log: check the disk's free space")
 
@@ -267,15 +293,20 @@ class LevelDBEngine(Engine):
         raise DiskErasureFailed("LevelDB did not rewrite its tables: check the disk's free space")
 
     async def _remove_obsolete_tables(self) -> None:
-        files = file_numbers(self._directory, ".ldb")
+        def list_unused_tables() -> set[int]:
+            return unused_table_numbers(self._database, self._directory)
+
+        files = await self.run_in_background(list_unused_tables)
         for _ in range(_DISK_ERASURE_ATTEMPTS_MAX):
-            # A table that is being written is not live yet. The flush waits for it.
-            live = await self._run_in_compaction_thread(partial(live_tables, self._database))
-            files &= file_numbers(self._directory, ".ldb") - {table.file_number for table in live}
             if not files:
                 return
+            # A table that is being written is not live yet. The flush waits for it.
             await self._compact_range(_KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
-        raise DiskErasureFailed(f"LevelDB did not remove its obsolete table {min(files):06}.ldb")
+            files &= await self.run_in_background(list_unused_tables)
+        if files:
+            raise DiskErasureFailed(
+                f"LevelDB did not remove its obsolete table {min(files):06}.ldb"
+            )
 
     def _rewrite_key_unchanged(self, key: bytes) -> None:
         value = self.get_including_uncommitted(key)
@@ -285,8 +316,7 @@ class LevelDBEngine(Engine):
             self.put(key, value)
 
     async def _tables_in_range(self, start: bytes, stop: bytes) -> list[Table]:
-        tables = await self._run_in_compaction_thread(partial(live_tables, self._database))
-        return [table for table in tables if table.first_key < stop and table.last_key >= start]
+        return await self.run_in_background(partial(tables_in_range, self._database, start, stop))
 
     async def _wait_for_commits(self) -> None:
         self._require_writable()
@@ -294,9 +324,7 @@ class LevelDBEngine(Engine):
 
     async def _compact_range(self, start: bytes, stop: bytes) -> None:
         self._require_writable()
-        await self._run_in_compaction_thread(
-            partial(self._database.compact_range, start=start, stop=stop)
-        )
+        await self.run_in_background(partial(self._database.compact_range, start=start, stop=stop))
 
     def _require_writable(self) -> None:
         if self._is_closing or self.has_failed:
@@ -306,7 +334,7 @@ class LevelDBEngine(Engine):
         if self.out_of_space or not self._is_writable:
             raise DiskErasureFailed("the disk is full: free up some space")
 
-    async def _run_in_compaction_thread(self, call: Callable[[], _T]) -> _T:
+    async def run_in_background(self, call: Callable[[], _T]) -> _T:
         self._last_compaction_task = future = self._compaction_executor.submit(call)
         return await asyncio.wrap_future(future)
 
@@ -314,12 +342,10 @@ class LevelDBEngine(Engine):
         return int(self._database.approximate_size(start, stop))
 
     def old_database_directories(self) -> list[str]:
-        paths = sorted(self._directory.iterdir())
-        return [
-            str(path)
-            for path in paths
-            if path.name.startswith((OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_TEMP_DIRECTORY))
-        ]
+        # Stele creates no place while the database is open, so the last search has found them all.
+        if isinstance(self._places, OSError):
+            raise OSError(f"cannot search {self._directory} for old databases: {self._places}")
+        return [str(place) for place in self._places if still_exists(place)]
 
     def _estimate_compacted_bytes(self, before_bytes: int, start: bytes, stop: bytes) -> int:
         # LevelDB's statistics are in MiB, and the range may be smaller than that.
@@ -342,7 +368,7 @@ class LevelDBEngine(Engine):
             self._database.unthrottle()
 
     def _close_files(self) -> None:
-        for timer in (self._fsync_timer, self._space_check_timer):
+        for timer in (self._fsync_timer, self._space_check_timer, self._reopen_timer):
             if timer is not None:
                 timer.cancel()
         self._writer.close()
@@ -395,6 +421,34 @@ class LevelDBEngine(Engine):
         else:
             self._has_retried_on_full_disk = True
             self._reopen_after_disk_full(error)
+
+    # Limiting the MANIFEST and LOG of plyvel's database
+
+    def _reopen_periodically(self) -> None:
+        self.call_when_durable(self._reopen_if_files_are_large)
+        self._reopen_timer = self._loop.call_later(
+            REOPEN_CHECK_INTERVAL_S, self._reopen_periodically
+        )
+
+    def _reopen_if_files_are_large(self) -> None:
+        """Reopen the database if that is due, and if no other thread is using it."""
+        task = self._last_compaction_task
+        is_busy = self.batch_in_flight or (task is not None and not task.done())
+        if is_busy or self._is_closing or self.has_failed or not self._is_writable:
+            return
+        try:
+            size_bytes = manifest_and_info_log_bytes(self._directory)
+            self._reopen_at_bytes = self._reopen_at_bytes or 2 * size_bytes + REOPEN_SLACK_BYTES
+            if size_bytes < self._reopen_at_bytes or not has_space_to_open(self._directory):
+                return
+        except OSError:
+            # The process may be short of file descriptors. The next check tries again.
+            return
+        self._close_database()
+        try:
+            self._database, self._reopen_at_bytes = self._open_writable(), 0
+        except CannotStart as error:
+            super().on_commit_finished(error)
 
     # Handling a full disk
 
@@ -491,6 +545,13 @@ class LevelDBEngine(Engine):
                 note.path(self._directory).unlink()
 
         self.call_when_durable(remove)
+
+
+def _places_or_error(directory: Path) -> list[Path] | OSError:
+    try:
+        return places_outside_database(directory)
+    except OSError as error:
+        return error.with_traceback(None)
 
 
 def _tune_malloc() -> None:

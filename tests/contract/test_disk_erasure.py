@@ -1,13 +1,17 @@
 """After ``erase_deleted_from_disk``, no LevelDB file has a deleted or replaced value."""
 
 import asyncio
+import os
 import shutil
+import threading
 from contextlib import closing
 from random import Random
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvnode.storage.commit import DiskErasureFailed
+from kvnode.storage.places import SetAside
 from kvnode.storage.tables import live_tables
 from scripts.stage.search import search
 from tests.contract.engines import PLYVEL, LevelDBBench
@@ -127,10 +131,53 @@ def test_table_listing_parses_keys_that_contain_any_bytes(bench):
     assert keys in [(one.first_key, one.last_key) for one in live_tables(bench.engine._database)]
 
 
-def test_engine_lists_the_directories_where_corrupt_databases_were_kept(bench):
+@pytest.mark.parametrize("name", [*(f"{kind.value}1" for kind in SetAside), "unknown"])
+def test_engine_names_an_old_database_until_it_is_removed(bench, name):
     assert bench.engine.old_database_directories() == []
-    aside = shutil.copytree(bench.directory, bench.directory / "damaged-1")
+    aside = shutil.copytree(bench.directory, bench.directory / name)
+    bench.reopen()
     assert bench.engine.old_database_directories() == [str(aside)]
+    shutil.rmtree(aside)
+    assert bench.engine.old_database_directories() == []
+
+
+def test_engine_reports_that_it_could_not_search_for_old_databases(bench):
+    denied = PermissionError("denied")
+    with patch("kvnode.storage.leveldb.places_outside_database", side_effect=denied):
+        bench.run(bench.engine.erase_deleted_from_disk(b"a", b"z"))
+    with pytest.raises(OSError, match=r"cannot search .* denied"):
+        bench.engine.old_database_directories()
+    bench.run(bench.engine.erase_deleted_from_disk(b"a", b"z"))
+    assert bench.engine.old_database_directories() == []
+
+
+def test_nothing_that_visits_every_file_or_table_runs_in_the_event_loop(bench, monkeypatch):
+    replace_secret(bench)
+    engine, threads = bench.engine, set()
+
+    def watched(function):
+        def call(*arguments):
+            threads.add(threading.current_thread())
+            return function(*arguments)
+
+        return call
+
+    database = engine._database
+    with monkeypatch.context() as patches:
+        for name in ("listdir", "scandir"):
+            patches.setattr(os, name, watched(getattr(os, name)))
+        spy = Mock(wraps=database, closed=False)
+        spy.get_property = watched(database.get_property)
+        spy.approximate_size = watched(database.approximate_size)
+        patches.setattr(engine, "_database", spy)
+        write = engine._writer.write
+        writer = Mock(wraps=engine._writer, write=lambda _, *batch: write(database, *batch))
+        patches.setattr(engine, "_writer", writer)
+        bench.run(engine.erase_deleted_from_disk(b"a", b"z"))
+        bench.run(engine.compact(b"a", b"z"))
+        engine.old_database_directories()
+    assert threads
+    assert threading.current_thread() not in threads
 
 
 @pytest.mark.parametrize("seed", range(4))

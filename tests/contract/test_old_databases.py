@@ -13,6 +13,7 @@ from kvnode.replica.old_databases import find_recoverable_databases, recover_old
 from kvnode.storage.database import open_database
 from kvnode.storage.keys import idempotency_vote_key
 from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.places import SetAside
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -51,7 +52,7 @@ def check_recovered(aside, before):
         assert opened.get(BEFORE) == opened.get(SINCE) == b"vote"
     assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
     assert find_recoverable_databases(directory, synced=True) == []
-    assert not (directory / replacement.RECOVERY_TEMP_DIRECTORY).exists()
+    assert not (directory / SetAside.RECOVERY_COPY.value).exists()
     assert not replacement.has_unrecovered_old_database(directory), (
         "so a damaged database is set aside at once"
     )
@@ -86,9 +87,9 @@ def test_interrupted_database_recovery_can_be_repeated(aside, monkeypatch, step)
         )
         with pytest.raises(CannotStart, match=r"^cannot recover .*No space left"):
             recover_old_databases(aside.parent, SETTINGS, A1)
-    assert not (aside.parent / replacement.RECOVERY_TEMP_DIRECTORY).exists()
+    assert not (aside.parent / SetAside.RECOVERY_COPY.value).exists()
     (aside / replacement.RECOVERED_MARKER_NAME).unlink(missing_ok=True)
-    (aside.parent / replacement.RECOVERY_TEMP_DIRECTORY / "of a killed process").mkdir(parents=True)
+    (aside.parent / SetAside.RECOVERY_COPY.value / "of a killed process").mkdir(parents=True)
     recover_old_databases(aside.parent, SETTINGS, A1)
     check_recovered(aside, before)
 
@@ -120,8 +121,8 @@ def test_old_database_is_not_recovered_if_it_is_corrupt_locked_or_from_another_c
         recover_old_databases(directory, foreign, A1)
     with closing(open_database(directory)), pytest.raises(CannotStart):
         recover_old_databases(directory, SETTINGS, A1)
-    aside.with_name(f"{replacement.OLD_DATABASE_DIRECTORY_PREFIX}empty").mkdir()
-    build(aside.with_name(f"{replacement.OLD_DATABASE_DIRECTORY_PREFIX}sound"), [3], 1)
+    aside.with_name(f"{SetAside.DAMAGED.value}empty").mkdir()
+    build(aside.with_name(f"{SetAside.DAMAGED.value}sound"), [3], 1)
     assert find_recoverable_databases(directory, synced=True) == [aside]
     table = max(aside.glob("*.ldb"))
     table.rename(aside / "elsewhere")

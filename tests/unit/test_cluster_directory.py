@@ -16,6 +16,7 @@ from cluster.errors import UsageError
 from cluster.local import launch
 from cluster.planner import plan_cluster
 from kvnode.config.secret import read_secret
+from kvnode.storage.places import places_outside_database
 from kvnode.topology.settings import ClusterSettings
 from tests.support.mounts import small_disk
 
@@ -139,7 +140,7 @@ def test_old_node_data_is_archived_in_a_subdirectory_of_the_node_directory(var):
         aside = var.archive_node_files("a1", "T")
         assert sorted(path.name for path in aside.iterdir()) == ["000005.ldb", "CURRENT"]
         assert sorted(path.name for path in directory.iterdir()) == ["lost+found", aside.name]
-        assert var.archived_database_directories("a1") == [aside]
+        assert places_outside_database(directory) == [aside]
         assert var.archive_node_files("a1", "T") is None
 
 

@@ -30,17 +30,14 @@ from kvnode.storage.disk import (
 )
 from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
+from kvnode.storage.places import SetAside, is_set_aside
 from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
 from kvnode.storage.recovery.powercut import TornWrite, truncate_torn_batches
 
 #: The marker file, which contains the reason why the database must not be opened again.
 CORRUPTION_MARKER_NAME: Final = "DAMAGED"
-OLD_DATABASE_DIRECTORY_PREFIX: Final = "damaged-"
 #: A marker file in an old database's directory, once its data has been merged into the live one.
 RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
-#: The directory for the working copy that ``kvnode.replica.old_databases`` reads. An earlier
-#: release used names with this prefix for a copy that then replaced the database.
-RECOVERY_TEMP_DIRECTORY: Final = "taking-back"
 #: The files that are not part of the database, and are not moved.
 _NON_DATABASE_FILES: Final = (
     "LOCK",
@@ -60,7 +57,7 @@ def replace_if_corrupt(
     for a reason other than corruption (see rule 1 in the module docstring).
     """
     if any(
-        (directory / f"{RECOVERY_TEMP_DIRECTORY}.{state}").exists()
+        SetAside.RECOVERY_COPY.path(directory, f".{state}").exists()
         for state in ("complete", "moving-in")
     ):
         raise CannotStart(
@@ -101,8 +98,7 @@ def has_unrecovered_old_database(directory: Path) -> bool:
     An old database is one that was moved to a subdirectory because it seemed corrupt.
     """
     return any(
-        not (aside / RECOVERED_MARKER_NAME).exists()
-        for aside in directory.glob(f"{OLD_DATABASE_DIRECTORY_PREFIX}*")
+        not (aside / RECOVERED_MARKER_NAME).exists() for aside in SetAside.DAMAGED.find(directory)
     )
 
 
@@ -138,17 +134,14 @@ def _replace_database(
 
 def unused_path_for_old_database(directory: Path, now_ms: int) -> Path:
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
-    name = f"{OLD_DATABASE_DIRECTORY_PREFIX}{now:%Y%m%dT%H%M%SZ}"
-    names = chain([name], (f"{name}-{number}" for number in count(2)))
-    return next(
-        directory / candidate for candidate in names if not (directory / candidate).exists()
-    )
+    time = f"{now:%Y%m%dT%H%M%SZ}"
+    suffixes = chain([time], (f"{time}-{number}" for number in count(2)))
+    paths = (SetAside.DAMAGED.path(directory, suffix) for suffix in suffixes)
+    return next(path for path in paths if not path.exists())
 
 
 def database_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
         stays = path.name in _NON_DATABASE_FILES or path.name in SYSTEM_FILE_NAMES
-        if not stays and not path.name.startswith(
-            (OLD_DATABASE_DIRECTORY_PREFIX, RECOVERY_TEMP_DIRECTORY)
-        ):
+        if not stays and not is_set_aside(path):
             yield path

@@ -1,0 +1,75 @@
+"""One module knows every place where a node's content can be, other than its live database."""
+
+import ast
+from pathlib import Path
+
+from cluster.directory import ClusterDirectory
+from kvnode.storage.places import SetAside, places_outside_database
+
+ROOT = Path(__file__).parents[2]
+#: The code that works in nodes' directories.
+SOURCES = [
+    *(path for part in ("storage", "replica") for path in ROOT.glob(f"kvnode/{part}/**/*.py")),
+    *ROOT.glob("kvnode/*.py"),
+    *ROOT.glob("cluster/local/*.py"),
+    *ROOT.glob("cluster/hosts/members.py"),
+    ROOT / "cluster/directory.py",
+]
+#: The calls that can put a file's content into another place.
+MOVES = {"rename", "renames", "move", "link", "hardlink_to", "copy2", "copyfile", "copytree"}
+#: The functions that move files without a path from ``SetAside``, and what they move.
+OTHER_MOVES = {
+    "_replace_database": "gets its path from unused_path_for_old_database",
+    "_link_or_copy": "copies one file for recover_old_databases",
+    "update_nodes_in_cluster_file": "the cluster file",
+    "create": "the cluster file",
+}
+
+
+def nodes_of(tree, kind):
+    return (node for node in ast.walk(tree) if isinstance(node, kind))
+
+
+def test_every_function_that_moves_or_copies_files_uses_the_list():
+    bypassing = {
+        function.name
+        for path in SOURCES
+        for function in nodes_of(
+            ast.parse(path.read_text()), ast.FunctionDef | ast.AsyncFunctionDef
+        )
+        if MOVES & {node.attr for node in nodes_of(function, ast.Attribute)}
+        and "SetAside" not in {node.id for node in nodes_of(function, ast.Name)}
+    }
+    assert bypassing == OTHER_MOVES.keys(), "get the path from kvnode.storage.places.SetAside"
+
+
+def test_only_the_list_spells_the_names_of_places():
+    prefixes = tuple(kind.value for kind in SetAside)
+    spelling = {
+        path.name
+        for path in SOURCES
+        for constant in nodes_of(ast.parse(path.read_text()), ast.Constant)
+        if isinstance(constant.value, str) and constant.value.startswith(prefixes)
+    }
+    assert spelling == {"places.py"}
+
+
+def test_the_database_that_a_local_command_archives_is_a_place(tmp_path):
+    var = ClusterDirectory(tmp_path)
+    directory = var.node_directory("a1")
+    directory.mkdir(parents=True)
+    (directory / "000005.ldb").touch()
+    assert places_outside_database(directory) == []
+    archived = var.archive_node_files("a1", "T")
+    of_an_older_release = directory.with_name("a1.replaced-T")
+    for other in (of_an_older_release, directory.with_name("a11.replaced-T")):
+        other.mkdir()
+    assert places_outside_database(directory) == [of_an_older_release, archived]
+
+
+def test_of_the_file_systems_own_entries_only_lost_files_are_a_place(tmp_path):
+    for name in ("lost+found", "@eaDir"):
+        (tmp_path / name).mkdir()
+    assert places_outside_database(tmp_path) == []
+    (tmp_path / "lost+found" / "#1234").touch()
+    assert places_outside_database(tmp_path) == [tmp_path / "lost+found"]

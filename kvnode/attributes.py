@@ -94,6 +94,8 @@ NO_ATTRIBUTES: Final = Attributes()
 _EMPTY_STORED_ATTRIBUTES: Final = StoredAttributes()
 #: The names ``key`` and ``tenant`` in MessagePack (rule 3).
 _KEY_OR_TENANT_FIELD: Final = (b"\xa3key", b"\xa6tenant")
+#: The name ``subjects`` in MessagePack. The native core searches for it too (records.cc).
+_SUBJECTS_FIELD: Final = b"\xa8subjects"
 _decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
 _decode_client_part: Final = msgspec.msgpack.Decoder(_UncheckedAttributes).decode
 _encode_json: Final = msgspec.json.Encoder().encode
@@ -112,6 +114,16 @@ def decode_attributes(encoded: bytes) -> StoredAttributes:
         return _decode_stored_attributes(encoded)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _corrupt_attributes_error(error) from error
+
+
+def subjects_in(encoded: bytes) -> tuple[bytes, ...]:
+    """Return the subjects' hashes in a record's attributes. Invalid attributes have none."""
+    if _SUBJECTS_FIELD not in encoded:
+        return ()
+    try:
+        return decode_attributes(encoded).subjects
+    except CorruptRecord:
+        return ()
 
 
 def client_attributes_json(encoded: bytes) -> bytes:

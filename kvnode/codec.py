@@ -294,6 +294,15 @@ def generation_of(encoded: bytes) -> int:
     return generation
 
 
+def attributes_of(encoded: bytes) -> bytes:
+    """Return the attributes of an encoded record, which must have passed ``verify``."""
+    length_at = _ATTRIBUTES_LENGTH_OFFSET_BY_VERSION.get(encoded[_CRC_STRUCT.size])
+    if length_at is None:
+        return b""
+    start = length_at + _ATTRIBUTES_LENGTH_STRUCT.size
+    return encoded[start : start + _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, length_at)[0]]
+
+
 def header_of(encoded: bytes) -> bytes:
     """Return an encoded record's fixed-size header. Equal headers imply equal records."""
     return encoded[:HEADER_BYTES]

@@ -69,6 +69,7 @@ from kvnode.services.membership.replaced_node_shutdown import ReplacedNodeShutdo
 from kvnode.services.membership.upgrade import RollingUpgrade
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.reachability import ReachabilityTracker
+from kvnode.services.removal.erasures import ErasureCoordinator
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.runner import PeriodicService, Runner
@@ -417,6 +418,10 @@ class Node:
             gone_region_tracker=self.gone_region_tracker,
             layouts=self.layouts,
         )
+        #: Erases sets of documents, subjects and tenants on all nodes.
+        self.erasures = ErasureCoordinator(
+            context, self.background.local_erasure, lambda: len(self.unwiped_nodes())
+        )
         #: Handles operators' requests to change the layout or to rebuild a node.
         self.layout_changes = LayoutChangeService(
             context, self.layouts, self.background.transfer, ledger, self._connect_to_new_node
@@ -433,11 +438,12 @@ class Node:
             *(self.gone_region_tracker, self.access_sync, self.layouts),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
             *(self.upgrade, self.background.probation_review.vote_copier),
-            self.background.erase_requests,
         )
         handlers = {
             op: handler for component in components for op, handler in component.handlers().items()
         }
+        for erasing in (self.background.local_erasure, self.erasures):
+            handlers |= erasing.handlers(self._request_tasks)
         return RpcDispatcher(handlers, self.tracer)
 
     def _new_transport(self, incarnation_id: bytes) -> Transport:
@@ -545,6 +551,7 @@ class Node:
                 self.lease_manager.peer_connected(peer)
                 self.layouts.peer_connected(peer)
                 self.background.handoff.peer_connected(peer)
+                self.background.local_erasure.sync.peer_connected(peer)
         else:
             self.gossip.peer_disconnected(peer)
             if not self._service_runner.is_stopping:

@@ -21,6 +21,8 @@ SUBJECTS_PER_DOCUMENT_MAX: Final = 16
 #: The limit on a subject's length in UTF-8. A subject is not empty, and is not normalised.
 SUBJECT_BYTES_MAX: Final = 255
 SUBJECT_HASH_BYTES: Final = 16
+#: The length of the prefix by which a hash is indexed. One in 16 million other subjects shares it.
+SUBJECT_PREFIX_BYTES: Final = 3
 _TENANT_KEY_HMAC_LABEL: Final = b"stele subjects "
 _KEY_ID_BYTES: Final = 8
 

@@ -1,9 +1,9 @@
 """The table of a node's admin routes, and the actions on nodes and regions."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from kvnode.admin import reports
+from kvnode.admin import erasures, reports
 from kvnode.admin.access import access_routes
 from kvnode.admin.erasure import erase
 from kvnode.admin.listener import Route, RouteResult
@@ -15,7 +15,14 @@ from kvnode.node import Node
 from kvnode.services.jobs import Job
 from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.backup import RestoreBatch, StoredNamesRequest
-from kvnode.views.erasure import EraseRequest, LookupRequest
+from kvnode.views.erasure import (
+    EraseDocumentsRequest,
+    EraseRequest,
+    EraseSubjectRequest,
+    EraseTenantRequest,
+    ErasureStatusRequest,
+    LookupRequest,
+)
 from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
     RegionsView,
@@ -33,6 +40,9 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
     def report_route(path: str, build: Callable[..., RouteResult], *, brief: bool = False) -> Route:
         """Build a GET route that responds with ``build(node)``."""
         return Route("GET", path, partial(build, node), supports_brief_response=brief)
+
+    def erasure_route(path: str, erase: Callable[..., Awaitable[RouteResult]], body: type) -> Route:
+        return Route("POST", f"erasures/{path}", partial(erase, node), body, True)
 
     return [
         report_route("status", reports.report_status, brief=True),
@@ -68,6 +78,12 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
         ),
         Route("POST", "lookup", partial(serve_lookup, node), LookupRequest),
         Route("POST", "erase", partial(erase, node), EraseRequest, True),
+        erasure_route("documents", erasures.erase_documents, EraseDocumentsRequest),
+        erasure_route("subject", erasures.erase_subject, EraseSubjectRequest),
+        erasure_route("tenant", erasures.erase_tenant, EraseTenantRequest),
+        Route(
+            "POST", "erasures/status", partial(erasures.erasure_status, node), ErasureStatusRequest
+        ),
         Route("POST", "backup", background.backup_reader.handle_encoded_request, bytes),
         Route("POST", "backup/names", partial(translate_to_stored_names, node), StoredNamesRequest),
         Route("POST", "restore", background.restorer.restore_batch, RestoreBatch),

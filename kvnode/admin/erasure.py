@@ -1,52 +1,138 @@
-"""``POST /admin/erase`` erases a document on every node, and returns a receipt from each.
+"""Erases one document for an operator: as part of a set, or by ``POST /admin/erase``.
 
-The first request looks for the document (``kvnode.admin.lookup``), and writes an ordinary delete
-with the erase flag. Hinted handoff and cross-region replication deliver that delete later to the
-nodes that are down. The caller then repeats the request to poll for progress.
+The node looks for the document (``kvnode.admin.lookup``), and writes an ordinary delete with the
+erase flag. Hinted handoff and cross-region replication deliver that delete later to the nodes that
+are down. The tombstone also goes to all nodes (``kvnode.services.removal.receipts``).
 
-If no node has the document, the request is rejected and writes nothing. The delete is still written
-if some node could not be checked, or if the caller insists. Its tombstone is then marked as blind,
-so that a later request does not take it for proof that the document was erased.
-
-For each request, this node sends the ERASE RPC to all nodes. A node responds by starting the
-erasure, or by reporting its progress (``kvnode.services.removal.receipts``).
-
-This node keeps no state between requests, so any node can serve the next poll. Instead, each poll
-includes the erasure's timestamp, from which the node rebuilds the tombstone for the RPC.
-
-A key's tombstone names the newest generation that any node has. The key may get its next document
-while the nodes are still erasing, so a poll also includes the generation.
+Rules
+-----
+1. If no node has the document, nothing is written. The delete is still written if some node could
+   not be checked, or if the caller insists. Its tombstone is then marked as blind, so that a later
+   request does not take it for proof that the document was erased.
+2. A key's tombstone names the newest generation that any node has, unless the caller specifies one.
+3. The copies that ``stele recover`` has created are erased too.
+4. ``POST /admin/erase`` also works with nodes of release 0.2. Its caller repeats the request to
+   poll. A poll includes the erasure's timestamp and generation, from which any node can rebuild the
+   tombstone, even if the key has its next document by then.
 """
 
-from datetime import UTC, datetime
+import asyncio
 from typing import Final
 
 import msgspec
 
 from kvnode.admin.lookup import fetch_newest_record, has_generations, look_up, selected_document_id
+from kvnode.admin.recovery import find_recovered_copies
 from kvnode.codec import encode
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.node import Node
 from kvnode.record import Record, Tombstone
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
-from kvnode.services.removal.receipts import EraseProgress
+from kvnode.services.removal.messages import decode_message
+from kvnode.services.removal.progress import NodeProgress
 from kvnode.store import WriteOptions
 from kvnode.topology.formats import ERASURE_FORMAT
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (
     ERASURE_RESULTS,
+    DocumentToErase,
+    ErasedDocument,
     EraseRequest,
     ErasureReceipt,
-    ErasureResult,
     NodeErasureReceipt,
 )
-from kvnode.views.formatting import format_tenant
+from kvnode.views.formatting import format_iso_time, format_tenant
 
 _REQUEST_TIMEOUT_S: Final = 4.0
 #: How long after its start an erasure can be polled.
 _PROGRESS_QUERY_WINDOW_MS: Final = 86_400_000
+
+
+class DocumentErasure(msgspec.Struct):
+    """The erasure of one document and its recovered copies, as ``plan_erasure`` prepares it."""
+
+    selector: DocumentToErase
+    report: ErasedDocument
+    #: By stored id, the tombstones for all nodes. The document's own is missing if it is spared.
+    tombstones: dict[DocumentId, Tombstone]
+    stored_id: DocumentId
+    #: Whether the key has a later document than the one to erase.
+    is_replaced: bool = False
+    has_copy_with_content: bool = False
+
+
+def erasure_time_ms(node: Node) -> int:
+    """Return the time for a new erasure. Raises AdminRequestRefused if the clock is wrong."""
+    guard = node.state.clock_guard
+    now_ms = guard.latest_possible_now_ms()
+    if guard.is_wrong:
+        raise AdminRequestRefused(
+            f"{node.own_settings.id} cannot timestamp the erasure, because "
+            f"{guard.wrong_clock_message}; correct the clock"
+        )
+    return now_ms
+
+
+async def plan_erasure(
+    node: Node, selector: DocumentToErase, erased_ms: int, *, is_poll: bool = False
+) -> DocumentErasure:
+    """Build the tombstones for a document. Raises MalformedAdminRequest or AdminRequestRefused."""
+    document_id, tenant = selected_document_id(node, selector), selector.tenant
+    stored_id = node.tenant_scoped_document_id(document_id, tenant)
+    unnamed = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
+    report = ErasedDocument(format_document_id(document_id), tenant, None)
+    plan, newest = DocumentErasure(selector, report, {stored_id: unnamed}, stored_id), Record()
+    if has_generations(node, stored_id):
+        newest = await fetch_newest_record(node, stored_id)
+        generation = selector.generation
+        if (until_ms := selector.created_until_ms) is not None:
+            plan.is_replaced = newest.created_at_ms > until_ms + node.state.clock_guard.tolerance_ms
+            last = newest.generation - plan.is_replaced
+            generation = last if generation is None else min(generation, last)
+        if generation == -1:
+            plan.tombstones.clear()
+        else:
+            tombstone = _name_generation(unnamed, newest, generation, is_poll=is_poll)
+            plan.tombstones[stored_id], report.generation = tombstone, tombstone.generation
+            plan.is_replaced = tombstone.generation < newest.generation
+    elif selector.generation:
+        raise _unknown_generation_error(selector.generation, 0)
+    created_at_ms = 0 if plan.is_replaced else newest.created_at_ms
+    for copy_id, copy in await find_recovered_copies(node, tenant, document_id, created_at_ms):
+        stored_copy_id = node.tenant_scoped_document_id(copy_id, tenant)
+        is_named = has_generations(node, stored_copy_id)
+        plan.tombstones[stored_copy_id] = unnamed.naming(copy) if is_named else unnamed
+        plan.has_copy_with_content |= copy.create is not None
+        report.recovered_copies.append(format_document_id(copy_id))
+    return plan
+
+
+async def look_up_and_delete(
+    node: Node, plan: DocumentErasure, by: str, *, missing_ok: bool, dry_run: bool, set_size: int
+) -> None:
+    """Complete a plan's report, and write its deletes. Raises StoreError.
+
+    The plan's tombstones are removed if there is nothing to erase (rule 1).
+    """
+    report, lookup = plan.report, await look_up(node, plan.selector, set_size)
+    result = "already_erased" if plan.is_replaced else ERASURE_RESULTS[lookup.state]
+    result = "erased" if plan.has_copy_with_content else result
+    report.unchecked_nodes, report.other_tenants = lookup.unchecked_nodes, lookup.other_tenants
+    if dry_run or (lookup.is_certainly_missing and not (missing_ok or report.recovered_copies)):
+        plan.tombstones.clear()
+    for stored_id, tombstone in plan.tombstones.items():
+        # All nodes get the unmarked tombstone, which a poll can rebuild. The mark wins.
+        is_blind = stored_id == plan.stored_id and lookup.state == "not_found"
+        record = Record(tombstone=tombstone.as_blind() if is_blind else tombstone)
+        deadline_s = node.clock.monotonic_s() + _REQUEST_TIMEOUT_S
+        await node.coordinator.delete(stored_id, record, WriteOptions(1, True), deadline_s)
+    report.result = result
+    if plan.tombstones:
+        optional = {"tenant": report.tenant, "generation": report.generation}
+        fields = {name: value for name, value in optional.items() if value}
+        node.log.info("erasure.requested", document=report.id, by=by, result=result, **fields)
 
 
 async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureReceipt:
@@ -54,62 +140,59 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
 
     Raises MalformedAdminRequest or AdminRequestRefused.
     """
-    document_id = selected_document_id(node, request)
-    stored_id = node.tenant_scoped_document_id(document_id, request.tenant)
-    guard, by = node.state.clock_guard, operator or request.requested_by
-    now_ms = guard.latest_possible_now_ms()
-    if guard.is_wrong:
-        raise AdminRequestRefused(
-            f"{node.own_settings.id} cannot timestamp the erasure, because "
-            f"{guard.wrong_clock_message}; correct the clock"
-        )
+    selector = DocumentToErase(request.id, request.key, request.tenant, request.generation)
+    id_text = format_document_id(selected_document_id(node, selector))
+    now_ms, by = erasure_time_ms(node), operator or request.requested_by
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
-    if not now_ms - _PROGRESS_QUERY_WINDOW_MS <= erased_ms <= now_ms + guard.tolerance_ms:
+    latest_ms = now_ms + node.state.clock_guard.tolerance_ms
+    if not now_ms - _PROGRESS_QUERY_WINDOW_MS <= erased_ms <= latest_ms:
         raise MalformedAdminRequest(
             f"cannot report the progress of this erasure, because erased_at_ms ({erased_ms}) is "
             "not within the last day; omit erased_at_ms to start a new erasure"
         )
-    tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
-    newest = Record()
-    if has_generations(node, stored_id):
-        newest = await fetch_newest_record(node, stored_id)
-        tombstone = _name_generation(tombstone, newest, request)
-    elif request.generation:
-        raise _unknown_generation_error(request.generation, 0)
-    id_text, result = format_document_id(document_id), None
+    plan = await plan_erasure(node, selector, erased_ms, is_poll=request.erased_at_ms is not None)
     try:
         node.state.format.require(ERASURE_FORMAT, "erasure")
         if request.erased_at_ms is None:
-            result = await _store_tombstone_if_needed(node, request, stored_id, tombstone)
-            if tombstone.generation < newest.generation:
-                # The lookup has found the document that replaced this one.
-                result = "already_erased"
-            optional = {"tenant": request.tenant, "generation": tombstone.generation}
-            fields = {name: value for name, value in optional.items() if value}
-            node.log.info("erasure.requested", document=id_text, by=by, result=result, **fields)
+            await look_up_and_delete(
+                node, plan, by, missing_ok=request.missing_ok, dry_run=False, set_size=1
+            )
     except StoreError as error:
         raise AdminRequestRefused(f"{id_text} could not be erased: {error}") from error
-    outcomes = await _send_erase_to_all_nodes(node, stored_id, tombstone)
-    backed_up_s = node.access.backup_complete_until_s
+    if not plan.tombstones:
+        tenant = f" in {format_tenant(request.tenant)}" if node.settings.secure else ""
+        raise AdminRequestRefused(
+            f"{id_text} was not found{tenant}, so nothing was erased; check the request, or set "
+            "missing_ok if the document has expired or was purged"
+        )
+    outcomes = await asyncio.gather(
+        *(_send_erase_to_all_nodes(node, *pair) for pair in plan.tombstones.items())
+    )
     return ErasureReceipt(
         cluster_id=node.settings.cluster_id,
         id=id_text,
         tenant=request.tenant,
         requested_by=by,
-        erased_at=_iso_time(erased_ms),
+        erased_at=format_iso_time(erased_ms),
         erased_at_ms=erased_ms,
-        nodes=[
-            _build_node_erasure_receipt(node, name, outcome) for name, outcome in outcomes.items()
-        ],
-        last_backup_at=_iso_time(backed_up_s * 1000) if backed_up_s else None,
-        result=result,
-        generation=tombstone.generation if tombstone.is_named else None,
+        nodes=[_least_advanced(*receipts) for receipts in zip(*outcomes, strict=False)],
+        last_backup_at=last_backup_time(node),
+        result=plan.report.result,
+        generation=plan.report.generation,
+        recovered_copies=plan.report.recovered_copies,
+        unwiped_nodes=node.unwiped_nodes(),
     )
 
 
-def _name_generation(tombstone: Tombstone, newest: Record, request: EraseRequest) -> Tombstone:
+def last_backup_time(node: Node) -> str | None:
+    backed_up_s = node.access.backup_complete_until_s
+    return format_iso_time(backed_up_s * 1000) if backed_up_s else None
+
+
+def _name_generation(
+    tombstone: Tombstone, newest: Record, generation: int | None, *, is_poll: bool
+) -> Tombstone:
     """Return a key's tombstone, named for the generation to erase. Raises AdminRequestRefused."""
-    is_poll, generation = request.erased_at_ms is not None, request.generation
     # The erasure has reached the replicas before any poll, so other content is a later document.
     may_be_later = is_poll and not (newest.tombstone and newest.tombstone.erased)
     if generation is None:
@@ -133,43 +216,35 @@ def _unknown_generation_error(generation: int, newest: int) -> AdminRequestRefus
     )
 
 
-async def _store_tombstone_if_needed(
-    node: Node, request: EraseRequest, stored_id: DocumentId, tombstone: Tombstone
-) -> ErasureResult:
-    """Look for the document, then delete it. Raises AdminRequestRefused or StoreError."""
-    lookup = await look_up(node, request)
-    if lookup.is_certainly_missing and not request.missing_ok:
-        tenant = f" in {format_tenant(lookup.tenant)}" if node.settings.secure else ""
-        raise AdminRequestRefused(
-            f"{lookup.id} was not found{tenant}, so nothing was erased; check the request, or set "
-            "missing_ok if the document has expired or was purged"
-        )
-    # ERASE carries the unmarked tombstone, which any node can rebuild for a poll. The mark wins.
-    record = Record(tombstone=tombstone.as_blind() if lookup.state == "not_found" else tombstone)
-    deadline_s = node.clock.monotonic_s() + _REQUEST_TIMEOUT_S
-    await node.coordinator.delete(stored_id, record, WriteOptions(1, True), deadline_s)
-    return ERASURE_RESULTS[lookup.state]
-
-
 async def _send_erase_to_all_nodes(
     node: Node, stored_id: bytes, tombstone: Tombstone
-) -> dict[NodeId, ResponseOrFailure]:
+) -> list[NodeErasureReceipt]:
     fields = [stored_id, encode(stored_id, Record(tombstone=tombstone))]
     requester = Requester(node.transport, node.clock, _REQUEST_TIMEOUT_S)
-    outcomes = dict(await requester.send_all(node.all_peers(), Op.ERASE, fields))
+    outcomes = {
+        name: decode_message(outcome, NodeProgress)
+        for name, outcome in await requester.send_all(node.all_peers(), Op.ERASE, fields)
+    }
+    own = node.own_settings.node_id
     try:
-        own = node.background.erase_requests.start_or_poll_erasure(stored_id, tombstone)
-        outcomes[node.own_settings.node_id] = list(msgspec.structs.astuple(own))
+        outcomes[own] = node.background.local_erasure.start_or_poll_one(stored_id, tombstone)
     except StoreError as error:
-        outcomes[node.own_settings.node_id] = RpcFailure(
-            error.code, str(error), may_have_executed=False
-        )
-    return {name: outcomes[name] for name in (*node.rings.nodes, *outcomes) if name in outcomes}
+        outcomes[own] = RpcFailure(error.code, str(error), may_have_executed=False)
+    names = dict.fromkeys(name for name in (*node.rings.nodes, *outcomes) if name in outcomes)
+    return [build_node_receipt(node, name, outcomes[name]) for name in names]
 
 
-def _build_node_erasure_receipt(
-    node: Node, name: NodeId, outcome: ResponseOrFailure
+def _least_advanced(*receipts: NodeErasureReceipt) -> NodeErasureReceipt:
+    """Return the first of a node's receipts that is no confirmation, or else its first."""
+    return min(
+        receipts, key=lambda receipt: (receipt.state == "confirmed", receipt.state == "partial")
+    )
+
+
+def build_node_receipt(
+    node: Node, name: NodeId, outcome: NodeProgress | RpcFailure
 ) -> NodeErasureReceipt:
+    """Convert a node's report, or the failure to get one, to its line of a receipt."""
     region = node.rings.region_of.get(name, node.region)
     if isinstance(outcome, RpcFailure):
         if node.state.region_states.is_gone(region):
@@ -181,27 +256,18 @@ def _build_node_erasure_receipt(
         return NodeErasureReceipt(
             name, region, "unreachable" if is_down else "failed", reason=reason
         )
-    try:
-        progress = msgspec.convert(outcome, EraseProgress)
-        completed_at = None if progress.ended_at_ms is None else _iso_time(progress.ended_at_ms)
-    except (ValueError, OverflowError, OSError) as error:
-        return NodeErasureReceipt(
-            name, region, "failed", reason=f"its response is malformed: {error}"
-        )
-    if completed_at is None:
-        return NodeErasureReceipt(name, region, "running")
-    if progress.error_message:
-        return NodeErasureReceipt(name, region, "failed", reason=progress.error_message)
-    return NodeErasureReceipt(
+    receipt = NodeErasureReceipt(
         name,
         region,
-        "partial" if progress.old_database_directories else "confirmed",
-        completed_at,
-        progress.locations_with_content,
-        progress.rewritten_bytes,
-        progress.old_database_directories,
+        "running" if outcome.ended_at_ms is None else "failed",
+        removed_from=outcome.locations_with_content,
+        rewritten_bytes=outcome.rewritten_bytes,
+        reason=outcome.error_message,
+        is_dropped=outcome.is_dropped,
+        progress=outcome.fraction_done,
     )
-
-
-def _iso_time(unix_ms: int) -> str:
-    return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    if outcome.ended_at_ms is not None and not outcome.error_message:
+        receipt.state = "partial" if outcome.old_database_directories else "confirmed"
+        receipt.completed_at = format_iso_time(outcome.ended_at_ms)
+        receipt.old_database_directories = outcome.old_database_directories
+    return receipt

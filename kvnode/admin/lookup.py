@@ -65,8 +65,11 @@ async def serve_lookup(node: Node, request: LookupRequest) -> DocumentLookup:
     return lookup
 
 
-async def look_up(node: Node, selector: DocumentSelector) -> DocumentLookup:
-    """Search all nodes for a document. Raises MalformedAdminRequest."""
+async def look_up(node: Node, selector: DocumentSelector, set_size: int = 1) -> DocumentLookup:
+    """Search all nodes for a document. Raises MalformedAdminRequest.
+
+    ``set_size`` is the number of documents in the request, which share the search of other tenants.
+    """
     document_id = selected_document_id(node, selector)
     stored_id = node.tenant_scoped_document_id(document_id, selector.tenant)
     stored = DocumentLookup(format_document_id(document_id), selector.tenant, "stored")
@@ -84,7 +87,8 @@ async def look_up(node: Node, selector: DocumentSelector) -> DocumentLookup:
     if has_content(replicas) or any(record.create for record in records.values()):
         return stored
     unchecked = unchecked_nodes(replicas, records)
-    others = await _other_tenants_with_document(node, selector, unchecked)
+    tenants_max = max(_TENANTS_PER_BATCH, _OTHER_TENANTS_MAX // set_size)
+    others = await _other_tenants_with_document(node, selector, unchecked, tenants_max)
     tombstone = reduce(merge, records.values(), Record()).tombstone
     is_erased = tombstone is not None and tombstone.erased and not tombstone.is_blind
     return DocumentLookup(
@@ -101,10 +105,15 @@ def has_generations(node: Node, stored_id: DocumentId) -> bool:
     return is_derived_from_key(stored_id) and node.state.format.allows_generations
 
 
-async def fetch_newest_record(node: Node, stored_id: DocumentId) -> Record:
+async def fetch_newest_record(
+    node: Node, stored_id: DocumentId, *, owners_only: bool = False
+) -> Record:
     """Return the merge of the readable records and hints that all nodes have for an id."""
-    requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
-    responses = await requester.send_all(node.all_peers(), Op.FETCH, [stored_id, None])
+    requester, peers = Requester(node.transport, node.clock, PEER_TIMEOUT_S), node.all_peers()
+    if owners_only:
+        owners = node.rings.owners(partition_of(stored_id, node.rings.partitions))
+        peers = [peer for peer in peers if peer in owners]
+    responses = await requester.send_all(peers, Op.FETCH, [stored_id, None])
     own: ResponseOrFailure = list(node.replica.fetch(stored_id, None))
     found = filter(None, map(record_from_response, [own, *dict(responses).values()]))
     records = [
@@ -113,16 +122,21 @@ async def fetch_newest_record(node: Node, stored_id: DocumentId) -> Record:
     return reduce(merge, records, Record())
 
 
-def selected_document_id(node: Node, selector: DocumentSelector) -> DocumentId:
-    """Return a document's id as its tenant sees it. Raises MalformedAdminRequest."""
-    if selector.tenant and not node.settings.secure:
+def check_tenant(node: Node, tenant: str) -> None:
+    """Raise MalformedAdminRequest unless this cluster can have a tenant of that name."""
+    if tenant and not node.settings.secure:
         raise MalformedAdminRequest(
             "this cluster has no authentication, so it has no tenants; omit the tenant"
         )
-    if selector.tenant and not is_valid_name(selector.tenant):
+    if tenant and not is_valid_name(tenant):
         raise MalformedAdminRequest(
-            f"{selector.tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}"
+            f"{tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}"
         )
+
+
+def selected_document_id(node: Node, selector: DocumentSelector) -> DocumentId:
+    """Return a document's id as its tenant sees it. Raises MalformedAdminRequest."""
+    check_tenant(node, selector.tenant)
     if (selector.id is None) == (selector.key is None):
         raise MalformedAdminRequest(
             "the request must specify either a document id or a key, but not both"
@@ -178,7 +192,7 @@ async def _fetch_until_content_is_found(
 
 
 async def _other_tenants_with_document(
-    node: Node, selector: DocumentSelector, skipped_nodes: Container[str]
+    node: Node, selector: DocumentSelector, skipped_nodes: Container[str], tenants_max: int
 ) -> list[str]:
     """Return the other tenants that have a document with the selected id or key.
 
@@ -186,7 +200,7 @@ async def _other_tenants_with_document(
     The search is best-effort: it starts no more requests after PEER_TIMEOUT_S.
     """
     known = {"", *node.access.quotas, *(tenant for _, tenant in node.access.issued_grants)}
-    tenants = sorted(known - {selector.tenant})[:_OTHER_TENANTS_MAX]
+    tenants = sorted(known - {selector.tenant})[:tenants_max]
 
     async def has_document(tenant: str) -> bool:
         document_id = selected_document_id(

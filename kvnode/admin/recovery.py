@@ -16,12 +16,14 @@ import msgspec
 from msgspec.structs import replace
 
 from kvnode.admin.listener import decode_body
+from kvnode.admin.lookup import fetch_newest_record
 from kvnode.attributes import decode_attributes, encode_attributes
 from kvnode.codec import decode
 from kvnode.errors import AdminRequestRefused, IdempotencyKeyDeleted, StoreError
 from kvnode.node import Node
 from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Create, Record, Status
 from kvnode.services.backup.lines import line_to_record
+from kvnode.services.removal.messages import RECOVERED_COPIES_MAX
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import (
     RECOVERY_KEY_PREFIX,
@@ -60,12 +62,8 @@ async def recover_deleted_document(
     record = await _fetch_recoverable_record(
         node, node.tenant_scoped_document_id(document_id, tenant), id_text, now_ms
     )
-    cluster_id = bytes.fromhex(node.settings.cluster_id)
-    recovery_key = f"{RECOVERY_KEY_PREFIX}{id_text}"
-    if record.tombstone is not None and record.tombstone.is_named:
-        # All documents of a key have the same id, and generations restart after a purge.
-        recovery_key += f" {record.created_at_ms}"
-    new_id = id_from_idempotency_key(cluster_id, tenant, recovery_key)
+    is_named = record.tombstone is not None and record.tombstone.is_named
+    new_id = _id_of_copy(node, tenant, document_id, record.created_at_ms if is_named else 0)
     new_id_text = format_document_id(new_id)
     create = _copy_without_key(record, now_ms)
     options = WriteOptions(node.coordinator.copies // 2 + 1, sloppy=False, has_idempotency_key=True)
@@ -88,6 +86,44 @@ async def recover_deleted_document(
         "document.recovered", document=new_id_text, deleted=id_text, by=by, **tenant_field
     )
     return RecoveredDocumentView(id=new_id_text, deleted_id=id_text, generation=record.generation)
+
+
+async def find_recovered_copies(
+    node: Node, tenant: str, document_id: DocumentId, created_at_ms: int
+) -> list[tuple[DocumentId, Record]]:
+    """Return the id and record of each copy of a document, including copies of copies.
+
+    ``created_at_ms`` identifies the document of a key, and is 0 for any other. Raises
+    AdminRequestRefused if there are too many copies.
+    """
+    copies: list[tuple[DocumentId, Record]] = []
+    originals = [(document_id, created_at_ms)]
+    while originals:
+        original_id, original_ms = originals.pop()
+        for named_ms in dict.fromkeys((0, original_ms)):
+            copy_id = _id_of_copy(node, tenant, original_id, named_ms)
+            stored_id = node.tenant_scoped_document_id(copy_id, tenant)
+            copy = await fetch_newest_record(node, stored_id, owners_only=True)
+            if copy != Record():
+                copies.append((copy_id, copy))
+                originals.append((copy_id, copy.created_at_ms))
+        if len(copies) > RECOVERED_COPIES_MAX:
+            raise AdminRequestRefused(
+                f"nothing was erased, because it has more than {RECOVERED_COPIES_MAX} recovered "
+                "copies; erase its subject or its tenant instead"
+            )
+    return copies
+
+
+def _id_of_copy(node: Node, tenant: str, original_id: DocumentId, named_ms: int) -> DocumentId:
+    """Return the id of a recovered copy (rule 2).
+
+    All documents of a key have the same id, and generations restart after a purge. So the copy of a
+    document with a named tombstone depends on its creation time, ``named_ms``. For any other
+    document, that is 0.
+    """
+    key = RECOVERY_KEY_PREFIX + format_document_id(original_id) + f" {named_ms}" * bool(named_ms)
+    return id_from_idempotency_key(bytes.fromhex(node.settings.cluster_id), tenant, key)
 
 
 def _copy_without_key(record: Record, now_ms: int) -> Create:

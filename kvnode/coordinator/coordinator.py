@@ -92,6 +92,7 @@ class Coordinator:
             context, self.writes, self.elections, self.read, self._look_up_locally
         )
         self._cluster_format = context.node_state.format
+        self._erasure_orders = context.replica.erasure_orders
         self._partition_count = context.placement.ring.partitions
         self._batcher = WriteBatcher(context.loop, self.clock)
         self._strict_majority_options = WriteOptions(context.copies // 2 + 1, sloppy=False)
@@ -173,9 +174,11 @@ class Coordinator:
                 records
             )
         allowed = self._cluster_format.number
-        if allowed < NEWEST_FORMAT and max(map(required_format, records.flat[1::2])) > allowed:
+        if (
+            allowed < NEWEST_FORMAT and max(map(required_format, records.flat[1::2])) > allowed
+        ) or (self._erasure_orders.may_cover_new_documents and self._is_any_erased(records)):
             return await asyncio.gather(
-                *(self._create_if_format_supported(*pair, options, deadline_s) for pair in records)
+                *(self._create_if_allowed(*pair, options, deadline_s) for pair in records)
             )
         if options.has_idempotency_key:
             return await self._keyed_creates.create(records, options, deadline_s)
@@ -185,14 +188,22 @@ class Coordinator:
             )
         return await self.writes.start(records, options, deadline_s)
 
-    async def _create_if_format_supported(
+    def _is_any_erased(self, records: EncodedRecords) -> bool:
+        return any(self._erasure_orders.covers_new_document(record.create) for _, record in records)
+
+    async def _create_if_allowed(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> WriteResultOrError:
-        """Create one document, or return UpgradeNotFinalized if it needs a newer record format.
+        """Create one document, unless it needs a newer format or an erasure order covers it.
 
-        ``stele upgrade finalize`` enables that format. The error is returned instead of raised, so
-        that the other documents in the batch still succeed.
+        The error is returned instead of raised, so that the other documents in the batch still
+        succeed.
         """
+        if self._erasure_orders.covers_new_document(record.create):
+            return Unavailable(
+                "the document's subject or tenant has just been erased, and its timestamp is not "
+                "later than that erasure: retry in a moment"
+            )
         records = EncodedRecords.from_pairs([(document_id, record)])
         try:
             self._cluster_format.require_record_allowed(records.flat[1])

@@ -11,6 +11,9 @@
     copies.py          one view of hints, outbox entries and quarantined copies, for erasure
     erasure_marks.py   the key ranges whose files may still contain deleted content
     eraser.py          erases a document for an operator, and rewrites the marked files
+    subject_index.py   finds the records of a subject
+    erasure_orders.py  the instructions to erase a subject or a tenant, and their progress
+    erasure_filter.py  keeps erased content from being stored again
     key_voter.py       takes part in the elections of keys: PREPARE, ACCEPT and ACCEPT_FIRST
     votes.py           stores its promises and votes
     format5_votes.py   the votes from before cluster format 6

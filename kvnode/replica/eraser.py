@@ -57,6 +57,15 @@ class Eraser:
         found = {"record": had_content, "vote": had_vote, "conflict": conflicts}
         return [kind for kind, was_there in found.items() if was_there]
 
+    def erase_covered_record(self, document_id: bytes, record: Record) -> None:
+        """Erase a document's current record, which an erasure order must cover."""
+        replica = self._replica
+        erased = replica.erasure_filter.filter_record(document_id, record)
+        assert erased.create is None
+        assert erased.tombstone is not None
+        replica.erase_stored_record(document_id, erased.tombstone)
+        replica.votes.drop_if_covered(document_id, encode(document_id, erased))
+
     async def rewrite_files_to_erase_content(self, slots: Sequence[bytes], stop: bytes) -> int:
         """Rewrite the database files of a key range, so that deleted content leaves the disk.
 

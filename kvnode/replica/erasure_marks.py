@@ -20,6 +20,9 @@ Rules
 5. Earlier releases set no marks, so every slot is marked if the node last ran such a release. To
    detect that, this module stores the node's start count at each start, and checks that the
    previous run did so too.
+6. A *ticket* stands for all deletions so far. They have left the disk once no mark from before the
+   ticket remains. Tickets are counted in memory, because a mark's time is backdated, and clocks
+   can jump.
 """
 
 from collections.abc import Iterable
@@ -42,6 +45,7 @@ from kvnode.storage.keys import (
     QUARANTINE_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
+    SUBJECT_INDEX_PREFIX,
     first_key_of_merkle_leaf,
     prefix_end_key,
     scan_prefix_skipping_corruption,
@@ -50,6 +54,7 @@ from kvnode.storage.keys import (
 #: The key ranges (slots) other than records that can hold content or a hash of it. Each is
 #: identified by its first key.
 NON_RECORD_KEY_RANGES: Final = (
+    SUBJECT_INDEX_PREFIX,
     KEY_VOTE_PREFIX,
     IDEMPOTENCY_CONFLICT_PREFIX,
     HINT_PREFIX,
@@ -76,6 +81,11 @@ class ErasureMarks:
         self._dirty_since_ms: dict[bytes, int] = {}
         #: The marks of the slots that are being rewritten.
         self._rewriting_since_ms: dict[bytes, int] = {}
+        self._last_ticket = 0
+        #: For the marks in those two tables, the last ticket before the mark. A mark that was
+        #: loaded from disk has no entry.
+        self._dirty_after_ticket: dict[bytes, int] = {}
+        self._rewriting_after_ticket: dict[bytes, int] = {}
 
     def mark_range_for_rewrite(self, slot: bytes, dropped_ms: int | None = None) -> None:
         """Record that content was deleted from the key range ``slot``, which must be rewritten.
@@ -88,6 +98,8 @@ class ErasureMarks:
         since_ms = now_ms = self._clock.wall_ms()
         if dropped_ms is not None:
             since_ms = max(now_ms - self._backdating_max_ms, min(dropped_ms, now_ms), 0)
+        if marked_ms is None:
+            self._dirty_after_ticket[slot] = self._last_ticket
         if marked_ms is None or since_ms < marked_ms:
             self._dirty_since_ms[slot] = since_ms
             self._persist_rewrite_mark(slot)
@@ -98,15 +110,30 @@ class ErasureMarks:
         The key ranges of the Merkle trees are marked too, because an old digest could reveal the
         content (module rule 3).
         """
-        tail = int.from_bytes(document_id[14:], "big")
-        self.mark_range_for_rewrite(
-            first_key_of_merkle_leaf(tail - tail % self._leaves_per_slot), dropped_ms
-        )
+        self.mark_range_for_rewrite(self.slot_of(document_id), dropped_ms)
         self.mark_range_for_rewrite(MERKLE_LEAF_SNAPSHOT_PREFIX, dropped_ms)
         self.mark_range_for_rewrite(BUCKET_DIGEST_PREFIX, dropped_ms)
 
-    def needs_rewrite(self, slot: bytes) -> bool:
-        return slot in self._dirty_since_ms or slot in self._rewriting_since_ms
+    def slot_of(self, document_id: bytes) -> bytes:
+        """Return the key range (slot) of a document's record."""
+        tail = int.from_bytes(document_id[14:], "big")
+        return first_key_of_merkle_leaf(tail - tail % self._leaves_per_slot)
+
+    def new_ticket(self) -> int:
+        """Return a ticket for all deletions so far (module rule 6)."""
+        self._last_ticket += 1
+        return self._last_ticket
+
+    def is_marked_before(self, slot: bytes, ticket: int) -> bool:
+        """Return whether a slot's files may have content that was deleted before a ticket."""
+        if slot in self._rewriting_since_ms:
+            return self._rewriting_after_ticket[slot] < ticket
+        return slot in self._dirty_since_ms and self._dirty_after_ticket.get(slot, 0) < ticket
+
+    def slots_marked_before(self, ticket: int, slots: Iterable[bytes] | None = None) -> list[bytes]:
+        """Return those of ``slots``, or of all slots, for which ``is_marked_before`` is true."""
+        slots = self._dirty_since_ms | self._rewriting_since_ms if slots is None else slots
+        return [slot for slot in slots if self.is_marked_before(slot, ticket)]
 
     def ranges_to_rewrite(self) -> list[bytes]:
         """Return the key ranges that must be rewritten, each as its first key, in key order."""
@@ -130,6 +157,8 @@ class ErasureMarks:
         for slot in slots:
             since_ms = self._oldest_deletion_ms(slot)
             if since_ms is not None:
+                ticket = self._dirty_after_ticket.pop(slot, 0)
+                self._rewriting_after_ticket.setdefault(slot, ticket)
                 self._rewriting_since_ms[slot] = since_ms
                 self._dirty_since_ms.pop(slot, None)
 
@@ -137,6 +166,7 @@ class ErasureMarks:
         """Unmark key ranges after their rewrite, unless more was deleted from them meanwhile."""
         for slot in slots:
             if self._rewriting_since_ms.pop(slot, None) is not None:
+                del self._rewriting_after_ticket[slot]
                 self._persist_rewrite_mark(slot)
 
     def load_from_disk(self) -> None:

@@ -118,6 +118,9 @@ class Hints:
         self._settings = settings
         self._partitions = partitions
         self._owns_partition = owned
+        #: Returns what to store in place of a record, or None for nothing. The replica sets this
+        #: (``kvnode.replica.erasure_filter``).
+        self.filter_erased: Callable[[bytes, bytes], bytes | None] = lambda _, encoded: encoded
         self._window_ms = int(settings.window_s * 1000)
         self._stats_by_target: dict[NodeId, TargetHintStats] = {}
         #: The pending repairs, by (target, partition).
@@ -172,6 +175,11 @@ class Hints:
                 in the module docstring). Pass False if the hint must be stored, for example because
                 this node is about to remove its own copy of the record.
         """
+        filtered = self.filter_erased(document_id, encoded)
+        if filtered is None:
+            self._engine.call_when_durable(partial(done, True))
+            return True
+        encoded = filtered
         key, partition = hint_key(target, document_id), partition_of(document_id, self._partitions)
         try:
             held = self._engine.get_including_uncommitted(key)

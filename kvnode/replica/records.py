@@ -1,4 +1,4 @@
-"""Stores records, and keeps their counts, Merkle trees and expiry index consistent with them.
+"""Stores records, and keeps their counts, Merkle trees and indexes consistent with them.
 
 ``kvnode.replica.replica`` decides how records change, and ``RecordStore`` applies the changes. The
 *expiry index* lists the records with a TTL or a tombstone, by the time bucket in which they are due
@@ -6,8 +6,8 @@ for removal.
 
 Rules
 -----
-1. All derived data (counts, Merkle trees and the expiry index) is written in the same batch as the
-   records, so a crash cannot separate them.
+1. All derived data (counts, Merkle trees, the expiry index and the subject index) is written in the
+   same batch as the records, so a crash cannot separate them.
 2. The counts and the Merkle digests are written only once per batch, just before it is committed.
 3. The XOR of all digests is stored as a checksum of the Merkle trees. If it does not match at
    start-up, the trees are rebuilt from the records before the node serves.
@@ -33,6 +33,7 @@ from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.hashtree import LeafRange, MerkleForest, MerkleLeafStore, digest_of
 from kvnode.replica.id_filter import IdFilter
+from kvnode.replica.subject_index import SubjectIndex
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
@@ -76,6 +77,7 @@ class RecordStore:
         self._engine = engine
         self._erasure_marks = erasure_marks
         self.forest = MerkleForest(partitions, bucket_ms)
+        self.subjects = SubjectIndex(engine, erasure_marks)
         #: The number of records in the database, including deleted and expired ones.
         self.count = 0
         #: The number of records that have a tombstone.
@@ -127,7 +129,8 @@ class RecordStore:
         """Merge the common kinds of writes in a batch of records, using the native core.
 
         This fast path handles a create whose id is known to be absent, and a delete of a stored
-        document without a TTL, unless the document is large. That covers nearly all writes.
+        document without a TTL, unless the document is large. It leaves a create with subjects
+        to ``put``. That covers nearly all writes.
 
         Args:
             is_open: Returns whether a partition accepts writes.
@@ -186,6 +189,7 @@ class RecordStore:
         else:
             self._remove_from_indexes(document_id, before)
         self._add_to_indexes(document_id, encoded, lifetime)
+        self.subjects.update(document_id, before, encoded)
         self._engine.put(record_key(document_id), encoded)
 
     def replace_corrupt(self, document_id: bytes, encoded: bytes) -> None:
@@ -208,6 +212,7 @@ class RecordStore:
         elif bucket is not None:
             # The copy may have a different deletion time.
             self._add_expiry_entry(document_id, lifetime)
+        self.subjects.update(document_id, None, encoded)
         self._engine.put(record_key(document_id), encoded)
 
     def correct_leaf_digest(self, tail: int, digest: int) -> bool:
@@ -249,6 +254,7 @@ class RecordStore:
         self._changed_record_count += 1
         self.count -= 1
         self._remove_from_indexes(document_id, encoded)
+        self.subjects.update(document_id, encoded, None)
         self._engine.delete(record_key(document_id))
         lifetime = lifetime_of(encoded)
         if lifetime.family is LASTING:
@@ -341,6 +347,19 @@ class RecordStore:
         stop = first_key_of_merkle_leaf(span.first_leaf + span.leaf_count)
         page, _ = self._engine.scan_skipping_corruption(start, stop, limit, SCAN_PAGE_BYTES)
         return [(document_id_of(key), encoded) for key, encoded in page]
+
+    def pages_of_partition(
+        self, partition: int, limit: int, gaps: list[tuple[bytes, bytes]]
+    ) -> Iterator[list[tuple[DocumentId, bytes]]]:
+        """Yield pages of a partition's durable records. Unreadable ranges are added to ``gaps``."""
+        start, stop = partition_key_range(partition, self.forest.partitions)
+        while True:
+            page, lost = self._engine.scan_skipping_corruption(start, stop, limit, SCAN_PAGE_BYTES)
+            gaps += lost
+            yield [(document_id_of(key), encoded) for key, encoded in page]
+            if is_last_page(page, limit):
+                return
+            start = page[-1][0] + b"\x00"
 
     def expiry_entries_in_bucket(
         self, bucket: TimeBucket, after: bytes, limit: int
@@ -476,6 +495,7 @@ class RecordStore:
             with contextlib.suppress(CorruptRecord, UnsupportedFormat):
                 verify(document_id, encoded)
                 self._add_to_indexes(document_id, encoded, lifetime_of(encoded))
+                self.subjects.update(document_id, None, encoded)
             yield
         self._changed_record_count += 1
         # A batch is committed only if it contains a change.

@@ -23,6 +23,8 @@ Rules for data that may be wrong
    confirmation that this node's disk is current and that it has not missed a purge
    (``kvnode.services.membership.lease_manager``).
 8. A record written by a later release is never changed or removed, and reads as "unknown".
+9. Content that an erasure order covers is replaced by its tombstone before it is stored
+   (``kvnode.replica.erasure_filter``).
 """
 
 from collections.abc import Callable, Sequence
@@ -67,7 +69,9 @@ from kvnode.replica.conflicts import (
     IdempotencyConflictLog,
     without_fingerprints,
 )
+from kvnode.replica.erasure_filter import ErasureFilter
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.format5_votes import Format5Votes
 from kvnode.replica.freshness import Freshness
 from kvnode.replica.hints import Hints
@@ -163,9 +167,14 @@ class Replica:
         self._partitions = partitions = settings.replication.partitions
         deadline_s = settings.lifecycle.erasure_deadline_s
         self.erasure_marks = erasure_marks = ErasureMarks(engine, clock, partitions, deadline_s)
-        self.hints = Hints(engine, erasure_marks, clock, settings.hints, partitions, owned)
         clock_guard = node_state.clock_guard
         self.lifecycle = ExpiryAndPurgePolicy(clock_guard, settings.lifecycle, partitions)
+        self.erasure_orders = ErasureOrders(engine, clock, self.lifecycle.clock_skew_max_ms)
+        self.erasure_filter = ErasureFilter(
+            self.erasure_orders, clock, clock_guard, self.lifecycle.retention_ms
+        )
+        self.hints = Hints(engine, erasure_marks, clock, settings.hints, partitions, owned)
+        self.hints.filter_erased = self.erasure_filter.filter_copy
         self.records = RecordStore(engine, erasure_marks, partitions, self.lifecycle.bucket_ms)
         self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
         self.promises = Promises(engine, clock)
@@ -315,7 +324,9 @@ class Replica:
         admission = self.lifecycle.classify_incoming_record(
             partition, lifetime_of(hint), vouched=False
         )
-        return None if admission is IncomingRecordDecision.MAYBE_PURGED else hint
+        if admission is IncomingRecordDecision.MAYBE_PURGED:
+            return None
+        return self.erasure_filter.filter_copy(document_id, hint)
 
     def require_write_capacity(self, pairs: Sequence[tuple[bytes, bytes]] = ()) -> None:
         """Raise Overloaded if too many writes are waiting for the disk to accept these records."""
@@ -425,10 +436,12 @@ class Replica:
         # A sender that vouches for a tombstone needs the merged record back, so use a bucket number
         # that excludes all tombstones from the fast path.
         first_bucket = BUCKET_NUMBER_LIMIT if vouched else self.lifecycle.max_agreed_purge_bucket
+        purged_ms = self.lifecycle.maybe_purged_before_ms
+        erased_ms = self.erasure_orders.tenants_created_until_ms
         return self.records.merge_fast_path(
             pairs,
             self._accepts_writes,
-            self.lifecycle.maybe_purged_before_ms,
+            purged_ms if purged_ms > erased_ms else erased_ms,  # noqa: FURB136 (half the time)
             first_bucket,
             self.lifecycle.first_retained_ttl_bucket,
             cluster_format=self._node_state.format.number,
@@ -479,20 +492,22 @@ class Replica:
         try:
             stored = self.records.get_including_uncommitted(document_id)
             if stored is None:
-                self._store_new_record(partition, document_id, encoded, vouched=vouched)
-                return None
+                return self._store_new_record(partition, document_id, encoded, vouched=vouched)
             if stored == encoded:
                 return None
             ours = self.decode_stored(document_id, stored)
         except CorruptRecord:
             if not vouched:
                 raise
-            self.records.replace_corrupt(document_id, encoded)
-            self._delete_key_vote_if_erased(document_id, encoded)
+            erased = self._erased_by_order(document_id, encoded)
+            self.records.replace_corrupt(document_id, erased or encoded)
+            self._delete_key_vote_if_erased(document_id, erased or encoded)
             self.probation.start(partition)
-            return None
+            return erased
         theirs = decode_without_verifying(encoded)
         merged = self._merge_records(partition, document_id, ours, theirs, vouched=vouched)
+        if merged.create is not ours.create:
+            merged = self.erasure_filter.filter_record(document_id, merged)
         held = stored if merged is ours else self._replace_record(document_id, stored, ours, merged)
         # The sender of a delete does not need the deleted content back.
         is_deletion = theirs.create is None and theirs.tombstone == merged.tombstone
@@ -511,6 +526,14 @@ class Replica:
             self.erasure_marks.mark_record_for_rewrite(document_id, dropped_ms)
         self._delete_key_vote_if_erased(document_id, held)
         return held
+
+    def _erased_by_order(self, document_id: bytes, encoded: bytes) -> bytes | None:
+        """Return the encoded tombstone that replaces a record if an erasure order covers it."""
+        if not self.erasure_orders.states:
+            return None
+        record = decode_without_verifying(encoded)
+        filtered = self.erasure_filter.filter_record(document_id, record)
+        return None if filtered is record else encode(document_id, filtered)
 
     def _delete_key_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
         if is_erased(encoded):
@@ -559,6 +582,8 @@ class Replica:
         """Record a conflict if two creates for one idempotency key have different bodies."""
         if (ours.checksum, ours.fingerprint) == (theirs.checksum, theirs.fingerprint):
             return
+        if self.erasure_orders.covering(ours) or self.erasure_orders.covering(theirs):
+            return
         kept, lost = (ours, theirs) if merged.create is ours else (theirs, ours)
         conflict = self.conflicts.record(document_id, kept, lost)
         if conflict is not None:
@@ -566,16 +591,22 @@ class Replica:
 
     def _store_new_record(
         self, partition: int, document_id: bytes, encoded: bytes, *, vouched: bool
-    ) -> None:
+    ) -> bytes | None:
+        """Store the record of an id that has none. Returns the tombstone if an order erased it."""
         lifetime = lifetime_of(encoded)
         if self.disk_low and not vouched and lifetime.family is not DELETED:
             raise DiskLow("this replica's free space is below storage.disk_low_bytes")
         admission = self.lifecycle.classify_incoming_record(partition, lifetime, vouched=vouched)
+        erased = self._erased_by_order(document_id, encoded)
         if admission is IncomingRecordDecision.STORE:
+            if erased is not None:
+                self._store_new_record(partition, document_id, erased, vouched=vouched)
+                return erased
             self.records.put(document_id, encoded, lifetime, None)
             self._delete_key_vote_if_erased(document_id, encoded)
         elif admission is IncomingRecordDecision.MAYBE_PURGED:
-            self.quarantine.add(document_id, encoded)
+            if erased is None:
+                self.quarantine.add(document_id, encoded)
             # No election could ever store the document, so a vote for it would block the key.
             self.votes.drop_if_covered(document_id, encoded)
             raise StaleCopy(
@@ -592,6 +623,7 @@ class Replica:
         else:
             # This replica may have voted on the document and then missed the write.
             self._delete_format5_vote(document_id, encoded)
+        return None
 
     def erase_stored_record(self, document_id: bytes, tombstone: Tombstone) -> bool:
         """Erase the content of a document's stored record, if any, by merging in ``tombstone``.
@@ -740,7 +772,8 @@ class Replica:
         if not self.lifecycle.may_be_purged(partition, lifetime_of(stored)):
             return False
         self.records.remove(document_id, stored)
-        self.quarantine.add(document_id, stored)
+        if self._erased_by_order(document_id, stored) is None:
+            self.quarantine.add(document_id, stored)
         return True
 
     def _apply_purge_state(self, partition: int, state: PurgeState) -> None:
@@ -779,6 +812,7 @@ class Replica:
         for key, value in scan_prefix(self._engine, PURGE_STATE_PREFIX):
             self._apply_purge_state(number_after_key_prefix(key), decode_purge_state(value))
         self.erasure_marks.load_from_disk()
+        self.erasure_orders.load_from_disk()
         self.hints.load_from_disk()
         self.probation.load_from_disk()
         self.promises.load_from_disk()

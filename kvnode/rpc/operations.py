@@ -160,9 +160,20 @@ class Op(IntEnum):
     #: Fetches recorded spans.
     TRACES = 49
 
-    # For ``stele erase`` (kvnode.services.removal.receipts).
+    # Erasure with a receipt (kvnode.services.removal.handlers). Only ERASE precedes format 6.
     #: Removes a document's content from all of the receiver's database files.
     ERASE = 70
+    #: Does the same for one page of a set of documents.
+    ERASE_PAGE = 71
+    ERASURE_PROGRESS = 72
+    #: Lists the receiver's documents of a subject.
+    SEARCH_SUBJECT = 73
+    #: Lists erasure orders by id, so that the receiver can name those that it lacks.
+    OFFER_ORDERS = 74
+    STORE_ORDERS = 75
+    #: From a document service: erases a subject on all nodes, and reports such an erasure's state.
+    ERASE_SUBJECT = 76
+    SUBJECT_ERASURE = 77
 
 
 @unique
@@ -254,7 +265,7 @@ _READ_RESPONSE_TYPE: Final = _define_response_struct(
     record=bytes | None, answered=int, required=int, copies=int
 )
 #: The response type of each operation. Omitted are those whose responses are ignored, and those
-#: whose callers validate them: MERGE, INSPECT, TRACES, ERASE, gossip and anti-entropy.
+#: whose callers validate them: MERGE, INSPECT, TRACES, erasure, gossip and anti-entropy.
 RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.FETCH: _FetchResponse,
     Op.VOTE: _define_response_struct(fingerprint=bytes, record=bytes | None),

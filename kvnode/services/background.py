@@ -32,8 +32,8 @@ from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from kvnode.services.removal.erasure import DiskErasureService
+from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.removal.purge import TombstonePurger
-from kvnode.services.removal.receipts import EraseRequestQueue
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.removal.verification import RemovalVerifier
@@ -84,7 +84,7 @@ class BackgroundServices(ServiceBase):
         self.deleted_content_eraser = DeletedContentEraser(context)
         self.erased_copy_cleaner = ErasedCopyCleaner(context)
         self.erasure = DiskErasureService(context)
-        self.erase_requests = EraseRequestQueue(context, self.erasure)
+        self.local_erasure = LocalErasure(context, self.erasure)
         # Repair and rebalancing.
         self.handoff = Handoff(context)
         self.ledger = ledger
@@ -187,7 +187,7 @@ class BackgroundServices(ServiceBase):
             self.deleted_content_eraser,
             self.erased_copy_cleaner,
             self.erasure,
-            self.erase_requests,
+            *self.local_erasure.services(),
         ]
         return [*local, *(cross_region if self.shipping_by_region else ()), *erasing]
 

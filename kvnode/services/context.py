@@ -96,6 +96,11 @@ class ServiceBase:
         self._log = context.log
         self._is_up = context.is_node_up
 
+    def _active_members(self) -> list[NodeId]:
+        """Return the nodes of all regions, except those of regions that are declared gone."""
+        region_of, is_gone = self._rings.region_of, self._node_state.region_states.is_gone
+        return [node for node in self._rings.nodes if not is_gone(region_of[node])]
+
     def _other_replicas(self, document_id: bytes) -> list[NodeId]:
         """Return the other nodes that store a document, except in regions declared gone."""
         owners = self._rings.owners(partition_of(document_id, self._rings.partitions))

@@ -1,8 +1,11 @@
 """The interface of a background service."""
 
 import asyncio
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
-from typing import Protocol
+from typing import Final, Protocol
+
+_SLICES_PER_RUN: Final = 256
 
 
 class RunOutcome(Enum):
@@ -36,3 +39,42 @@ def wake(future: "asyncio.Future[None]") -> None:
     """Complete the future that a service is sleeping on, unless it is already complete."""
     if not future.done():
         future.set_result(None)
+
+
+class Sleeper:
+    """Lets a service sleep until work arrives."""
+
+    def __init__(self) -> None:
+        self._future: asyncio.Future[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        #: Whether ``wake`` was called while the service was running.
+        self._is_woken = False
+
+    def sleep(self, timeout_s: float | None = None) -> "asyncio.Future[None]":
+        """Return the future that ``run_once`` returns if it has nothing to do."""
+        loop = asyncio.get_running_loop()
+        self._future = future = loop.create_future()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if timeout_s is None else loop.call_later(timeout_s, wake, future)
+        if self._is_woken:
+            self.wake()
+        return future
+
+    def wake(self) -> None:
+        self._is_woken = self._future is None or self._future.done()
+        if self._future is not None:
+            wake(self._future)
+
+
+async def run_slices(slices: Iterable[None], should_stop: Callable[[], bool] = bool) -> bool:
+    """Advance some work by one run's worth of slices, and return whether it has finished.
+
+    Other tasks run between the slices. The throttle charges only the start of a long run, so this
+    is for work that someone waits for.
+    """
+    for number, _ in enumerate(slices, 1):
+        await asyncio.sleep(0)
+        if number == _SLICES_PER_RUN or should_stop():
+            return False
+    return True

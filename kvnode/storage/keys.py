@@ -66,6 +66,8 @@ ACCESS_CONTROL_PREFIX: Final = b"u"
 CLOCK_CHECKPOINT_KEY: Final = b"z"
 #: The key ranges whose files may still contain deleted content (``kvnode.replica.erasure_marks``).
 PENDING_ERASURE_PREFIX: Final = b"s"
+SUBJECT_INDEX_PREFIX: Final = b"S"
+ERASURE_ORDER_PREFIX: Final = b"O"
 
 
 def record_key(document_id: bytes) -> bytes:
@@ -75,6 +77,11 @@ def record_key(document_id: bytes) -> bytes:
 def key_vote_key(document_id: bytes) -> bytes:
     """Return the database key of this replica's vote in a key's election."""
     return KEY_VOTE_PREFIX + document_id[14:] + document_id[:14]
+
+
+def subject_index_key(subject_prefix: bytes, document_id: bytes) -> bytes:
+    """Return the database key which records that a document may name a subject."""
+    return SUBJECT_INDEX_PREFIX + subject_prefix + document_id[14:] + document_id[:14]
 
 
 def idempotency_vote_key(document_id: bytes) -> bytes:

@@ -4,7 +4,7 @@
 |---|---|
 | 4 | record version 1 |
 | 5 | record version 2 (erasure, attributes, binary and large content), and read-and-erase |
-| 6 | record version 3 (generations of a key), and elections with ballots |
+| 6 | record version 3 (generations of a key), elections with ballots, subjects, erasure orders |
 
 The number never decreases (``kvnode.services.membership.upgrade``). A release supports every format
 from ``OLDEST_FORMAT`` to ``NEWEST_FORMAT``, so it can run in one cluster with the previous release.
@@ -21,6 +21,8 @@ ERASURE_FORMAT: Final = 5
 LARGE_CONTENT_FORMAT: Final = 5
 #: The first format in which a key can name one document after another.
 KEY_GENERATIONS_FORMAT: Final = 6
+#: The first format with subjects, and with the erasure of sets, subjects and tenants.
+ERASURE_ORDERS_FORMAT: Final = 6
 NEWEST_FORMAT: Final = 6
 
 #: Whether a process's release supports the newest format ("ready") or not ("outdated"). That is

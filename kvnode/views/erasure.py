@@ -114,12 +114,21 @@ class NodeErasureReceipt(msgspec.Struct):
     rewritten_bytes: int = 0
     #: Directories of databases that the node no longer uses. An erasure does not rewrite them.
     old_database_directories: list[str] = msgspec.field(default_factory=list, name="set_aside")
-    #: Why the state is "failed", "unreachable" or "interrupted".
+    #: Why the state is "failed", "unreachable" or "interrupted", or what delays a "running" node.
     reason: str = ""
-    #: Whether no row of the node's database has the content any more, so that it cannot be read.
+    #: Whether the content can no longer be read from the node.
     is_dropped: bool = False
     #: How much of the current step is done, from 0 to 1. The steps are dropping and rewriting.
     progress: float = 0.0
+
+
+class UnwipedNode(msgspec.Struct):
+    """A former node whose disk may have content, because nobody has confirmed that it is wiped."""
+
+    node: str
+    region: str
+    #: What happened to the node, such as "it was replaced".
+    reason: str
 
 
 class ErasureReceipt(msgspec.Struct):
@@ -140,6 +149,9 @@ class ErasureReceipt(msgspec.Struct):
     #: The key's generation that was erased, with all earlier ones. None if the document has no
     #: key, or before cluster format 6.
     generation: int | None = None
+    #: The ids of the copies that ``stele recover`` created, which are erased too.
+    recovered_copies: list[str] = []
+    unwiped_nodes: list[UnwipedNode] = []
 
 
 #: The limit on the documents in one page of an erasure.
@@ -151,14 +163,14 @@ ErasureId = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$(?!\n)")]
 _UnixTimeMs = Annotated[int, msgspec.Meta(ge=0, le=1 << 47)]
 
 
-class DocumentToErase(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """Selects a document to erase. It must have exactly one of ``id`` and ``key``."""
+class DocumentToErase(DocumentSelector, forbid_unknown_fields=True, omit_defaults=True):
+    """One document of a set."""
 
-    id: str | None = None
-    key: str | None = None
-    tenant: str = ""
     #: The generation of a key to erase, with all earlier ones. By default, this is its newest.
     generation: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] | None = None
+    #: The time of an earlier erasure that is being repeated. A key's document that was created
+    #: since is spared whatever its generation, because generations restart after a purge.
+    created_until_ms: _UnixTimeMs | None = None
 
 
 class _ErasureRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
@@ -237,22 +249,14 @@ class ErasureStatusRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defa
     pages: Annotated[int, msgspec.Meta(ge=0, le=PAGES_PER_ERASURE_MAX)] | None = None
 
 
-class UnwipedNode(msgspec.Struct):
-    """A former node whose disk may have content, because nobody has confirmed that it is wiped."""
-
-    node: str
-    region: str
-    #: What happened to the node, such as "it was replaced".
-    reason: str
-
-
 class ErasureStatus(msgspec.Struct):
     """The state of an erasure on all nodes."""
 
     cluster_id: str
     #: None if there is nothing to poll: after a subject's dry run, or if it was not found.
     erasure: str | None
-    #: Every member of every region. In a dry run, "confirmed" means that the node was searched.
+    #: Every member of every region that is not declared gone. In a dry run, "confirmed" means that
+    #: the node was searched.
     nodes: list[NodeErasureReceipt]
     unwiped_nodes: list[UnwipedNode]
     #: The time up to which the latest backup is complete; None if the cluster knows of none.

@@ -122,14 +122,14 @@ async def test_only_the_newest_generation_can_be_recovered(cluster):
         test_erasure_covers_earlier_generations_and_spares_one_that_starts_meanwhile, 0, poll={}
     ),
 )
-def poll_erases_the_newest_generation(tombstone, newest, _):
+def poll_erases_the_newest_generation(tombstone, newest, *_, **__):
     return tombstone.naming(newest)
 
 
 @instead(
     receipts,
     "supersedes",
-    "written again during erasure",
+    "Left contains 3 more items",
     lambda: asyncio.run(
         unit.test_erase_request_removes_its_generation_and_earlier_ones_only(3, True)
     ),

@@ -40,8 +40,8 @@ from kvnode.services.membership.upgrade import RollingUpgrade
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.erasure import DiskErasureService
+from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.removal.purge import TombstonePurger
-from kvnode.services.removal.receipts import EraseRequestQueue
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.repair.vote_copier import VoteCopier
@@ -198,7 +198,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **MerkleTreeReader(replica).handlers(),
             **RepairLedger(context_of(replica=replica, rings=RINGS)).handlers(),
             **TombstonePurger(context, knows_region_states=lambda _: True).handlers(),
-            **EraseRequestQueue(context, DiskErasureService(context)).handlers(),
+            **LocalErasure(context, DiskErasureService(context)).handlers(requests),
         }
         dispatch = RpcDispatcher(handlers, tracer)
         answers = Answers()

@@ -43,9 +43,7 @@ async def test_erase_request_removes_its_generation_and_earlier_ones_only(stored
     node = await node_with_copies(record)
     await node.merge(record.create)
     node.is_owner = is_owner
-    progress = node.requests.start_or_poll_erasure(ID, erased(2))
-    await node.requests.run_once()
-    assert progress.ended_at_ms is not None
+    progress = await node.erase_now(erased(2))
     assert progress.error_message == ""
     if stored <= 2:
         assert progress.locations_with_content == ["record", "hint", "outbox", "quarantine"]
@@ -58,8 +56,8 @@ async def test_erase_request_removes_its_generation_and_earlier_ones_only(stored
 async def test_concurrent_erase_requests_for_two_generations_both_take_effect():
     node = await node_with_copies(Record(document(2)))
     for generation in (2, 1):
-        node.requests.start_or_poll_erasure(ID, erased(generation))
-    await node.requests.run_once()
+        node.requests.start_or_poll_one(ID, erased(generation))
+    await node.run_erasures()
     assert node.holds(document(2).content) == ""
 
 
@@ -106,8 +104,7 @@ async def test_erase_request_removes_open_votes_up_to_its_generation(voted, is_o
     node.replica.votes.put(ID, Vote(1, False, Proposal(create)).encode(ID))
     await node.replica.wait_until_durable()
     node.is_owner = is_owner
-    progress = node.requests.start_or_poll_erasure(ID, erased(2))
-    await node.requests.run_once()
+    progress = await node.erase_now(erased(2))
     assert (progress.error_message, progress.locations_with_content) == ("", ["vote"] * (voted < 3))
     assert node.holds(create.content) == "V" * (voted == 3)
 
@@ -117,8 +114,7 @@ async def test_erase_request_removes_a_quarantined_generation_that_no_replica_re
     node = Node()
     node.replica.quarantine.add(ID, encode(ID, Record(document(3))))
     await node.replica.wait_until_durable()
-    progress = node.requests.start_or_poll_erasure(ID, ERASED.naming(None))
-    await node.requests.run_once()
+    progress = await node.erase_now(ERASED.naming(None))
     assert (progress.locations_with_content, node.holds(document(3).content)) == (
         ["quarantine"],
         "",
@@ -130,6 +126,5 @@ async def test_fenced_replica_with_a_higher_generation_does_not_confirm():
     node = Node()
     await node.merge(document(3))
     node.replica.set_fenced(0, True)
-    progress = node.requests.start_or_poll_erasure(ID, ERASED.naming(None))
-    await node.requests.run_once()
+    progress = await node.erase_now(ERASED.naming(None))
     assert "being rebuilt" in progress.error_message

@@ -24,7 +24,7 @@ from kvnode.services.removal.erasure import (
     DiskErasureService,
     count_ranges_to_rewrite_together,
 )
-from kvnode.services.removal.receipts import EraseRequestQueue
+from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.service import RunOutcome
 from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import HINT_PREFIX, IDENTITY_KEY, idempotency_vote_key, record_key
@@ -73,7 +73,7 @@ class Node:
             ErasedCopyCleaner(context),
         )
         self.erasure = DiskErasureService(context)
-        self.requests = EraseRequestQueue(context, self.erasure)
+        self.requests = LocalErasure(context, self.erasure)
 
     async def merge(self, create=None, tombstone=None):
         self.replica.merge_verified(ID, encode(ID, Record(create, tombstone)))
@@ -98,9 +98,16 @@ class Node:
                 pass
         await self.replica.wait_until_durable()
 
-    async def erase_now(self):
-        progress = self.requests.start_or_poll_erasure(ID, ERASED)
-        await self.requests.run_once()
+    async def run_erasures(self):
+        local = self.requests
+        for service in (local.sets, local.executor, local.rewriter):
+            while await service.run_once() is RunOutcome.BUSY:
+                pass
+
+    async def erase_now(self, tombstone=ERASED):
+        self.requests.start_or_poll_one(ID, tombstone)
+        await self.run_erasures()
+        progress = self.requests.start_or_poll_one(ID, tombstone)
         assert progress.ended_at_ms is not None
         return progress
 
@@ -263,30 +270,25 @@ async def test_erase_removes_all_local_copies_even_if_the_partition_is_untrusted
     )
 
 
-async def test_erase_also_removes_a_hint_that_arrives_while_it_runs():
+async def test_create_in_flight_leaves_no_hint_after_the_confirmation():
     node = Node()
-    erase = node.engine.erase_deleted_from_disk
-
-    async def erase_and_receive(start, stop):
-        del node.engine.erase_deleted_from_disk
-        size_bytes = await erase(start, stop)
-        await node.hint(SECRET)
-        return size_bytes
-
-    node.engine.erase_deleted_from_disk = erase_and_receive
-    assert (await node.erase_now()).locations_with_content == ["hint"]
+    assert (await node.erase_now()).is_clean
+    await node.hint(SECRET)
     assert node.holds(SECRET.content) == ""
+    assert node.replica.hints.merge_hints_for_document(ID, 0) == encode(
+        ID, Record(tombstone=ERASED)
+    )
 
 
 async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(monkeypatch):
-    monkeypatch.setattr(receipts, "RETAINED_REQUESTS_MAX", 1)
+    monkeypatch.setattr(receipts, "QUEUED_DOCUMENTS_MAX", 1)
     node = Node()
-    node.requests.start_or_poll_erasure(ID, ERASED)
+    node.requests.start_or_poll_one(ID, ERASED)
     with pytest.raises(Overloaded):
-        node.requests.start_or_poll_erasure(bytes(16), ERASED)
+        node.requests.start_or_poll_one(bytes(16), ERASED)
     node.engine.out_of_space = True
     assert "full" in (await node.erase_now()).error_message
-    assert node.requests.start_or_poll_erasure(bytes(16), ERASED).ended_at_ms is None
+    assert node.requests.start_or_poll_one(bytes(16), ERASED).ended_at_ms is None
     await asyncio.sleep(0)
 
 

@@ -11,8 +11,17 @@
                                 quarantine
     erasure.py                  rewrites the files that still contain dropped content, before the
                                 deadline
-    receipts.py                 erases one document from all rows and files immediately, for
-                                ``stele erase``
+
+Erasure with a receipt, for ``stele erase`` and for applications:
+
+    erasures.py                 starts an erasure on all nodes, and collects their progress
+    messages.py, progress.py    the requests and the reports that nodes exchange
+    handlers.py                 serves those requests with the following
+    receipts.py                 erases sets of documents
+    subject_search.py           lists a subject's documents
+    order_execution.py          erases a subject or a tenant
+    order_sync.py               delivers those orders to the nodes that missed them
+    rewrites.py                 rewrites files at once, and tracks when that is done
 
 Invariant: a tombstone is removed only when every replica holds exactly the same tombstones, and no
 node holds a hint for their partition.

@@ -28,11 +28,9 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
-from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.storage.commit import DiskErasureFailed
-from kvnode.storage.keys import record_key
 from kvnode.topology.settings import LifecycleSettings
 
 #: A key range, from the start key up to the stop key.
@@ -155,21 +153,12 @@ class DiskErasureService(ServiceBase):
         self.interval_s = min(paced_s, allowed_s) - (self._clock.monotonic_s() - now_s)
         return RunOutcome.IDLE if self.interval_s > 0 else RunOutcome.BUSY
 
-    async def erase_now(self, document_ids: Sequence[bytes]) -> int:
-        """Immediately rewrite all files that may still hold the given documents' content.
+    async def rewrite_first_slots(self, slots: Sequence[bytes]) -> None:
+        """Rewrite the files of one step's worth of the sorted ``slots``, outside of any pass.
 
-        Returns the number of bytes written. Raises DiskErasureFailed if the files could not be
-        rewritten.
+        Raises DiskErasureFailed.
         """
-        ranges = self._key_ranges_from_start_keys(
-            [slot for slot in NON_RECORD_KEY_RANGES if self._erasure_marks.needs_rewrite(slot)]
-        )
-        ranges += [(key, key + b"\x00") for key in map(record_key, document_ids)]
-        ranges.sort()
-        size_bytes = 0
-        while ranges:
-            size_bytes += await self._erase_next_key_ranges(ranges)
-        return size_bytes
+        await self._erase_next_key_ranges(self._key_ranges_from_start_keys(slots))
 
     def _is_erasure_pass_due(self, now_s: float) -> bool:
         if (

@@ -1,193 +1,196 @@
-"""``EraseRequestQueue`` removes a document from this node's files immediately, on an ERASE request.
+"""``SetEraser`` erases sets of documents from this node, and reports its progress for the receipt.
+
+A set arrives in *pages* of tombstones. The ERASE request of release 0.2 is a set of one page with
+one document.
 
 Rules
 -----
-1. An ERASE request carries the document's tombstone with the erased flag set, so it works on a node
-   that missed the delete. For a key, it erases the generation that the tombstone names and all
-   earlier ones, and leaves a later one alone.
-2. The node responds immediately with its progress, and the sender repeats the request until the
-   work has finished. So a restart of either side loses nothing: the work simply starts again.
-3. The node reports success only when three conditions hold. The tombstone is durable. No database
-   row (record, hint, outbox entry or quarantined copy) still has the content. All files that may
-   have had the content have been rewritten (``kvnode.services.removal.erasure``).
-4. A create that was still in flight may leave a new hint in the meantime. So the rows are searched
-   again after the rewrite, and both steps are repeated until nothing is found.
+1. A page carries the tombstones, so it works on a node that missed the deletes. A key's tombstone
+   erases the generation that it names and all earlier ones, and leaves a later one alone.
+2. The node reports success only when three conditions hold. It has all pages, and their tombstones
+   are durable. No row (record, vote, hint, outbox entry or quarantined copy) still has the content.
+   All files that may have had the content have been rewritten since.
+3. A create that is still in flight leaves no new hint (``kvnode.replica.erasure_filter``).
+4. Progress is kept in memory. After a restart the sender learns that pages are missing, and sends
+   them again.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections import OrderedDict
+from collections.abc import Hashable, Iterator
 from typing import Final
 
 import msgspec
 
-from kvnode.codec import decode, decode_without_verifying, is_erased
+from kvnode.codec import decode_without_verifying, is_erased
 from kvnode.errors import Overloaded, StoreError
 from kvnode.record import Record, Tombstone, supersedes
 from kvnode.replica.copies import PendingDocumentCopy, pages_of_pending_document_copies
-from kvnode.rpc.batches import check_raw_document_id
-from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import Fields, Op
+from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.integrity import is_record_valid
-from kvnode.services.removal.erasure import DiskErasureService
-from kvnode.services.service import RunOutcome, wake
-from kvnode.storage.commit import DiskErasureFailed
-from kvnode.topology.formats import ERASURE_FORMAT
+from kvnode.services.removal.progress import NodeProgress
+from kvnode.services.removal.rewrites import PendingRewrite, UrgentRewriter
+from kvnode.services.service import RunOutcome, Sleeper, run_slices
 from kvnode.topology.ids import partition_of
 
-#: How many requests are retained, finished or not.
-RETAINED_REQUESTS_MAX: Final = 256
-_REWRITE_ATTEMPTS_MAX: Final = 3
+#: How many sets are retained, finished or not. The least recently used is evicted.
+RETAINED_SETS_MAX: Final = 16_384
+#: The limit on documents whose rows have yet to be erased.
+QUEUED_DOCUMENTS_MAX: Final = 250_000
+_DOCUMENTS_PER_SLICE: Final = 16
 
 
-class EraseProgress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """The state of one document's erasure on this node, as returned to an ERASE request."""
+class _Set(msgspec.Struct):
+    """This node's progress in erasing one set."""
 
-    #: When the work finished, on this node's clock, or None while it is in progress.
-    ended_at_ms: int | None = None
-    #: The error message, or empty if the work has not failed.
-    error_message: str = ""
-    #: The kinds of rows that still had the content when the request arrived.
-    locations_with_content: list[str] = []
-    rewritten_bytes: int = 0
-    #: The directories of this node's old databases, which may still contain the content.
-    old_database_directories: list[str] = []
+    progress: NodeProgress = msgspec.field(default_factory=lambda: NodeProgress(is_known=True))
+    pages: set[int] = set()
+    #: The key ranges of the documents' records.
+    slots: set[bytes] = set()
+    document_count: int = 0
+    #: The documents whose rows have yet to be erased.
+    queued_count: int = 0
+    #: Whether the sender has reported that the set is complete, so that the rewrite may start.
+    is_closed: bool = False
+    rewrite: PendingRewrite | None = None
+
+    def add_location(self, location: str) -> None:
+        if location not in self.progress.locations_with_content:
+            self.progress.locations_with_content.append(location)
 
 
-_EraseRequestKey = tuple[bytes, Tombstone]
+_QueuedDocument = tuple[bytes, Tombstone, _Set]
 
 
-class EraseRequestQueue(ServiceBase):
-    """Queues ERASE requests, processes them in batches, and retains their results."""
+class SetEraser(ServiceBase):
+    """Erases the rows of all queued documents together, and has their files rewritten."""
 
     name = "erase"
     interval_s = 0.1
 
-    def __init__(self, context: ServiceContext, erasure: DiskErasureService) -> None:
+    def __init__(self, context: ServiceContext, rewriter: UrgentRewriter) -> None:
         super().__init__(context)
         self._eraser = context.eraser
-        self._erasure = erasure
-        self._requests: dict[_EraseRequestKey, EraseProgress] = {}
-        self._wake_on_request_future: asyncio.Future[None] | None = None
+        self._rewriter = rewriter
+        self._sets: OrderedDict[Hashable, _Set] = OrderedDict()
+        self._queue: list[_QueuedDocument] = []
+        self._current_batch: list[_QueuedDocument] = []
+        self._slices: Iterator[None] = iter(())
+        self._sleeper = Sleeper()
 
-    def handlers(self) -> Mapping[int, Handler]:
-        return {Op.ERASE: self._handle_erase}
-
-    def _handle_erase(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+    def add_page(
+        self, set_id: Hashable, page: int, tombstones: list[tuple[bytes, Tombstone]]
     ) -> None:
-        document_id, encoded = fields
-        check_raw_document_id(document_id)
-        if not isinstance(encoded, bytes):
-            raise TypeError(
-                f"the record in an ERASE request must be bytes, not {type(encoded).__name__}"
+        """Queue a page of (id, erasing tombstone). Raises Overloaded, and then queues nothing."""
+        if len(self._queue) + len(tombstones) > QUEUED_DOCUMENTS_MAX:
+            raise Overloaded(
+                f"the limit of {QUEUED_DOCUMENTS_MAX:,} documents that are waiting to be erased "
+                "was reached: try again later"
             )
-        tombstone = decode(document_id, encoded).tombstone
-        if tombstone is None or not tombstone.erased:
-            raise ValueError(
-                "the record in an ERASE request must be a tombstone with the erased flag set"
-            )
-        progress = self.start_or_poll_erasure(document_id, tombstone)
-        connection.reply(request_id, list(msgspec.structs.astuple(progress)), 256)
+        self._replica.erasure_filter.add_recent_tombstones(tombstones)
+        erasure = self._sets.setdefault(set_id, _Set())
+        if len(self._sets) > RETAINED_SETS_MAX:
+            self._sets.popitem(last=False)
+        erasure.pages.add(page)
+        erasure.document_count += len(tombstones)
+        erasure.queued_count += len(tombstones)
+        erasure.rewrite = erasure.progress.ended_at_ms = None
+        for document_id, tombstone in tombstones:
+            erasure.slots.add(self._replica.erasure_marks.slot_of(document_id))
+            self._queue.append((document_id, tombstone, erasure))
+        self._sleeper.wake()
 
-    def start_or_poll_erasure(self, document_id: bytes, tombstone: Tombstone) -> EraseProgress:
-        """Start erasing a document, unless that was already requested. Return the progress.
-
-        Raises StoreError if too many erasures are in progress, or if the cluster's data format does
-        not support erasure yet.
-        """
-        self._node_state.format.require(ERASURE_FORMAT, "erasure")
-        request = document_id, tombstone
-        if request not in self._requests:
-            if len(self._requests) >= RETAINED_REQUESTS_MAX:
-                ended = (
-                    key for key, state in self._requests.items() if state.ended_at_ms is not None
-                )
-                if (oldest := next(ended, None)) is None:
-                    raise Overloaded(
-                        f"the limit of {RETAINED_REQUESTS_MAX} concurrent erasures was reached: "
-                        "try again later"
-                    )
-                del self._requests[oldest]
-            self._requests[request] = EraseProgress()
-            if self._wake_on_request_future is not None:
-                wake(self._wake_on_request_future)
-        return self._requests[request]
+    def close_and_poll(self, set_id: Hashable, page_count: int) -> NodeProgress:
+        """Report the progress of a set that has this many pages, and let its rewrite start."""
+        erasure = self._sets.get(set_id)
+        if erasure is None or not erasure.pages.issuperset(range(page_count)):
+            return NodeProgress()
+        self._sets.move_to_end(set_id)
+        erasure.is_closed = True
+        self._start_rewrite_if_ready(erasure)
+        progress, rewrite = erasure.progress, erasure.rewrite
+        progress.is_dropped = rewrite is not None
+        if rewrite is None:
+            progress.fraction_done = 1 - erasure.queued_count / (erasure.document_count or 1)
+        elif progress.ended_at_ms is None:
+            progress.fraction_done = rewrite.fraction_done()
+            progress.rewritten_bytes = rewrite.rewritten_bytes
+            if progress.fraction_done == 1:
+                progress.ended_at_ms = self._clock.wall_ms()
+            elif self._rewriter.failure:
+                return progress.failed(self._rewriter.failure, self._clock.wall_ms())
+        return msgspec.structs.replace(progress)
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
-        batch = {key: state for key, state in self._requests.items() if state.ended_at_ms is None}
-        if not batch:
-            self._wake_on_request_future = asyncio.get_running_loop().create_future()
-            return self._wake_on_request_future
-        failure, old_directories, unreported = "", [], []
+        if not self._current_batch:
+            if not self._queue:
+                return self._sleeper.sleep()
+            self._current_batch, self._queue = self._queue, []
+            self._slices = self._erase_rows(self._current_batch)
+        failure = ""
         try:
-            await self._erase_documents_from_disk(batch)
-            old_directories = self._eraser.old_database_directories()
-            unreported = [key for key in batch if self._has_unreported_generation(key[0])]
-        except (DiskErasureFailed, StoreError, OSError) as error:
-            failure = str(error)
-        for progress in batch.values():
-            progress.ended_at_ms = self._clock.wall_ms()
-            progress.error_message, progress.old_database_directories = failure, old_directories
-        for key in unreported:
-            batch[key].error_message = "it has a higher generation, and is still being rebuilt"
+            self._replica.require_disk_space()
+            # The search for copies sees only durable rows.
+            await self._replica.wait_until_durable()
+            is_finished = await run_slices(self._slices)
+            await self._replica.wait_until_durable()
+        except StoreError as error:
+            is_finished, failure = True, str(error)
+        if is_finished:
+            batch, self._current_batch = self._current_batch, []
+            for _, _, erasure in batch:
+                erasure.queued_count -= 1
+                if failure:
+                    self._fail(erasure, failure)
+                self._start_rewrite_if_ready(erasure)
         return RunOutcome.BUSY
+
+    def _start_rewrite_if_ready(self, erasure: _Set) -> None:
+        is_ready = erasure.is_closed and not erasure.queued_count
+        if is_ready and erasure.rewrite is None and not erasure.progress.error_message:
+            erasure.rewrite = self._rewriter.start({*erasure.slots, *NON_RECORD_KEY_RANGES})
+
+    def _fail(self, erasure: _Set, message: str) -> None:
+        erasure.progress = erasure.progress.failed(message, self._clock.wall_ms())
+
+    def _erase_rows(self, batch: list[_QueuedDocument]) -> Iterator[None]:
+        """Drop the documents' content from all rows, and yield after each slice of the work."""
+        by_id: dict[bytes, list[_QueuedDocument]] = {}
+        for number, queued in enumerate(batch, 1):
+            by_id.setdefault(queued[0], []).append(queued)
+            self._erase_record(*queued)
+            if number % _DOCUMENTS_PER_SLICE == 0:
+                yield
+        for page in pages_of_pending_document_copies(self._replica):
+            for copy in page:
+                # Erasing a key's latest generation also erases the earlier ones.
+                documents = sorted(by_id.get(copy.document_id, ()), key=lambda q: -q[1].generation)
+                if documents and _is_erased_by(copy, documents[0][1]):
+                    copy.drop_content(documents[0][1])
+                    for _, _, erasure in documents:
+                        erasure.add_location(copy.location)
+            yield
+
+    def _erase_record(self, document_id: bytes, tombstone: Tombstone, erasure: _Set) -> None:
+        try:
+            for location in self._eraser.erase(document_id, tombstone):
+                erasure.add_location(location)
+            if self._has_unreported_generation(document_id):
+                self._fail(erasure, "it has a higher generation, and is still being rebuilt")
+        except StoreError as error:
+            self._fail(erasure, str(error))
 
     def _has_unreported_generation(self, document_id: bytes) -> bool:
         """Return whether a fenced replica has kept content. Raises StoreError.
 
         The sender could not learn of that generation, which may even be from before a purge.
         """
-        if not self._replica.fenced[partition_of(document_id, self._rings.partitions)]:
-            return False
-        found = self._replica.get(document_id)
-        return found is not None and found[0].create is not None
-
-    async def _erase_documents_from_disk(
-        self, batch: Mapping[_EraseRequestKey, EraseProgress]
-    ) -> None:
-        await self._remove_content_from_all_rows(batch)
-        for _ in range(_REWRITE_ATTEMPTS_MAX):
-            size_bytes = await self._erasure.erase_now([document_id for document_id, _ in batch])
-            for progress in batch.values():
-                progress.rewritten_bytes += size_bytes
-            if not await self._remove_content_from_all_rows(batch):
-                return
-        raise DiskErasureFailed(
-            "the document was written again during erasure; stop the client that creates it, "
-            "and then erase it again"
-        )
-
-    async def _remove_content_from_all_rows(
-        self, batch: Mapping[_EraseRequestKey, EraseProgress]
-    ) -> bool:
-        """Durably remove the documents' content from records, hints, the outbox and quarantine.
-
-        Returns whether any content was found.
-        """
         replica = self._replica
-        replica.require_disk_space()
-        found = [
-            (document_id, place)
-            for document_id, tombstone in batch
-            for place in self._eraser.erase(document_id, tombstone)
-        ]
-        await replica.wait_until_durable()
-        # Erasing a key's latest generation also erases the earlier ones.
-        tombstones = dict(sorted(batch, key=lambda request: request[1].generation))
-        for page in pages_of_pending_document_copies(replica):
-            for copy in page:
-                tombstone = tombstones.get(copy.document_id)
-                if tombstone is not None and _is_erased_by(copy, tombstone):
-                    copy.drop_content(tombstone)
-                    found.append((copy.document_id, copy.location))
-            await replica.wait_until_durable()
-        for (document_id, _), progress in batch.items():
-            places = [place for found_id, place in found if found_id == document_id]
-            progress.locations_with_content = list(
-                dict.fromkeys([*progress.locations_with_content, *places])
-            )
-        return bool(found)
+        if not replica.fenced[partition_of(document_id, self._rings.partitions)]:
+            return False
+        stored = replica.records.get_including_uncommitted(document_id)
+        return stored is not None and replica.decode_stored(document_id, stored).create is not None
 
 
 def _is_erased_by(copy: PendingDocumentCopy, tombstone: Tombstone) -> bool:

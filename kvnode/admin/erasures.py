@@ -1,0 +1,218 @@
+"""``POST /admin/erasures/...`` erases a set of documents, a subject or a tenant on every node.
+
+The routes keep no state between requests, so any node can serve the next page or poll. Each
+document of a set is looked up and deleted as ``kvnode.admin.erasure`` describes. A subject or a
+tenant is erased by an order (``kvnode.services.removal.erasures``).
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+from kvnode.admin.erasure import (
+    build_node_receipt,
+    erasure_time_ms,
+    last_backup_time,
+    look_up_and_delete,
+    plan_erasure,
+)
+from kvnode.admin.lookup import check_tenant, selected_document_id
+from kvnode.codec import encode
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
+from kvnode.node import Node
+from kvnode.record import Record, Tombstone
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.operations import Op
+from kvnode.services.removal.erasures import Search
+from kvnode.services.removal.messages import (
+    Done,
+    ProgressQuery,
+    SearchRequest,
+    SearchResult,
+    SetPage,
+)
+from kvnode.services.removal.progress import NodeProgress, summarize_order
+from kvnode.subjects import SUBJECT_BYTES_MAX
+from kvnode.topology.formats import ERASURE_ORDERS_FORMAT
+from kvnode.topology.ids import DocumentId, NodeId, format_document_id
+from kvnode.views.erasure import (
+    DocumentToErase,
+    ErasedDocument,
+    ErasedDocuments,
+    EraseDocumentsRequest,
+    EraseSubjectRequest,
+    EraseTenantRequest,
+    ErasureResult,
+    ErasureStatus,
+    ErasureStatusRequest,
+    NodeErasureReceipt,
+)
+
+_REQUEST_TIMEOUT_S: Final = 4.0
+#: How many documents of a page are looked up at once. Each response may have a whole document.
+_CONCURRENT_DOCUMENTS: Final = 25
+
+
+async def erase_documents(
+    node: Node, request: EraseDocumentsRequest, operator: str
+) -> ErasedDocuments:
+    """Erase one page of a set. Raises MalformedAdminRequest or AdminRequestRefused."""
+    for document in request.documents:
+        selected_document_id(node, document)
+    response = ErasedDocuments(operator or request.requested_by, erasure_time_ms(node), [])
+    page = SetPage(bytes.fromhex(request.erasure), request.page, [])
+    with _rejecting_store_errors():
+        node.state.format.require(ERASURE_ORDERS_FORMAT, "erasing a set of documents")
+        for start in range(0, len(request.documents), _CONCURRENT_DOCUMENTS):
+            batch = request.documents[start : start + _CONCURRENT_DOCUMENTS]
+            for erased, tombstones in await asyncio.gather(
+                *(_erase_document(node, document, request, response) for document in batch)
+            ):
+                response.documents.append(erased)
+                page.tombstones += [
+                    (stored_id, encode(stored_id, Record(tombstone=tombstone)))
+                    for stored_id, tombstone in tombstones.items()
+                ]
+        if not request.dry_run:
+            # A node that misses the page reports that in its progress.
+            await node.erasures.query_all(Op.ERASE_PAGE, page, Done, _REQUEST_TIMEOUT_S)
+    return response
+
+
+async def erase_subject(node: Node, request: EraseSubjectRequest, operator: str) -> ErasureStatus:
+    """Start erasing a subject. Raises MalformedAdminRequest or AdminRequestRefused."""
+    check_tenant(node, request.tenant)
+    if not 0 < len(request.subject.encode()) <= SUBJECT_BYTES_MAX:
+        raise MalformedAdminRequest(f"the subject must be 1 to {SUBJECT_BYTES_MAX} bytes long")
+    subject_hash = node.subject_hasher(request.tenant).hash(request.subject)
+    with _rejecting_store_errors():
+        search = await node.erasures.search(
+            SearchRequest(request.tenant, subject_hash, request.created_until_ms),
+            _REQUEST_TIMEOUT_S,
+        )
+        is_unknown = search.has_certainly_no_documents and not search.earlier_order_ids
+        if request.dry_run or (is_unknown and not request.missing_ok):
+            return _report_search(node, search, operator or request.requested_by)
+        return await _issue_order(node, search, operator or request.requested_by)
+
+
+async def erase_tenant(node: Node, request: EraseTenantRequest, operator: str) -> ErasureStatus:
+    """Start erasing a tenant, or a dry run. Raises MalformedAdminRequest or AdminRequestRefused."""
+    check_tenant(node, request.tenant)
+    if not request.tenant:
+        raise MalformedAdminRequest("the default tenant cannot be erased; specify a tenant's name")
+    with _rejecting_store_errors():
+        search = await node.erasures.search(
+            SearchRequest(request.tenant, None, request.created_until_ms), _REQUEST_TIMEOUT_S
+        )
+        by = operator or request.requested_by
+        return await _issue_order(node, search, by, is_dry_run=request.dry_run)
+
+
+async def erasure_status(node: Node, request: ErasureStatusRequest) -> ErasureStatus:
+    """Report an erasure's state. Raises AdminRequestRefused."""
+    query = ProgressQuery(bytes.fromhex(request.erasure), request.pages)
+    with _rejecting_store_errors():
+        return _report_progress(node, query, await node.erasures.poll(query, _REQUEST_TIMEOUT_S))
+
+
+@contextmanager
+def _rejecting_store_errors() -> Iterator[None]:
+    try:
+        yield
+    except StoreError as error:
+        raise AdminRequestRefused(str(error)) from error
+
+
+async def _erase_document(
+    node: Node, document: DocumentToErase, request: EraseDocumentsRequest, page: ErasedDocuments
+) -> tuple[ErasedDocument, dict[DocumentId, Tombstone]]:
+    """Erase one document of a page. Returns its report, and the tombstones for all nodes."""
+    try:
+        plan = await plan_erasure(node, document, page.erased_at_ms)
+    except AdminRequestRefused as error:
+        id_text = format_document_id(selected_document_id(node, document))
+        return ErasedDocument(id_text, document.tenant, None, error=str(error)), {}
+    try:
+        await look_up_and_delete(
+            node,
+            plan,
+            page.requested_by,
+            missing_ok=request.missing_ok,
+            dry_run=request.dry_run,
+            set_size=len(request.documents),
+        )
+    except StoreError as error:
+        plan.report.error = str(error)
+    return plan.report, plan.tombstones
+
+
+async def _issue_order(
+    node: Node, search: Search, by: str, *, is_dry_run: bool = False
+) -> ErasureStatus:
+    erasures = node.erasures
+    order = erasures.new_order(search, is_urgent=True)
+    if not is_dry_run:
+        node.replica.erasure_orders.require_space(order.tenant, is_operator=True)
+    await erasures.send_order(order, search, _REQUEST_TIMEOUT_S, is_dry_run=is_dry_run)
+    if not is_dry_run:
+        erasures.log_order(order, by)
+    query = ProgressQuery(order.id, None)
+    outcomes = await erasures.poll(query, _REQUEST_TIMEOUT_S, search.unresponsive_nodes)
+    status = _report_progress(node, query, outcomes)
+    status.requested_by = by
+    return status
+
+
+def _report_search(node: Node, search: Search, by: str) -> ErasureStatus:
+    def receipt(name: NodeId, result: SearchResult | RpcFailure) -> NodeErasureReceipt:
+        if isinstance(result, RpcFailure):
+            return build_node_receipt(node, name, result)
+        return build_node_receipt(node, name, NodeProgress(result.now_ms, result.unchecked_reason))
+
+    ids, tenant = search.ids, search.request.tenant
+    status = _new_status(node, None, [receipt(*pair) for pair in search.results.items()])
+    status.result = _result(len(ids), has_predecessor=bool(search.earlier_order_ids))
+    status.document_count, status.requested_by = len(ids), by
+    status.ids = sorted(
+        format_document_id(node.tenant_scoped_document_id(DocumentId(stored_id), tenant))
+        for stored_id in ids
+    )
+    return status
+
+
+def _report_progress(
+    node: Node, query: ProgressQuery, outcomes: Mapping[NodeId, NodeProgress | RpcFailure]
+) -> ErasureStatus:
+    summary = summarize_order(outcomes.values())
+    order = summary.order
+    receipts = [build_node_receipt(node, *pair) for pair in outcomes.items()]
+    for receipt, outcome in zip(receipts, outcomes.values(), strict=True):
+        if isinstance(outcome, NodeProgress) and not outcome.is_known:
+            if order is None or summary.is_dry_run:
+                receipt.state, receipt.reason = (
+                    "interrupted",
+                    "it has restarted or missed a request",
+                )
+            else:
+                receipt.reason = "it has yet to receive the erasure from another node"
+    status = _new_status(node, query.erasure_id.hex(), receipts)
+    if order is not None:
+        status.document_count = max(order.found_count, summary.document_count)
+        status.result = _result(status.document_count, has_predecessor=order.has_predecessor)
+        status.unattributed_count = summary.unattributed_count
+        status.erased_at_ms, status.created_until_ms = order.requested_at_ms, order.created_until_ms
+    return status
+
+
+def _new_status(node: Node, erasure: str | None, nodes: list[NodeErasureReceipt]) -> ErasureStatus:
+    return ErasureStatus(
+        node.settings.cluster_id, erasure, nodes, node.unwiped_nodes(), last_backup_time(node)
+    )
+
+
+def _result(document_count: int, *, has_predecessor: bool) -> ErasureResult:
+    if document_count:
+        return "erased"
+    return "already_erased" if has_predecessor else "not_found"

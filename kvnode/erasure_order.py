@@ -1,0 +1,89 @@
+"""``ErasureOrder`` is the instruction to erase all documents of a subject or of a tenant.
+
+A tombstone can only erase a document that is known. A node that is down may have the only copy of
+another, so the instruction itself is replicated, and every node carries it out on its own rows.
+
+Rules
+-----
+1. An order *covers* the documents of its subject or tenant that were created up to its cutoff.
+2. An order outlasts the content that it erases, so it contains no subject's hash. It has the prefix
+   by which replicas index the hash, and a salted digest that recognises the hash.
+3. All replicas derive the same tombstone from an order, so they agree without exchanging records.
+"""
+
+import hashlib
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from kvnode.attributes import StoredAttributes
+from kvnode.record import Record, Tombstone
+from kvnode.subjects import SUBJECT_PREFIX_BYTES
+from kvnode.topology.ids import is_derived_from_key
+
+ERASURE_ID_BYTES: Final = 16
+_DIGEST_BYTES: Final = 16
+
+RawErasureId = Annotated[bytes, Meta(min_length=ERASURE_ID_BYTES, max_length=ERASURE_ID_BYTES)]
+TenantName = Annotated[str, Meta(max_length=128)]
+UnixTimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
+
+
+class ErasureOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """An order as it is stored and sent. Its fields are part of the database format."""
+
+    id: RawErasureId
+    tenant: TenantName
+    requested_at_ms: UnixTimeMs
+    #: The cutoff.
+    created_until_ms: UnixTimeMs
+    #: Whether nodes rewrite their files at once, instead of in their next regular pass.
+    is_urgent: bool = False
+    #: Both are empty in the order for a tenant (rule 2).
+    subject_prefix: Annotated[bytes, Meta(max_length=SUBJECT_PREFIX_BYTES)] = b""
+    subject_digest: Annotated[bytes, Meta(max_length=_DIGEST_BYTES)] = b""
+    #: How many documents the search before the order found.
+    found_count: Annotated[int, Meta(ge=0)] = 0
+    #: Whether that search found an earlier order for the same subject or tenant.
+    has_predecessor: bool = False
+
+    def for_subject(self, subject_hash: bytes) -> "ErasureOrder":
+        """Return this order, limited to one subject of its tenant."""
+        return replace(
+            self,
+            subject_prefix=subject_hash[:SUBJECT_PREFIX_BYTES],
+            subject_digest=self._digest(subject_hash),
+        )
+
+    def is_for_subject(self, subject_hash: bytes) -> bool:
+        return (
+            subject_hash[:SUBJECT_PREFIX_BYTES] == self.subject_prefix
+            and self._digest(subject_hash) == self.subject_digest
+        )
+
+    def concerns(self, attributes: StoredAttributes) -> bool:
+        """Return whether a document belongs to the subject or tenant, whenever it was created."""
+        if not self.subject_prefix:
+            return attributes.tenant == self.tenant
+        is_same_tenant = (attributes.tenant or "") == self.tenant
+        return is_same_tenant and any(map(self.is_for_subject, attributes.subjects))
+
+    def tombstone_for(
+        self, document_id: bytes, record: Record, now_ms: int, retention_ms: int
+    ) -> Tombstone:
+        """Return the tombstone that erases a covered record (rule 3).
+
+        A node that applies the order late uses its own time. The other replicas could otherwise
+        have purged the tombstone's bucket already.
+        """
+        if record.tombstone is not None:
+            return replace(record.tombstone, erased=True)
+        is_late = now_ms > self.requested_at_ms + retention_ms // 2
+        erased_ms = now_ms if is_late else self.requested_at_ms
+        tombstone = Tombstone(erased_ms, erased_ms + retention_ms, erased=True)
+        return tombstone.naming(record) if is_derived_from_key(document_id) else tombstone
+
+    def _digest(self, subject_hash: bytes) -> bytes:
+        return hashlib.blake2b(subject_hash, salt=self.id, digest_size=_DIGEST_BYTES).digest()

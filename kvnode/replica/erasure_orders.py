@@ -1,0 +1,191 @@
+"""``ErasureOrders`` stores this node's erasure orders, and how far it has carried out each.
+
+``kvnode.erasure_order`` defines an order. The services that spread and execute orders are in
+``kvnode.services.removal``.
+
+Rules
+-----
+1. From the moment an order is added, the replica stores no content that the order covers. So a
+   node's confirmation stays true, whatever the nodes that still lack the order send it.
+2. A node with a slow clock could date a later document before an order's cutoff. The coordinator
+   rejects such a create, which the replicas would acknowledge and then erase.
+3. An order that is older than one that has expired here is not added again. Nodes would otherwise
+   pass expired orders back and forth forever.
+4. The limits apply only to new requests. If they also applied to orders from other nodes, those
+   orders would never be carried out here.
+"""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import msgspec
+
+from kvnode.attributes import decode_attributes
+from kvnode.erasure_order import ErasureOrder
+from kvnode.errors import CorruptRecord, Overloaded
+from kvnode.ports import Clock
+from kvnode.record import Create
+from kvnode.storage.commit import Engine
+from kvnode.storage.keys import ERASURE_ORDER_PREFIX, scan_prefix_skipping_corruption
+from kvnode.subjects import SUBJECT_PREFIX_BYTES
+
+#: The limits on retained orders, at which requests are rejected. A tenant's applications cannot
+#: block another tenant's, and applications cannot block operators.
+ORDERS_PER_TENANT_MAX: Final = 50_000
+APPLICATION_ORDERS_MAX: Final = 100_000
+ORDERS_MAX: Final = 110_000
+#: How long after an order's cutoff a new document may still be dated before it. A clock that is
+#: further behind is detected as wrong.
+_NEW_DOCUMENT_MARGIN_MS: Final = 60_000
+
+
+class OrderState(msgspec.Struct, array_like=True):
+    """An order and this node's progress, as stored."""
+
+    order: ErasureOrder
+    #: When no file had covered content any more, on this node's clock.
+    confirmed_at_ms: int | None = None
+    #: The kinds of rows from which content was dropped.
+    locations: list[str] = []
+    #: By partition, the number of erased records. A subject's are all counted for partition 0.
+    erased_counts: dict[int, int] = {}
+    #: For a tenant, the number of records that name no tenant, by partition.
+    unattributed_counts: dict[int, int] = {}
+    rewritten_bytes: int = 0
+    #: Why this node can never confirm the order; normally empty.
+    failure: str = ""
+
+
+class ErasureOrders:
+    """The durable set of erasure orders, indexed by what they cover."""
+
+    def __init__(self, engine: Engine, clock: Clock, clock_skew_max_ms: int) -> None:
+        self._engine = engine
+        self._clock = clock
+        self._margin_ms = _NEW_DOCUMENT_MARGIN_MS + clock_skew_max_ms
+        self.states: dict[bytes, OrderState] = {}
+        #: Called with each order that is added.
+        self.on_added: list[Callable[[OrderState], None]] = []
+        #: The serial number of the last order that was added in this process.
+        self.last_serial = 0
+        self._serials_and_ids: list[tuple[int, bytes]] = []
+        #: The request time of the newest order that has expired (rule 3).
+        self._expired_until_ms = -1
+        self._reset_indexes()
+
+    def _reset_indexes(self) -> None:
+        self._by_tenant_and_prefix: dict[tuple[str, bytes], list[ErasureOrder]] = {}
+        self._count_by_tenant: Counter[str] = Counter()
+        #: No order covers a document that was created after this time.
+        self.created_until_ms = -1
+        #: No order for a tenant covers a document that was created after this time.
+        self.tenants_created_until_ms = -1
+        #: False if no order can cover a document that is being created (rule 2).
+        self.may_cover_new_documents = False
+
+    def covering(self, create: Create | None) -> ErasureOrder | None:
+        """Return an order that covers a document, or None."""
+        if create is None or create.created_at_ms > self.created_until_ms or not create.attributes:
+            return None
+        try:
+            attributes = decode_attributes(create.attributes)
+        except CorruptRecord:
+            return None
+        for subject_hash in (b"", *attributes.subjects):
+            key = attributes.tenant or "", subject_hash[:SUBJECT_PREFIX_BYTES]
+            for order in self._by_tenant_and_prefix.get(key, ()):
+                if create.created_at_ms <= order.created_until_ms and order.concerns(attributes):
+                    return order
+        return None
+
+    def covers_new_document(self, create: Create | None) -> bool:
+        """Return whether an order covers a document that a client is creating (rule 2)."""
+        if self._clock.wall_ms() > self.created_until_ms + self._margin_ms:
+            self.may_cover_new_documents = False
+        return self.covering(create) is not None
+
+    def latest_for(self, tenant: str, subject_hash: bytes) -> ErasureOrder | None:
+        """Return the latest order for a subject, or for the tenant if the hash is empty."""
+        orders = self._by_tenant_and_prefix.get((tenant, subject_hash[:SUBJECT_PREFIX_BYTES]), ())
+        return max(
+            (order for order in orders if not subject_hash or order.is_for_subject(subject_hash)),
+            key=lambda order: order.requested_at_ms,
+            default=None,
+        )
+
+    def require_space(self, tenant: str, *, is_operator: bool) -> None:
+        """Raise Overloaded if a new request would exceed a limit."""
+        count, limit, whose = len(self.states), ORDERS_MAX, "the cluster"
+        if not is_operator:
+            limit = APPLICATION_ORDERS_MAX
+            if self._count_by_tenant[tenant] >= ORDERS_PER_TENANT_MAX:
+                count, limit, whose = self._count_by_tenant[tenant], ORDERS_PER_TENANT_MAX, "it"
+        if count >= limit:
+            raise Overloaded(
+                f"the tenant cannot start another erasure, because {whose} has {count:,} recent "
+                f"ones and the limit is {limit:,}; they expire after "
+                "lifecycle.tombstone_retention_s, but only while all nodes are up"
+            )
+
+    def add(self, order: ErasureOrder) -> None:
+        """Store an order in the current batch, unless it is known or has expired (rule 3)."""
+        if order.id in self.states or order.requested_at_ms <= self._expired_until_ms:
+            return
+        state = OrderState(order)
+        self._retain(state)
+        self.save(state)
+        for call in self.on_added:
+            call(state)
+
+    def save(self, state: OrderState) -> None:
+        """Store an order's progress in the current batch."""
+        self._engine.put(ERASURE_ORDER_PREFIX + state.order.id, msgspec.msgpack.encode(state))
+
+    def added_after(self, serial: int, limit: int) -> list[tuple[int, bytes]]:
+        """Return a page of (serial number, id), in the order in which this process added them."""
+        start = bisect_right(self._serials_and_ids, serial, key=lambda pair: pair[0])
+        return self._serials_and_ids[start : start + limit]
+
+    def expire(self, ids: Iterable[bytes]) -> None:
+        """Delete orders, in the current batch."""
+        for order_id in ids:
+            requested_at_ms = self.states.pop(order_id).order.requested_at_ms
+            self._expired_until_ms = max(self._expired_until_ms, requested_at_ms)
+            self._engine.delete(ERASURE_ORDER_PREFIX + order_id)
+        self._engine.put(ERASURE_ORDER_PREFIX, msgspec.msgpack.encode(self._expired_until_ms))
+        self._serials_and_ids = [pair for pair in self._serials_and_ids if pair[1] in self.states]
+        self._reset_indexes()
+        for state in self.states.values():
+            self._index(state.order)
+
+    def load_from_disk(self) -> None:
+        """Load the orders. Peers send any that are unreadable again."""
+        for key, value in scan_prefix_skipping_corruption(self._engine, ERASURE_ORDER_PREFIX):
+            try:
+                if key == ERASURE_ORDER_PREFIX:
+                    self._expired_until_ms = msgspec.msgpack.decode(value, type=int)
+                    continue
+                state = msgspec.msgpack.decode(value, type=OrderState)
+            except (msgspec.DecodeError, UnicodeDecodeError):
+                self._engine.delete(key)
+                continue
+            self._retain(state)
+            for call in self.on_added:
+                call(state)
+
+    def _retain(self, state: OrderState) -> None:
+        self.states[state.order.id] = state
+        self.last_serial += 1
+        self._serials_and_ids.append((self.last_serial, state.order.id))
+        self._index(state.order)
+
+    def _index(self, order: ErasureOrder) -> None:
+        key, until_ms = (order.tenant, order.subject_prefix), order.created_until_ms
+        self._by_tenant_and_prefix.setdefault(key, []).append(order)
+        self._count_by_tenant[order.tenant] += 1
+        self.created_until_ms = max(self.created_until_ms, until_ms)
+        if not order.subject_prefix:
+            self.tenants_created_until_ms = max(self.tenants_created_until_ms, until_ms)
+        self.may_cover_new_documents = True

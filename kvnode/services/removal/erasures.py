@@ -1,0 +1,261 @@
+"""``ErasureCoordinator`` starts an erasure on all nodes, and collects their progress.
+
+It keeps no state between requests, so any node can serve the next poll.
+
+Rules for starting an order
+---------------------------
+1. All nodes are searched first. If all respond and none knows the subject, nothing is stored. That
+   takes two searches, because a hint may move between two nodes during one.
+2. The cutoff is the latest of the nodes' clocks and the creation times found, so it covers every
+   document that was acknowledged before the request. It is at most the maximum clock skew ahead.
+3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Final, TypeVar, cast
+
+import msgspec
+
+from kvnode.coordinator.timestamps import wrong_clock_error
+from kvnode.erasure_order import ERASURE_ID_BYTES, ErasureOrder
+from kvnode.errors import StoreError, Unavailable, WriteTimeout
+from kvnode.rpc.connection import Handler, Responder, RpcFailure
+from kvnode.rpc.dispatch import RequestTasks, ResponseWithSize
+from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.requests import Requester
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.removal.handlers import LocalErasure
+from kvnode.services.removal.messages import (
+    Done,
+    Orders,
+    ProgressQuery,
+    SearchRequest,
+    SearchResult,
+    SubjectRequest,
+    decode_message,
+    encode_message,
+    parse_fields,
+)
+from kvnode.services.removal.progress import NodeProgress, summarize_order
+from kvnode.store import SubjectErasure
+from kvnode.topology.formats import ERASURE_ORDERS_FORMAT
+from kvnode.topology.ids import NodeId
+
+_Response = TypeVar("_Response", bound=msgspec.Struct)
+
+#: The share of an application's remaining time that one round of requests may take.
+_DEADLINE_FRACTION_PER_ROUND: Final = 0.25
+_FIRST_POLL_DELAY_S: Final = 0.005
+_POLL_DELAY_MAX_S: Final = 0.2
+
+
+class Search(msgspec.Struct):
+    """The nodes' results of a search for a subject or a tenant."""
+
+    request: SearchRequest
+    results: dict[NodeId, SearchResult | RpcFailure]
+
+    @property
+    def responses(self) -> list[SearchResult]:
+        return [result for result in self.results.values() if isinstance(result, SearchResult)]
+
+    @property
+    def ids(self) -> list[bytes]:
+        return sorted({document_id for result in self.responses for document_id in result.ids})
+
+    @property
+    def earlier_order_ids(self) -> list[bytes]:
+        return [result.earlier_order_id for result in self.responses if result.earlier_order_id]
+
+    @property
+    def unresponsive_nodes(self) -> list[NodeId]:
+        return [node for node, result in self.results.items() if isinstance(result, RpcFailure)]
+
+    @property
+    def has_certainly_no_documents(self) -> bool:
+        return not self.unresponsive_nodes and not any(
+            result.ids or result.unchecked_reason for result in self.responses
+        )
+
+
+class ErasureCoordinator(ServiceBase):
+    """Runs erasures for operators, and implements ``kvnode.store.SubjectEraser``.
+
+    Args:
+        count_unwiped_nodes: Returns the number of former nodes whose disks may have content.
+    """
+
+    def __init__(
+        self, context: ServiceContext, local: LocalErasure, count_unwiped_nodes: Callable[[], int]
+    ) -> None:
+        super().__init__(context)
+        self._local = local
+        self._count_unwiped_nodes = count_unwiped_nodes
+
+    async def query_all(
+        self,
+        op: Op,
+        request: msgspec.Struct,
+        expected: type[_Response],
+        timeout_s: float,
+        skipped: Collection[NodeId] = (),
+    ) -> dict[NodeId, _Response | RpcFailure]:
+        """Send a request to this node and all members, except in regions that are declared gone.
+
+        The ``skipped`` nodes count as unreachable. Raises UpgradeNotFinalized.
+        """
+        self._node_state.format.require(ERASURE_ORDERS_FORMAT, "this erasure")
+        requester, message = (
+            Requester(self._transport, self._clock, timeout_s),
+            encode_message(request),
+        )
+        nodes = dict.fromkeys([*self._active_members(), self._node])
+        sent = {
+            node: requester.send(node, op, *message)
+            for node in nodes
+            if node != self._node and node not in skipped
+        }
+        outcomes: dict[NodeId, _Response | RpcFailure] = dict.fromkeys(
+            nodes, RpcFailure("unreachable", "it did not respond", may_have_executed=False)
+        )
+        try:
+            outcomes[self._node] = cast("_Response", await self._local.serve(op, request))
+        except StoreError as error:
+            outcomes[self._node] = RpcFailure(error.code, str(error), may_have_executed=False)
+        for node, outcome in sent.items():
+            outcomes[node] = decode_message(await outcome, expected)
+        return outcomes
+
+    async def search(self, request: SearchRequest, timeout_s: float) -> Search:
+        """Search all nodes (rule 1). Raises StoreError."""
+        guard = self._node_state.clock_guard
+        if guard.is_wrong:
+            raise wrong_clock_error(guard)
+        query = partial(self.query_all, Op.SEARCH_SUBJECT, request, SearchResult, timeout_s)
+        search = Search(request, await query())
+        if search.has_certainly_no_documents and request.subject_hash is not None:
+            search.results = await query()
+        return search
+
+    def new_order(self, search: Search, *, is_urgent: bool) -> ErasureOrder:
+        """Build the order for what a search looked for (rule 2)."""
+        request, now_ms = search.request, self._node_state.clock_guard.latest_possible_now_ms()
+        times_ms = [max(result.now_ms, result.newest_created_at_ms) for result in search.responses]
+        limit_ms = now_ms + self._replica.lifecycle.clock_skew_max_ms
+        until_ms = min(max([now_ms, *times_ms]), limit_ms)
+        order = ErasureOrder(
+            self._context.entropy.random_bytes(ERASURE_ID_BYTES),
+            request.tenant,
+            now_ms,
+            until_ms
+            if request.created_until_ms is None
+            else min(until_ms, request.created_until_ms),
+            is_urgent,
+            found_count=len(search.ids),
+            has_predecessor=bool(search.earlier_order_ids),
+        )
+        return order if request.subject_hash is None else order.for_subject(request.subject_hash)
+
+    async def send_order(
+        self, order: ErasureOrder, search: Search, timeout_s: float, *, is_dry_run: bool = False
+    ) -> None:
+        """Send an order to the nodes that responded to its search (rule 3).
+
+        Raises Unavailable if no node has stored it, or WriteTimeout if that is unknown.
+        """
+        outcomes = await self.query_all(
+            Op.STORE_ORDERS, Orders([order], is_dry_run), Done, timeout_s, search.unresponsive_nodes
+        )
+        failures = [outcome for outcome in outcomes.values() if isinstance(outcome, RpcFailure)]
+        if len(failures) == len(outcomes):
+            error = WriteTimeout if any(f.may_have_executed for f in failures) else Unavailable
+            raise error(f"no node has acknowledged the erasure: {failures[-1].detail}")
+
+    async def poll(
+        self, query: ProgressQuery, timeout_s: float, skipped: Collection[NodeId] = ()
+    ) -> dict[NodeId, NodeProgress | RpcFailure]:
+        return await self.query_all(Op.ERASURE_PROGRESS, query, NodeProgress, timeout_s, skipped)
+
+    # Applications -------------------------------------------------------------------------
+
+    async def erase_subject(
+        self, tenant: str, subject_hash: bytes, deadline_s: float
+    ) -> SubjectErasure | None:
+        """Erase a subject's documents, as ``kvnode.store.SubjectEraser`` describes."""
+        request = SearchRequest(tenant, subject_hash, None)
+        search = await self.search(request, self._round_timeout_s(deadline_s))
+        if search.has_certainly_no_documents:
+            known = self._replica.erasure_orders.latest_for(tenant, subject_hash)
+            earlier_id = known.id if known else next(iter(search.earlier_order_ids), None)
+            if earlier_id is None:
+                return None
+            return await self.subject_erasure(tenant, earlier_id, deadline_s)
+        self._replica.erasure_orders.require_space(tenant, is_operator=False)
+        order = self.new_order(search, is_urgent=False)
+        await self.send_order(order, search, self._round_timeout_s(deadline_s))
+        self.log_order(order, by="application")
+        query, delay_s = ProgressQuery(order.id, None), _FIRST_POLL_DELAY_S
+        while True:
+            await asyncio.sleep(delay_s)
+            timeout_s = self._round_timeout_s(deadline_s)
+            outcomes = await self.poll(query, timeout_s, search.unresponsive_nodes)
+            delay_s = min(2 * delay_s, _POLL_DELAY_MAX_S)
+            if timeout_s < _POLL_DELAY_MAX_S or all(
+                isinstance(outcome, RpcFailure) or outcome.is_dropped
+                for outcome in outcomes.values()
+            ):
+                return self._summarize(order, outcomes)
+
+    async def subject_erasure(
+        self, tenant: str, erasure_id: bytes, deadline_s: float
+    ) -> SubjectErasure | None:
+        """Report an erasure's state, as ``kvnode.store.SubjectEraser`` describes."""
+        query = ProgressQuery(erasure_id, None)
+        outcomes = await self.poll(query, 2 * self._round_timeout_s(deadline_s))
+        order = summarize_order(outcomes.values()).order
+        if order is None and any(isinstance(outcome, RpcFailure) for outcome in outcomes.values()):
+            raise Unavailable("the responding nodes do not know this erasure, but others may")
+        if order is None or order.tenant != tenant or not order.subject_prefix:
+            return None
+        return self._summarize(order, outcomes)
+
+    def log_order(self, order: ErasureOrder, by: str) -> None:
+        """Log that an order was issued. The subject is personal data, so it is left out."""
+        tenant = {"tenant": order.tenant} if order.tenant else {}
+        kind = "subject" if order.subject_prefix else "tenant"
+        self._log.info("erasure.ordered", erasure=order.id.hex(), kind=kind, by=by, **tenant)
+
+    def handlers(self, tasks: RequestTasks) -> Mapping[int, Handler]:
+        """Return the handlers for the requests of separate document services."""
+
+        async def serve(op: Op, request: SubjectRequest, deadline_s: float) -> ResponseWithSize:
+            call = self.erase_subject if op is Op.ERASE_SUBJECT else self.subject_erasure
+            result = await call(request.tenant, request.hash_or_id, deadline_s)
+            return ([], 0) if result is None else encode_message(result)
+
+        def handle(
+            op: Op, connection: Responder, request_id: int, timeout_s: float, fields: Fields
+        ) -> None:
+            request, now_s = parse_fields(fields, SubjectRequest), self._clock.monotonic_s()
+            tasks.start(connection, request_id, serve(op, request, now_s + timeout_s))
+
+        return {op: partial(handle, op) for op in (Op.ERASE_SUBJECT, Op.SUBJECT_ERASURE)}
+
+    def _round_timeout_s(self, deadline_s: float) -> float:
+        return (deadline_s - self._clock.monotonic_s()) * _DEADLINE_FRACTION_PER_ROUND
+
+    def _summarize(
+        self, order: ErasureOrder, outcomes: Mapping[NodeId, NodeProgress | RpcFailure]
+    ) -> SubjectErasure:
+        reports = [outcome for outcome in outcomes.values() if isinstance(outcome, NodeProgress)]
+        return SubjectErasure(
+            order.id,
+            order.requested_at_ms,
+            max(order.found_count, summarize_order(reports).document_count),
+            len(outcomes),
+            sum(report.is_dropped for report in reports),
+            sum(report.is_clean and not report.old_database_directories for report in reports),
+            self._count_unwiped_nodes(),
+        )

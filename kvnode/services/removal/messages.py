@@ -1,0 +1,125 @@
+"""The fields of the RPC requests and responses about erasures. PROTOCOL.md lists them."""
+
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from kvnode.erasure_order import ErasureOrder, RawErasureId, TenantName, UnixTimeMs
+from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Fields
+from kvnode.subjects import SUBJECT_HASH_BYTES
+from kvnode.topology.ids import DOCUMENT_ID_BYTES
+from kvnode.views.erasure import DOCUMENTS_PER_PAGE_MAX, PAGES_PER_ERASURE_MAX
+
+ORDERS_PER_MESSAGE_MAX: Final = 1024
+#: The limit on the documents that one node lists for a subject.
+FOUND_IDS_MAX: Final = 10_000
+#: The limit on the copies that ``stele recover`` has created of one document, directly or not.
+RECOVERED_COPIES_MAX: Final = 12
+
+_Message = TypeVar("_Message", bound=msgspec.Struct)
+_RawDocumentId = Annotated[bytes, Meta(min_length=DOCUMENT_ID_BYTES, max_length=DOCUMENT_ID_BYTES)]
+_SubjectHash = Annotated[bytes, Meta(min_length=SUBJECT_HASH_BYTES, max_length=SUBJECT_HASH_BYTES)]
+_OrderIds = Annotated[list[RawErasureId], Meta(max_length=ORDERS_PER_MESSAGE_MAX)]
+
+
+class _Fields(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    pass
+
+
+class Done(_Fields):
+    """The empty response."""
+
+
+class SetPage(_Fields):
+    """ERASE_PAGE."""
+
+    erasure_id: RawErasureId
+    page: Annotated[int, Meta(ge=0, lt=PAGES_PER_ERASURE_MAX)]
+    #: Each id with its encoded, erasing tombstone.
+    tombstones: Annotated[
+        list[tuple[_RawDocumentId, bytes]],
+        Meta(max_length=DOCUMENTS_PER_PAGE_MAX * (1 + RECOVERED_COPIES_MAX)),
+    ]
+
+
+class ProgressQuery(_Fields):
+    """ERASURE_PROGRESS, whose response is a ``NodeProgress``."""
+
+    erasure_id: RawErasureId
+    #: The number of a set's pages, or None for an order.
+    page_count: Annotated[int, Meta(ge=0, le=PAGES_PER_ERASURE_MAX)] | None
+
+
+class SearchRequest(_Fields):
+    """SEARCH_SUBJECT."""
+
+    tenant: TenantName
+    #: None before the erasure of a tenant, for which no documents are searched.
+    subject_hash: _SubjectHash | None
+    created_until_ms: UnixTimeMs | None
+
+
+class SearchResult(_Fields):
+    """The response to SEARCH_SUBJECT."""
+
+    now_ms: UnixTimeMs
+    #: The latest order for the same subject or tenant.
+    earlier_order_id: RawErasureId | None
+    ids: Annotated[list[_RawDocumentId], Meta(max_length=FOUND_IDS_MAX)] = []
+    #: When the newest of those documents was created.
+    newest_created_at_ms: int = 0
+    #: Why the node may have documents although ``ids`` is empty; normally empty.
+    unchecked_reason: str = ""
+
+
+class OrderOffer(_Fields):
+    """OFFER_ORDERS."""
+
+    ids: _OrderIds
+
+
+class OfferResponse(_Fields):
+    """The response to OFFER_ORDERS."""
+
+    #: The id of the receiver's incarnation.
+    process: bytes
+    lacking: _OrderIds
+
+
+class Orders(_Fields):
+    """STORE_ORDERS."""
+
+    orders: Annotated[list[ErasureOrder], Meta(max_length=ORDERS_PER_MESSAGE_MAX)]
+    is_dry_run: bool = False
+
+
+class SubjectRequest(_Fields):
+    """ERASE_SUBJECT, with a subject's hash, and SUBJECT_ERASURE, with an erasure's id."""
+
+    tenant: TenantName
+    hash_or_id: RawErasureId
+
+
+def encode_message(message: msgspec.Struct) -> tuple[Fields, int]:
+    """Return a message's fields and their size."""
+    encoded = msgspec.msgpack.encode(message)
+    return msgspec.msgpack.decode(encoded), len(encoded)
+
+
+def parse_fields(fields: Fields, expected: type[_Message]) -> _Message:
+    """Validate a message's fields. Raises ValueError."""
+    # Without builtin_types, a string would be accepted as base64-encoded bytes.
+    return msgspec.convert(fields, expected, builtin_types=(bytes,))
+
+
+def decode_message(outcome: ResponseOrFailure, expected: type[_Message]) -> _Message | RpcFailure:
+    """Validate a response. A malformed one is returned as a failure."""
+    if isinstance(outcome, RpcFailure):
+        return outcome
+    try:
+        return parse_fields(outcome, expected)
+    except ValueError as error:
+        detail = f"its response is malformed: {error}"
+        return RpcFailure(MALFORMED_RESPONSE_CODE, detail, may_have_executed=True)

@@ -1,0 +1,370 @@
+"""``OrderExecutor`` carries out erasure orders on this node's rows and files.
+
+An order takes three steps. Its *records* are erased, found by the subject index or, for a tenant,
+by a scan. Then the *copies* in hints, the outbox and the quarantine are dropped. Last, the node
+waits for the *rewrite* of its files.
+
+Rules
+-----
+1. The rewrite covers every key range that is marked. Content that a take, a TTL or a delete had
+   dropped before the order is in one of them, and nothing shows in which.
+2. A vote may have been chosen, so it is never dropped. The order waits until the election has
+   stored a record, which the replica's filter then erases.
+3. A replica that does not serve its partition may have a key's document from before a purge. A new
+   tombstone for it could erase the key's current document, so the order waits for the rebuild.
+4. A record that cannot be read may be covered. The order fails until it has been repaired.
+5. A document of the subject or tenant that is dated in the future was created before the order, but
+   is not covered. The order then fails permanently.
+6. The log of key conflicts has hashes of documents that no record shows any more. They all go.
+7. Only a confirmation is durable. After a restart, any other order starts again.
+"""
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from kvnode.attributes import decode_attributes
+from kvnode.codec import decode, decode_without_verifying
+from kvnode.erasure_order import ErasureOrder
+from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
+from kvnode.replica.copies import PendingDocumentCopy, pages_of_pending_document_copies
+from kvnode.replica.erasure_orders import OrderState
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.removal.progress import NodeProgress
+from kvnode.services.removal.rewrites import PendingRewrite, UrgentRewriter
+from kvnode.services.service import RunOutcome, Sleeper, run_slices
+from kvnode.topology.ids import DocumentId, partition_of
+
+_RECORDS_PER_SLICE: Final = 64
+#: The delay before a new order is started, so that orders which arrive together share a commit.
+_BATCHING_INTERVAL_S: Final = 0.004
+#: How often an order that waits for votes, a rebuild, a repair or the rewrite is checked.
+_RECHECK_INTERVAL_S: Final = 1.0
+#: A scan is repeated after this multiple of its duration, if that is longer.
+_RETRY_DELAY_TO_DURATION_RATIO: Final = 4
+_DRY_RUNS_MAX: Final = 4
+_UNREADABLE: Final = "part of its database is unreadable; `stele doctor` shows the repair"
+_REBUILDING: Final = "it is rebuilding or handing over a partition with such a document"
+_VOTING: Final = "a create of such a document has yet to finish, which needs a majority of replicas"
+
+
+class _Job(msgspec.Struct):
+    """An order that this node has yet to confirm, or a dry run of one."""
+
+    state: OrderState
+    #: The partitions whose records remain to be searched.
+    partitions: set[int]
+    is_dry_run: bool = False
+    #: Whether the records have been searched once, so that none of them is served any more.
+    is_dropped: bool = False
+    #: Why some partitions remain, or why the copies must be searched again.
+    obstacle: str = ""
+    retry_at_s: float = 0.0
+    rewrite: PendingRewrite | None = None
+
+
+class OrderExecutor(ServiceBase):
+    """Runs the steps of all unconfirmed orders. Subjects' records go first, as callers wait."""
+
+    name = "orders"
+    interval_s = _BATCHING_INTERVAL_S
+
+    def __init__(self, context: ServiceContext, rewriter: UrgentRewriter) -> None:
+        super().__init__(context)
+        self._orders = context.replica.erasure_orders
+        self._rewriter = rewriter
+        self._jobs_by_id: dict[bytes, _Job] = {}
+        self._dry_runs: OrderedDict[bytes, _Job] = OrderedDict()
+        #: The jobs by their next step. A search of records is kept with its remaining slices.
+        self._subject_searches: deque[Iterator[None]] = deque()
+        self._scans: deque[Iterator[None]] = deque()
+        self._waiting_for_copies: list[_Job] = []
+        self._waiting_for_retry: list[_Job] = []
+        self._waiting_for_rewrite: deque[_Job] = deque()
+        self._is_searching_copies = False
+        self._sleeper = Sleeper()
+        self._orders.on_added.append(self._start)
+
+    def start_dry_run(self, order: ErasureOrder) -> None:
+        """Start counting the records that an order would erase."""
+        job = _Job(OrderState(order), set(range(self._rings.partitions)), is_dry_run=True)
+        self._dry_runs[order.id] = job
+        if len(self._dry_runs) > _DRY_RUNS_MAX:
+            self._dry_runs.popitem(last=False)[1].partitions.clear()
+        self._queue_next_step(job)
+
+    def poll(self, order_id: bytes) -> NodeProgress:
+        """Report the progress of an order or a dry run."""
+        self._confirm_rewritten_orders()
+        job = self._jobs_by_id.get(order_id) or self._dry_runs.get(order_id)
+        state = self._orders.states.get(order_id) if job is None else job.state
+        if state is None:
+            return NodeProgress()
+        progress = NodeProgress(
+            state.confirmed_at_ms,
+            locations_with_content=list(state.locations),
+            rewritten_bytes=state.rewritten_bytes,
+            is_known=True,
+            is_dropped=job is None or (job.is_dropped and not job.is_dry_run),
+            fraction_done=1.0,
+            order=state.order,
+            erased_counts=list(state.erased_counts.items()),
+            unattributed_counts=list(state.unattributed_counts.items()),
+            is_dry_run=job is not None and job.is_dry_run,
+        )
+        failure = state.failure
+        if job is not None and job.rewrite is not None:
+            progress.fraction_done = job.rewrite.fraction_done()
+            progress.rewritten_bytes = job.rewrite.rewritten_bytes
+            failure = failure or self._rewriter.failure
+        elif job is not None:
+            remaining = len(job.partitions) / self._rings.partitions
+            progress.fraction_done = 0.0 if progress.is_dropped else 1 - remaining
+            if job.obstacle in (_REBUILDING, _VOTING):
+                progress.error_message = job.obstacle
+            else:
+                failure = failure or job.obstacle
+        return progress.failed(failure, self._clock.wall_ms()) if failure else progress
+
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+        self._confirm_rewritten_orders()
+        self._queue_due_retries()
+        if self._waiting_for_copies and not self._is_searching_copies:
+            self._is_searching_copies = True
+            self._scans.appendleft(self._erase_copies(self._waiting_for_copies))
+            self._waiting_for_copies = []
+        if self._replica.out_of_space or not (self._subject_searches or self._scans):
+            is_waiting = self._jobs_by_id or self._waiting_for_retry or self._scans
+            return self._sleeper.sleep(_RECHECK_INTERVAL_S if is_waiting else None)
+        # A search sees only durable rows. The replica's filter checks all later ones.
+        await self._replica.wait_until_durable()
+        if self._subject_searches:
+            searches, self._subject_searches = self._subject_searches, deque()
+            await run_slices(_chain(searches))
+            self._subject_searches.extendleft(reversed(searches))
+        elif await run_slices(self._scans[0], lambda: bool(self._subject_searches)):
+            self._scans.popleft()
+        await self._replica.wait_until_durable()
+        return RunOutcome.BUSY
+
+    def _start(self, state: OrderState) -> None:
+        if state.confirmed_at_ms is None:
+            job = _Job(state, set(range(self._rings.partitions)))
+            self._jobs_by_id[state.order.id] = job
+            self._queue_next_step(job)
+
+    def _queue_next_step(self, job: _Job) -> None:
+        if not job.partitions:
+            self._waiting_for_copies.append(job)
+        elif job.state.order.subject_prefix and job.obstacle != _UNREADABLE:
+            self._subject_searches.append(self._erase_records(job, self._search_index(job)))
+        else:
+            self._scans.append(self._erase_records(job, self._scan_partitions(job)))
+        self._sleeper.wake()
+
+    def _retry_later(self, job: _Job, duration_s: float = 0.0) -> None:
+        delay_s = max(_RECHECK_INTERVAL_S, _RETRY_DELAY_TO_DURATION_RATIO * duration_s)
+        job.retry_at_s = self._clock.monotonic_s() + delay_s
+        self._waiting_for_retry.append(job)
+
+    def _queue_due_retries(self) -> None:
+        now_s, waiting, self._waiting_for_retry = (
+            self._clock.monotonic_s(),
+            self._waiting_for_retry,
+            [],
+        )
+        for job in waiting:
+            if job.retry_at_s <= now_s:
+                self._queue_next_step(job)
+            else:
+                self._waiting_for_retry.append(job)
+
+    # Records ------------------------------------------------------------------------------
+
+    def _erase_records(self, job: _Job, search: Iterator[str]) -> Iterator[None]:
+        """Run a search, which yields an obstacle or "" for each slice, and queue the next step."""
+        started_s, obstacles = self._clock.monotonic_s(), {""}
+        for obstacle in search:
+            obstacles.add(obstacle)
+            yield
+        job.obstacle = _UNREADABLE if _UNREADABLE in obstacles else max(obstacles)
+        self._replica.when_durable(partial(setattr, job, "is_dropped", True), deferrable=False)
+        if job.is_dry_run:
+            job.state.failure, job.obstacle = job.obstacle, ""
+            job.state.confirmed_at_ms = self._clock.wall_ms()
+            return
+        self._orders.save(job.state)
+        if job.partitions:
+            self._retry_later(job, self._clock.monotonic_s() - started_s)
+        else:
+            self._queue_next_step(job)
+
+    def _search_index(self, job: _Job) -> Iterator[str]:
+        prefix, partitions = job.state.order.subject_prefix, self._rings.partitions
+        gaps: list[tuple[bytes, bytes]] = []
+        remaining: set[int] = set()
+        candidates = self._replica.records.subjects.candidates(prefix, gaps)
+        for number, document_id in enumerate(candidates, 1):
+            if obstacle := self._erase_record(job, document_id):
+                remaining.add(partition_of(document_id, partitions))
+            if obstacle or number % _RECORDS_PER_SLICE == 0:
+                yield obstacle
+        if gaps:
+            # The retry scans all records.
+            remaining = set(range(partitions))
+            yield _UNREADABLE
+        job.partitions = remaining
+
+    def _scan_partitions(self, job: _Job) -> Iterator[str]:
+        for partition in sorted(job.partitions):
+            if partition not in job.partitions:
+                continue
+            gaps: list[tuple[bytes, bytes]] = []
+            is_finished, erased_before = True, job.state.erased_counts.get(partition)
+            job.state.unattributed_counts.pop(partition, None)
+            for page in self._replica.records.pages_of_partition(
+                partition, _RECORDS_PER_SLICE, gaps
+            ):
+                obstacles = [self._erase_record(job, *pair) for pair in page]
+                obstacle = (
+                    _UNREADABLE if gaps or _UNREADABLE in obstacles else max(["", *obstacles])
+                )
+                is_finished &= not obstacle
+                yield obstacle
+            if is_finished:
+                job.partitions.discard(partition)
+            if not job.is_dry_run and job.state.erased_counts.get(partition) != erased_before:
+                self._orders.save(job.state)
+
+    def _erase_record(
+        self, job: _Job, document_id: DocumentId, scanned: bytes | None = None
+    ) -> str:
+        """Erase a record if the job's order covers it. Returns what prevents that, or ""."""
+        replica, state, order = self._replica, job.state, job.state.order
+        partition = partition_of(document_id, self._rings.partitions)
+        try:
+            if scanned is not None and not self._is_covered(job, document_id, scanned):
+                return ""
+            # The record may have changed since the scan's snapshot.
+            stored = replica.records.get_including_uncommitted(document_id)
+            if stored is None or not self._is_covered(job, document_id, stored):
+                return ""
+            if not job.is_dry_run:
+                record = decode_without_verifying(stored)
+                may_be_stale = replica.erasure_filter.may_predate_key_reuse(document_id, record)
+                if may_be_stale and not replica.serves_reads_for(partition):
+                    return _REBUILDING
+                self._context.eraser.erase_covered_record(document_id, record)
+        except StoreError:
+            return _UNREADABLE
+        counted = 0 if order.subject_prefix else partition
+        state.erased_counts[counted] = state.erased_counts.get(counted, 0) + 1
+        self._add_location(job, "record")
+        return ""
+
+    def _is_covered(self, job: _Job, document_id: DocumentId, encoded: bytes) -> bool:
+        """Return whether an order covers a record, and note it if it names no tenant (rule 5).
+
+        Raises StoreError if the record cannot be read.
+        """
+        state, create = job.state, decode(document_id, encoded).create
+        if create is None:
+            return False
+        attributes, order = decode_attributes(create.attributes), state.order
+        is_early_enough = create.created_at_ms <= order.created_until_ms
+        if attributes.tenant is None and is_early_enough and not order.subject_prefix:
+            partition = partition_of(document_id, self._rings.partitions)
+            state.unattributed_counts[partition] = state.unattributed_counts.get(partition, 0) + 1
+        if not order.concerns(attributes):
+            return False
+        if not is_early_enough and self._node_state.clock_guard.is_in_future(create.created_at_ms):
+            state.failure = (
+                "a wrong clock has dated one of the documents in the future; erase it by its id, "
+                "which a dry run lists, and then repeat this erasure"
+            )
+        return is_early_enough
+
+    def _add_location(self, job: _Job, location: str) -> None:
+        if location not in job.state.locations:
+            job.state.locations.append(location)
+            if not job.is_dry_run:
+                # After a restart, this is the only sign that the order found something.
+                self._orders.save(job.state)
+
+    # Copies and files ---------------------------------------------------------------------
+
+    def _erase_copies(self, jobs: list[_Job]) -> Iterator[None]:
+        """Drop the copies that any order covers. If none is left, start the rewrite for ``jobs``.
+
+        A copy may change between its page and its removal, so only a search that finds nothing
+        counts.
+        """
+        replica, found, voting_tenants = self._replica, False, set()
+        for page in pages_of_pending_document_copies(replica):
+            for copy in page:
+                found |= self._erase_copy(copy)
+            yield
+        for number, document_id in enumerate(list(replica.votes.open), 1):
+            vote = replica.votes.get(document_id)
+            if vote is not None and (order := self._orders.covering(vote.proposal.record.create)):
+                voting_tenants.add(order.tenant)
+                self._note_found(order, "vote")
+            if number % _RECORDS_PER_SLICE == 0:
+                yield
+        replica.conflicts.erase_fingerprints(lambda _: True)
+        self._is_searching_copies = False
+        for job in jobs:
+            order = job.state.order
+            job.obstacle = _VOTING if order.tenant in voting_tenants else ""
+            if job.obstacle:
+                self._retry_later(job)
+            elif found:
+                self._queue_next_step(job)
+            else:
+                rewriter = self._rewriter
+                job.rewrite = rewriter.start(None) if order.is_urgent else PendingRewrite(rewriter)
+                self._waiting_for_rewrite.append(job)
+
+    def _erase_copy(self, copy: PendingDocumentCopy) -> bool:
+        """Drop a copy if an order covers it, or if it is corrupt. Returns whether it did."""
+        try:
+            order = self._orders.covering(decode(copy.document_id, copy.encoded_record).create)
+        except UnsupportedFormat:
+            return False
+        except CorruptRecord:
+            # A corrupt copy is never delivered, so nothing is lost.
+            copy.drop_content(None)
+            return True
+        if order is not None:
+            erased = self._replica.erasure_filter.filter_copy(copy.document_id, copy.encoded_record)
+            copy.drop_content(
+                None if erased is None else decode(copy.document_id, erased).tombstone
+            )
+            self._note_found(order, copy.location)
+        return order is not None
+
+    def _note_found(self, order: ErasureOrder, location: str) -> None:
+        if (job := self._jobs_by_id.get(order.id)) is not None:
+            self._add_location(job, location)
+
+    def _confirm_rewritten_orders(self) -> None:
+        """Confirm the orders whose rewrite has finished. Their tickets are in ascending order."""
+        waiting = self._waiting_for_rewrite
+        while waiting and (rewrite := waiting[0].rewrite) and not rewrite.remaining_slots():
+            state = waiting.popleft().state
+            state.confirmed_at_ms = self._clock.wall_ms()
+            state.rewritten_bytes = rewrite.rewritten_bytes
+            self._orders.save(state)
+            del self._jobs_by_id[state.order.id]
+
+
+def _chain(searches: deque[Iterator[None]]) -> Iterable[None]:
+    """Yield the slices of each search in turn, and remove the searches that have finished."""
+    while searches:
+        for _ in searches[0]:
+            yield
+        searches.popleft()

@@ -1,0 +1,133 @@
+"""``OrderSync`` delivers erasure orders to the nodes that missed them, and expires old orders.
+
+Rules
+-----
+1. A node *offers* the ids of its orders to each peer with an open connection, and sends the orders
+   that the peer lacks. So an order reaches a node that was down, even if its sender is gone.
+2. A node offers each order once to each process of a peer. A restarted peer may have lost its disk.
+3. An order expires after the tombstone retention, but only once this node has confirmed it, and has
+   seen that every member has it. Regions that are declared gone do not count.
+4. A node that has no orders sends nothing.
+"""
+
+import asyncio
+from typing import Final
+
+import msgspec
+
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.operations import Op
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.removal.messages import (
+    ORDERS_PER_MESSAGE_MAX,
+    OfferResponse,
+    OrderOffer,
+    Orders,
+    decode_message,
+    encode_message,
+)
+from kvnode.services.service import RunOutcome, Sleeper
+from kvnode.topology.ids import NodeId
+
+#: How often the orders that a peer did not accept are offered again.
+_RETRY_INTERVAL_S: Final = 2.0
+_EXPIRY_CHECKS_PER_RETENTION: Final = 32
+
+
+class _Cursor(msgspec.Struct):
+    """How far this node has offered its orders to one process of a peer."""
+
+    process: bytes = b""
+    serial: int = 0
+    #: False if the peer has reconnected since, and so may have restarted.
+    is_current: bool = False
+
+
+class OrderSync(ServiceBase):
+    """Offers this node's orders to its peers."""
+
+    name = "order-sync"
+    interval_s = 0.1
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context)
+        self._orders = context.replica.erasure_orders
+        self._retention_ms = context.replica.lifecycle.retention_ms
+        self._expiry_interval_s = self._retention_ms / 1000 / _EXPIRY_CHECKS_PER_RETENTION
+        self._next_expiry_check_s = 0.0
+        self._cursors: dict[NodeId, _Cursor] = {}
+        self._sleeper = Sleeper()
+        self._orders.on_added.append(lambda _: self._sleeper.wake())
+
+    def peer_connected(self, peer: NodeId) -> None:
+        if self._orders.states:
+            self._cursors.setdefault(peer, _Cursor()).is_current = False
+            self._sleeper.wake()
+
+    def lacking_orders(self, offer: OrderOffer) -> OfferResponse:
+        lacking = [order_id for order_id in offer.ids if order_id not in self._orders.states]
+        return OfferResponse(self._context.incarnation.incarnation_id, lacking)
+
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+        if not self._orders.states:
+            return self._sleeper.sleep()
+        peers = list(filter(self._is_behind, self._transport.peers_with_open_connection()))
+        await asyncio.gather(*map(self._offer_next_page, peers))
+        if self._clock.monotonic_s() >= self._next_expiry_check_s:
+            self._next_expiry_check_s = self._clock.monotonic_s() + self._expiry_interval_s
+            await self._expire_old_orders()
+        return self._sleeper.sleep(_RETRY_INTERVAL_S)
+
+    def _is_behind(self, peer: NodeId) -> bool:
+        cursor = self._cursors.setdefault(peer, _Cursor())
+        return not cursor.is_current or bool(self._orders.added_after(cursor.serial, 1))
+
+    async def _offer_next_page(self, peer: NodeId) -> None:
+        cursor = self._cursors.setdefault(peer, _Cursor())
+        page = self._orders.added_after(cursor.serial, ORDERS_PER_MESSAGE_MAX)
+        # A reconnection during the exchange clears this again.
+        cursor.is_current = True
+        response = await self._send_offer_and_orders(peer, [order_id for _, order_id in page])
+        if response is None:
+            cursor.is_current = False
+            return
+        if response.process != cursor.process and cursor.serial:
+            cursor.serial = 0
+        elif page:
+            cursor.serial = page[-1][0]
+        cursor.process = response.process
+        if self._is_behind(peer):
+            self._sleeper.wake()
+
+    async def _send_offer_and_orders(self, peer: NodeId, ids: list[bytes]) -> OfferResponse | None:
+        """Return the peer's response once it has all of these orders, or None after a failure."""
+        outcome = await self._requester.send(
+            peer, Op.OFFER_ORDERS, *encode_message(OrderOffer(ids))
+        )
+        response = decode_message(outcome, OfferResponse)
+        if isinstance(response, RpcFailure):
+            return None
+        states = self._orders.states
+        if orders := [
+            states[order_id].order for order_id in response.lacking if order_id in states
+        ]:
+            sent = self._requester.send(peer, Op.STORE_ORDERS, *encode_message(Orders(orders)))
+            if isinstance(await sent, RpcFailure):
+                return None
+        return response
+
+    async def _expire_old_orders(self) -> None:
+        until_ms = self._replica.lifecycle.time_passed_on_all_clocks_ms() - self._retention_ms
+        expired = [
+            order_id
+            for order_id, state in self._orders.states.items()
+            if state.order.requested_at_ms < until_ms and state.confirmed_at_ms is not None
+        ]
+        for start in range(0, len(expired), ORDERS_PER_MESSAGE_MAX):
+            ids = expired[start : start + ORDERS_PER_MESSAGE_MAX]
+            peers = [node for node in self._active_members() if node != self._node]
+            if not all(await asyncio.gather(*(self._send_offer_and_orders(p, ids) for p in peers))):
+                del expired[start:]
+                break
+        if expired:
+            self._orders.expire(expired)

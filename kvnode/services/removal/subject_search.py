@@ -1,0 +1,79 @@
+"""Searches this node for a subject's documents, before an erasure or in its dry run.
+
+The index makes the search of the records cheap. The other rows have no index, so they are searched
+only if no record was found, and only up to a limit. They then decide between "not found" and an
+order, whose execution searches all rows.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from kvnode.attributes import decode_attributes
+from kvnode.codec import decode
+from kvnode.errors import StoreError
+from kvnode.record import Create
+from kvnode.replica.copies import pages_of_pending_document_copies
+from kvnode.replica.replica import Replica
+from kvnode.services.removal.messages import FOUND_IDS_MAX, SearchRequest, SearchResult
+from kvnode.subjects import SUBJECT_PREFIX_BYTES
+
+_ROWS_PER_SLICE: Final = 64
+#: The limit on the votes, hints, outbox entries and quarantined copies that are searched.
+_OTHER_ROWS_MAX: Final = 4096
+
+#: A document's id, and its create if the row has one.
+_Row = tuple[bytes, Create | None]
+
+
+async def search_subject(replica: Replica, request: SearchRequest, now_ms: int) -> SearchResult:
+    """Return the documents of a subject that this node has, live or not."""
+    tenant, subject_hash = request.tenant, request.subject_hash
+    earlier = replica.erasure_orders.latest_for(tenant, subject_hash or b"")
+    result = SearchResult(now_ms, earlier.id if earlier else None)
+    if subject_hash is None:
+        return result
+    until_ms = request.created_until_ms
+
+    async def search(rows: Iterator[_Row], limit: int) -> None:
+        for number, (document_id, create) in enumerate(islice(rows, limit), 1):
+            if create is not None and (until_ms is None or create.created_at_ms <= until_ms):
+                attributes = decode_attributes(create.attributes)
+                if subject_hash in attributes.subjects and (attributes.tenant or "") == tenant:
+                    result.ids.append(document_id)
+                    newest_ms = max(result.newest_created_at_ms, create.created_at_ms)
+                    result.newest_created_at_ms = newest_ms
+            if number % _ROWS_PER_SLICE == 0:
+                await asyncio.sleep(0)
+        if next(rows, None) is not None:
+            result.unchecked_reason = "it has more documents or queued writes than a search covers"
+
+    gaps: list[tuple[bytes, bytes]] = []
+    try:
+        await search(_indexed_records(replica, subject_hash, gaps), FOUND_IDS_MAX)
+        if not result.ids:
+            await search(_other_rows(replica), _OTHER_ROWS_MAX)
+    except StoreError as error:
+        result.unchecked_reason = f"one of its records is unreadable: {error}"
+    if gaps:
+        result.unchecked_reason = "part of its index of subjects is unreadable"
+    return result
+
+
+def _indexed_records(
+    replica: Replica, subject_hash: bytes, gaps: list[tuple[bytes, bytes]]
+) -> Iterator[_Row]:
+    prefix = subject_hash[:SUBJECT_PREFIX_BYTES]
+    for document_id in replica.records.subjects.candidates(prefix, gaps):
+        found = replica.get(document_id)
+        yield document_id, found[0].create if found else None
+
+
+def _other_rows(replica: Replica) -> Iterator[_Row]:
+    for document_id in list(replica.votes.open):
+        vote = replica.votes.get(document_id)
+        yield document_id, vote.proposal.record.create if vote else None
+    for page in pages_of_pending_document_copies(replica):
+        for copy in page:
+            yield copy.document_id, decode(copy.document_id, copy.encoded_record).create

@@ -1,0 +1,272 @@
+"""Erasing a subject, a tenant or a set: what a receipt reports is true, and the rest is intact."""
+
+import asyncio
+import hashlib
+
+import pytest
+
+from kvnode.admin import erasures
+from kvnode.admin.recovery import recover_deleted_document
+from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.errors import Unavailable
+from kvnode.record import Create, Record
+from kvnode.services.removal.messages import ProgressQuery, SearchRequest
+from kvnode.services.removal.progress import summarize_order
+from kvnode.store import WriteOptions, single_result_or_raise
+from kvnode.topology.ids import format_document_id, id_from_idempotency_key, uuid7
+from kvnode.views.erasure import (
+    DocumentToErase,
+    EraseDocumentsRequest,
+    EraseSubjectRequest,
+    ErasureStatusRequest,
+)
+from tests.simulation.run import simulated
+from tests.simulation.test_erasure import DEADLINE_S, erasing, keep_old_values, on
+
+SET_ID = "ab" * 16
+
+
+async def create(cluster, via, name, *subjects, tenant=None, key=None, quorum=2):
+    """Store a document whose content is its name in brackets, and return its stored id."""
+
+    async def store(node):
+        content, now_ms = f"<{name}>".encode(), node.clock.wall_ms()
+        hashes = node.subject_hasher(tenant or "").hash_all(subjects)
+        attributes = encode_attributes(StoredAttributes(key=key, tenant=tenant, subjects=hashes))
+        checksum = hashlib.sha256(content).digest()
+        document_id = uuid7(now_ms, checksum[:10])
+        if key is not None:
+            document_id = id_from_idempotency_key(bytes.fromhex(node.settings.cluster_id), "", key)
+        record = Record(Create(content, now_ms, 0, checksum, checksum[:16], attributes))
+        options = WriteOptions(quorum, True, has_idempotency_key=key is not None)
+        deadline_s = node.clock.monotonic_s() + 5
+        single_result_or_raise(
+            await node.coordinator.create([(document_id, record)], options, deadline_s)
+        )
+        return document_id
+
+    return await on(cluster, via, store)
+
+
+def holders(cluster, needle):
+    """Return the nodes with these bytes in any key, or in any current or old value."""
+    needle = needle if isinstance(needle, bytes) else f"<{needle}>".encode()
+    return sorted(
+        name
+        for name, machine in cluster.nodes.items()
+        if any(needle in key + value for key, value in machine.disk.values.items())
+        or any(needle in value for values in machine.disk.old_values.values() for value in values)
+    )
+
+
+async def erase_subject(cluster, via, subject, **options):
+    request = EraseSubjectRequest(subject, **options)
+    return await on(cluster, via, lambda node: erasures.erase_subject(node, request, "op"))
+
+
+async def states_after(cluster, wait_s, via, erasure, pages=None):
+    request = ErasureStatusRequest(erasure, pages)
+    await on(cluster, via, lambda node: erasures.erasure_status(node, request))
+    await asyncio.sleep(wait_s)
+    status = await on(cluster, via, lambda node: erasures.erasure_status(node, request))
+    return {node.node: node.state for node in status.nodes if node.state != "confirmed"}
+
+
+def as_application(cluster, via, method, tenant, argument):
+    def call(node):
+        raw = node.subject_hasher(tenant).hash(argument) if isinstance(argument, str) else argument
+        return getattr(node.erasures, method)(tenant, raw, node.clock.monotonic_s() + 5)
+
+    return on(cluster, via, call)
+
+
+@simulated(erasing(4, "ab"), seeds=3)
+async def test_subject_leaves_records_hints_and_outboxes_and_a_down_node_catches_up(cluster):
+    keep_old_values(cluster)
+    await create(cluster, "a1", "early", "ann")
+    await asyncio.sleep(2)
+    cluster.cut_off("b")
+    await cluster.lose("a4")
+    for number in range(12):
+        via, key = f"a{1 + number % 3}", f"k{number}" if number % 2 else None
+        await create(cluster, via, f"ann {number}", "ann", "bob", key=key)
+        await create(cluster, via, f"bob {number}", "bob")
+    status = await erase_subject(cluster, "a2", "ann")
+    assert (status.result, status.document_count) == ("erased", 13)
+    await asyncio.sleep(6)
+    await create(cluster, "a1", "later", "ann")
+    pending = await states_after(cluster, 2, "a3", status.erasure)
+    assert pending == dict.fromkeys(["a4", *cluster.region("b")], "unreachable")
+    assert all(holders(cluster, f"ann {number}") == [] for number in range(12))
+    await cluster.heal()
+    await cluster.restart("a4")
+    assert await states_after(cluster, 20, "b1", status.erasure) == {}
+    assert holders(cluster, "early") == []
+    assert all(len(holders(cluster, name)) >= 6 for name in ("later", "bob 0", "bob 11"))
+
+
+@simulated(erasing(), seeds=3)
+async def test_only_copy_on_a_node_that_was_down_never_reaches_a_node_that_has_confirmed(cluster):
+    keep_old_values(cluster)
+    for name in ("a2", "a3"):
+        await cluster.lose(name)
+    await create(cluster, "a1", "only", "ann", quorum=1)
+    subject_hash = cluster.nodes["a1"].serving.subject_hasher("").hash("ann")
+    await cluster.lose("a1")
+    for name in ("a2", "a3"):
+        await cluster.restart(name)
+    await asyncio.sleep(5)
+    status = await erase_subject(cluster, "a2", "ann")
+    assert status.result == "not_found"
+    assert await states_after(cluster, 2, "a2", status.erasure) == {"a1": "unreachable"}
+    await cluster.restart("a1")
+    for _ in range(100):
+        assert holders(cluster, "only") in ([], ["a1"])
+        await asyncio.sleep(0.1)
+    assert await states_after(cluster, 0, "a2", status.erasure) == {}
+    assert holders(cluster, "only") == holders(cluster, subject_hash) == []
+
+
+@simulated(erasing())
+async def test_unknown_subject_stores_nothing_and_an_erased_one_is_already_erased(cluster):
+    for _ in range(2):
+        status = await erase_subject(cluster, "a1", "ann")
+        assert (status.result, status.erasure) == ("not_found", None)
+    assert await as_application(cluster, "a1", "erase_subject", "", "ann") is None
+    document_id = await create(cluster, "a1", "x", "ann")
+    status = await erase_subject(cluster, "a1", "ann", dry_run=True)
+    assert (status.ids, status.erasure) == ([format_document_id(document_id)], None)
+    assert (await erase_subject(cluster, "a1", "ann")).result == "erased"
+    await asyncio.sleep(1)
+    assert (await erase_subject(cluster, "a2", "ann")).result == "already_erased"
+
+
+@simulated(erasing(), seeds=2)
+async def test_application_erases_in_its_own_tenant_and_completes_by_the_deadline(cluster):
+    keep_old_values(cluster)
+    document_id = await create(cluster, "a1", "ours", "ann", tenant="shop")
+    await create(cluster, "a1", "theirs", "ann", tenant="bank", quorum=3)
+    erasure = await as_application(cluster, "a2", "erase_subject", "shop", "ann")
+    assert (erasure.document_count, erasure.dropped_node_count) == (1, 3)
+    assert not erasure.is_complete
+    assert not any(machine.stored(document_id).create for machine in cluster.alive())
+    assert (
+        await as_application(cluster, "a3", "subject_erasure", "bank", erasure.erasure_id) is None
+    )
+    await asyncio.sleep(DEADLINE_S)
+    later = await as_application(cluster, "a3", "subject_erasure", "shop", erasure.erasure_id)
+    assert later.is_complete
+    assert (holders(cluster, "ours"), len(holders(cluster, "theirs"))) == ([], 3)
+    assert await as_application(cluster, "a1", "erase_subject", "shop", "ann") == later
+
+
+@simulated(erasing())
+async def test_create_from_a_slow_clock_is_rejected_instead_of_acknowledged_and_erased(cluster):
+    await create(cluster, "a1", "x", "ann")
+    cluster.nodes["a2"].clock.jump(2)
+    await erase_subject(cluster, "a1", "ann")
+    with pytest.raises(Unavailable, match="has just been erased"):
+        await create(cluster, "a1", "too early", "ann")
+    await create(cluster, "a1", "another person", "bob")
+    await asyncio.sleep(5)
+    await create(cluster, "a1", "later", "ann")
+
+
+@simulated(erasing(4), seeds=2)
+async def test_tenant_is_erased_despite_a_crash_and_unattributed_documents_are_counted(cluster):
+    keep_old_values(cluster)
+    for number in range(10):
+        for tenant in ("shop", "bank", None):
+            await create(cluster, "a1", f"{tenant} {number}", tenant=tenant, quorum=3)
+
+    async def issue(node, *, is_dry_run):
+        search = await node.erasures.search(SearchRequest("shop", None, None), 2)
+        order = node.erasures.new_order(search, is_urgent=True)
+        await node.erasures.send_order(order, search, 2, is_dry_run=is_dry_run)
+        return order.id
+
+    async def counts(order_id):
+        query = ProgressQuery(order_id, None)
+        outcomes = await on(cluster, "a3", lambda node: node.erasures.poll(query, 2))
+        summary = summarize_order(outcomes.values())
+        return summary.document_count, summary.unattributed_count
+
+    dry_run = await on(cluster, "a1", lambda node: issue(node, is_dry_run=True))
+    assert await states_after(cluster, 1, "a1", dry_run.hex()) == {}
+    assert (await counts(dry_run), len(holders(cluster, "shop 0"))) == ((10, 10), 3)
+    order_id = await on(cluster, "a1", lambda node: issue(node, is_dry_run=False))
+    await cluster.lose("a2")
+    await cluster.restart("a2")
+    assert await states_after(cluster, 10, "a1", order_id.hex()) == {}
+    assert await counts(order_id) == (10, 10)
+    for number in range(10):
+        assert holders(cluster, f"shop {number}") == []
+        assert (
+            len(holders(cluster, f"bank {number}")) == len(holders(cluster, f"None {number}")) == 3
+        )
+
+
+@simulated(erasing(tombstone_retention_s=40))
+async def test_order_expires_only_once_every_node_has_it(cluster):
+    def order_counts():
+        return [len(machine.serving.replica.erasure_orders.states) for machine in cluster.alive()]
+
+    await create(cluster, "a1", "x", "ann")
+    await cluster.lose("a3")
+    await erase_subject(cluster, "a1", "ann")
+    await asyncio.sleep(60)
+    assert order_counts() == [1, 1]
+    await cluster.restart("a3")
+    await asyncio.sleep(30)
+    assert order_counts() == [0, 0, 0]
+
+
+async def erase_page(cluster, via, page, documents, **options):
+    request = EraseDocumentsRequest(SET_ID, page, documents, **options)
+    response = await on(cluster, via, lambda node: erasures.erase_documents(node, request, "op"))
+    return response.documents
+
+
+@simulated(erasing(4), seeds=2)
+async def test_set_is_confirmed_only_by_nodes_that_have_all_its_pages(cluster):
+    keep_old_values(cluster)
+    ids = [await create(cluster, "a1", f"doc {number}", quorum=3) for number in range(6)]
+    documents = [DocumentToErase(format_document_id(document_id)) for document_id in ids]
+    first = await erase_page(cluster, "a1", 0, [*documents[:3], DocumentToErase(key="unknown")])
+    assert [document.result for document in first] == ["erased"] * 3 + ["not_found"]
+    await cluster.lose("a2")
+    await cluster.restart("a2")
+    await asyncio.sleep(5)
+    await erase_page(cluster, "a3", 1, documents[3:5])
+    assert await states_after(cluster, 2, "a4", SET_ID, 2) == {"a2": "interrupted"}
+    again = await erase_page(cluster, "a1", 0, documents[:3])
+    assert [document.result for document in again] == ["already_erased"] * 3
+    assert await states_after(cluster, 2, "a4", SET_ID, 2) == {}
+    assert [len(holders(cluster, f"doc {number}")) for number in range(6)] == [0] * 5 + [3]
+
+
+@simulated(erasing())
+async def test_recovered_copies_are_erased_with_the_original(cluster):
+    keep_old_values(cluster)
+    ids = [await create(cluster, "a1", "x", key="k")]
+    for _ in range(2):
+        await cluster.delete("a1", ids[-1], write=3)
+        view = await on(cluster, "a1", lambda n: recover_deleted_document(n, "", ids[-1], b"", ""))
+        ids.append(bytes.fromhex(view.id.replace("-", "")))
+    (report,) = await erase_page(cluster, "a2", 0, [DocumentToErase(key="k")])
+    assert report.recovered_copies == [format_document_id(copy_id) for copy_id in ids[1:]]
+    assert await states_after(cluster, 2, "a3", SET_ID, 1) == {}
+    assert holders(cluster, "x") == []
+
+
+@simulated(erasing())
+async def test_repeated_erasure_spares_a_keys_later_document_of_the_same_generation(cluster):
+    keep_old_values(cluster)
+    earlier_ms = cluster.nodes["a1"].serving.clock.wall_ms()
+    await asyncio.sleep(10)
+    await create(cluster, "a1", "later", key="k", quorum=3)
+    document = DocumentToErase(key="k", generation=4, created_until_ms=earlier_ms)
+    (report,) = await erase_page(cluster, "a1", 0, [document], missing_ok=True)
+    assert report.result == "already_erased"
+    assert await states_after(cluster, 2, "a1", SET_ID, 1) == {}
+    assert len(holders(cluster, "later")) == 3

@@ -4,8 +4,8 @@ from http import HTTPStatus
 from typing import Final
 
 from cluster.admin import api, fanout, routes
-from cluster.admin.api import Request
-from cluster.admin.fanout import ClusterUnreachable, Responses, first_response
+from cluster.admin.api import NoResponse
+from cluster.admin.fanout import Responses
 from cluster.commands.options import Invocation
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.topology.settings import NodeSettings
@@ -14,12 +14,14 @@ from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 #: The timeout of an upgrade request. It is long, because in a large cluster the node must first
 #: connect to every member.
 _TIMEOUT_S: Final = 45.0
+#: Each query makes the node connect to every member, so a large cluster is not searched completely.
+_OUTDATED_NODES_QUERIED_MAX: Final = LARGE_CLUSTER_THRESHOLD
 _STATE_LABELS: Final = {"ready": "up to date", "outdated": "runs an older release", "down": "down"}
 
 
 def status(call: Invocation) -> None:
     """Show the data format version in use, and which nodes still run an older release."""
-    view = _send_upgrade_request(call, api.get("/admin/upgrade", UpgradeView))
+    _, view = _fetch_status(call)
     listed_nodes = [
         node
         for node in view.nodes
@@ -50,7 +52,10 @@ def finalize(call: Invocation) -> None:
     If a node is down or still runs an older release, the command changes nothing and exits with
     code 1.
     """
-    view = _send_upgrade_request(call, api.post("/admin/upgrade/finalize", UpgradeView))
+    upgraded_node, view = _fetch_status(call)
+    if upgraded_node is not None:
+        request = api.post("/admin/upgrade/finalize", UpgradeView)
+        view = fanout.first_response([upgraded_node], lambda node, _: request(node, _TIMEOUT_S))
     if view.finalized:
         summary = f"The upgrade is finalized: the cluster uses format {view.format}."
     else:
@@ -59,27 +64,42 @@ def finalize(call: Invocation) -> None:
     call.print_final_result(view, summary, exit_code=not view.finalized)
 
 
-def _send_upgrade_request(call: Invocation, request: Request[UpgradeView]) -> UpgradeView:
-    """Send an upgrade request to a node that supports it.
+def _fetch_status(call: Invocation) -> tuple[NodeSettings | None, UpgradeView]:
+    """Return a node that supports this release's format, and the status that it reports.
 
-    If every running node is too old to support the request, return a locally built result that
-    lists those nodes as outdated. Raises ClusterUnreachable if no node is running.
+    An older node would report its own newest format as final. If only such nodes are found, the
+    node is None, and the status lists them as outdated. Raises ClusterUnreachable.
     """
-    nodes = call.settings.node
+    nodes, request = call.settings.node, api.get("/admin/upgrade", UpgradeView)
     running = Responses(nodes, routes.readiness_request).received
     reachable = [node for node in nodes if node.id in running]
-    try:
-        return first_response(reachable, lambda node, _: request(node, _TIMEOUT_S))
-    except ClusterUnreachable:
-        if not all(map(_lacks_upgrade_endpoint, reachable)):
-            raise
-    outdated = [
-        ProcessUpgradeStatus(node.id, node.region, "outdated", OLDEST_FORMAT)
-        if node.id in running
+    errors: dict[str, NoResponse] = {}
+    formats_of_outdated: dict[str, int] = {}
+    queries_left = _OUTDATED_NODES_QUERIED_MAX
+    for node in reachable:
+        view = fanout.try_request(node, lambda node, _: request(node, _TIMEOUT_S))
+        if isinstance(view, NoResponse):
+            if _lacks_upgrade_endpoint(node):
+                formats_of_outdated[node.id] = OLDEST_FORMAT
+            else:
+                errors[node.id] = view
+        elif view.newest_format >= NEWEST_FORMAT:
+            return node, view
+        else:
+            formats_of_outdated[node.id] = view.format
+            if not (queries_left := queries_left - 1):
+                break
+    if not formats_of_outdated:
+        raise fanout.unreachable_error(reachable, *errors.values())
+    statuses = [
+        ProcessUpgradeStatus(node.id, node.region, "outdated", formats_of_outdated[node.id])
+        if node.id in formats_of_outdated
         else ProcessUpgradeStatus(node.id, node.region, "down", None)
         for node in nodes
+        if node.id in formats_of_outdated or node.id in errors or node.id not in running
     ]
-    return UpgradeView(OLDEST_FORMAT, NEWEST_FORMAT, finalized=False, nodes=outdated)
+    number = max(formats_of_outdated.values())
+    return None, UpgradeView(number, NEWEST_FORMAT, finalized=False, nodes=statuses)
 
 
 def _lacks_upgrade_endpoint(node: NodeSettings) -> bool:
@@ -99,7 +119,8 @@ def _describe_upgrade_blockers(view: UpgradeView) -> str:
         sentences.append(f"Older release on {', '.join(outdated)}: upgrade and restart each.")
     if down := view.ids_in_state("down"):
         sentences.append(
-            f"No connection to {', '.join(down)}: start each. For a lost node run "
-            "`stele replace NODE`, and for a lost region `stele region gone REGION`."
+            f"No connection to {', '.join(down)}: start each. For a lost disk run "
+            "`stele replace NODE`, for a lost host `stele replace NODE=HOST`, and for a lost "
+            "region `stele region gone REGION`."
         )
     return " ".join(sentences)

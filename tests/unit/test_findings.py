@@ -341,6 +341,7 @@ def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
         "stele restart shop-0": "kubectl --namespace corp delete pod shop-0",
         "stele logs shop-0": "kubectl --namespace corp logs --tail=20 shop-0",
         "stele doctor": "stele --cluster prod doctor",
+        "stele replace a1=HOST": "stele --cluster prod replace a1=HOST",
         "stele start a1": "ssh root@a1.shop.example systemctl start stele",
     }.items():
         assert RemoteCommandRewriter("stele", "prod", nodes).rewrite_command(words) == f"`{typed}`"

@@ -1,0 +1,52 @@
+"""``stele upgrade`` believes only nodes that support this release's format."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from cluster.admin import api
+from cluster.commands import upgrade
+from kvnode.topology.formats import NEWEST_FORMAT, ProcessUpgradeStatus, UpgradeView
+from tests.simulation.cluster import settings_of
+
+PREVIOUS = NEWEST_FORMAT - 1
+
+
+def run(monkeypatch, command, upgraded):
+    """Run a command in a cluster of the previous format. Returns the POSTs, text and exit code."""
+    settings, posts, printed = settings_of(), [], []
+    statuses = [
+        ProcessUpgradeStatus(node.id, "a", "ready" if node.id in upgraded else "outdated", PREVIOUS)
+        for node in settings.node
+    ]
+
+    def get(node, _):
+        if node.id in upgraded:
+            return UpgradeView(PREVIOUS, NEWEST_FORMAT, False, statuses)
+        return UpgradeView(PREVIOUS, PREVIOUS, True, [])
+
+    def post(node, timeout_s):
+        posts.append(node.id)
+        return get(node, timeout_s)
+
+    def show(_, *lines, exit_code=0):
+        printed.extend((lines[-1], exit_code))
+
+    running = SimpleNamespace(received={node.id for node in settings.node})
+    monkeypatch.setattr(upgrade, "Responses", lambda *_: running)
+    monkeypatch.setattr(api, "get", lambda *_: get)
+    monkeypatch.setattr(api, "post", lambda *_: post)
+    command(SimpleNamespace(settings=settings, print_final_result=show))
+    return posts, *printed
+
+
+@pytest.mark.parametrize(("upgraded", "outdated"), [([], "a1, a2, a3"), (["a2"], "a1, a3")])
+def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgraded, outdated):
+    advice = f"Older release on {outdated}: upgrade and restart each."
+    assert run(monkeypatch, upgrade.finalize, upgraded) == (
+        upgraded,
+        f"Not finalized: the cluster stays at format {PREVIOUS}. {advice}",
+        1,
+    )
+    posts, summary, _ = run(monkeypatch, upgrade.status, upgraded)
+    assert (posts, summary.endswith(advice)) == ([], True)

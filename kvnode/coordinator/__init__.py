@@ -14,6 +14,7 @@
     ballot.py          the messages of one round of an election
     fast_election.py   one election for a batch of unused keys, with one peer
     voters.py          the replicas that vote in an election or on a take
+    waiter.py          waits for their responses, until a deadline
     format5/           the election of a cluster whose upgrade is not finalized
     take.py            read-once: reserves a document on its replicas, then erases it
     regions.py         requests that involve other regions

@@ -13,6 +13,7 @@ from kvnode.capacity.capacity import MemoryReservation
 from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.voters import electorate_of
+from kvnode.coordinator.waiter import Waiter
 from kvnode.errors import CorruptRecord, ShortOfMemory, StoreError, Unavailable, UnsupportedFormat
 from kvnode.generations import Proposal
 from kvnode.record import Record, merge
@@ -28,7 +29,6 @@ from kvnode.tracing import CURRENT_SPAN
 
 #: The time limit of a ballot. Probation and layout changes wait this long for earlier ones to end.
 BALLOT_TIMEOUT_MAX_S: Final = TAKE_TIMEOUT_MAX_S
-_TIMER_RESOLUTION_S: Final = 0.002
 
 
 class Ballot:
@@ -67,7 +67,7 @@ class Ballot:
         self._memory: list[MemoryReservation | None] = []
         self._is_short_of_memory = False
         self._pending: list[NodeId] = []
-        self._changed: asyncio.Future[None] | None = None
+        self._waiter = Waiter(context)
 
     async def prepare(self, rank: int, *, awaits_all: bool) -> None:
         """Request promises, and wait until a majority has responded.
@@ -178,7 +178,7 @@ class Ballot:
                 if isinstance(outcome, RpcFailure):
                     self._failures.append(f"{node}: {outcome.detail}")
                 on_response(node, outcome)
-                self._wake_waiter()
+                self._waiter.wake()
 
         for node, epoch in voters:
             done, request = partial(on_outcome, node), [self._document_id, epoch, *fields]
@@ -225,20 +225,9 @@ class Ballot:
             self.may_have_vote = True
             self.accepted_by.append(node)
 
-    def _wake_waiter(self) -> None:
-        if self._changed is not None and not self._changed.done():
-            self._changed.set_result(None)
-
     async def _wait_until(self, is_met: Callable[[], bool], until_s: float) -> None:
         """Wait until a condition holds, all voters have responded, or the time is ``until_s``."""
-        loop, now_s = self._context.loop, self._context.clock.monotonic_s
-        while self._pending and not is_met() and (left_s := until_s - now_s()) > 0:
-            self._changed = loop.create_future()
-            timer = loop.call_later(max(left_s, _TIMER_RESOLUTION_S), self._wake_waiter)
-            try:
-                await self._changed
-            finally:
-                timer.cancel()
+        await self._waiter.until(lambda: not self._pending or is_met(), until_s)
 
 
 def _size_of(fields: Iterable[object]) -> int:

@@ -47,6 +47,7 @@ from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.coordinator.voters import electorate_of
+from kvnode.coordinator.waiter import Waiter
 from kvnode.errors import (
     CorruptRecord,
     ShortOfMemory,
@@ -145,7 +146,7 @@ class _TakeAttempt:
         #: The memory for the document and the response. It is reserved before anything is erased.
         self._memory: MemoryReservation | None = None
         self._is_short_of_memory = False
-        self._state_changed: asyncio.Future[None] | None = None
+        self._waiter = Waiter(context)
 
     async def run(self, record: Record, reserve_until_s: float) -> TakeResult | None:
         """Reserve the document, then erase it and return its content.
@@ -189,15 +190,15 @@ class _TakeAttempt:
         owners = iter(self._electorate.voters_with_epochs)
         for node, epoch in owners:
             self._request_reservation(node, epoch)
-            await self._wait_until(partial(self._has_responded, node), straggler_deadline_s())
+            await self._waiter.until(partial(self._has_responded, node), straggler_deadline_s())
             if self._is_reserved_by_other_take or self._must_give_up():
                 return
             if self._nodes_that_granted_reservation:
                 break
         for node, epoch in owners:
             self._request_reservation(node, epoch)
-        await self._wait_until(self._is_reservation_decided, straggler_deadline_s())
-        await self._wait_until(
+        await self._waiter.until(self._is_reservation_decided, straggler_deadline_s())
+        await self._waiter.until(
             lambda: (
                 self._is_reservation_decided()
                 or self._is_majority(self._nodes_that_granted_reservation)
@@ -253,7 +254,7 @@ class _TakeAttempt:
                 self._possible_reservation_holders.remove(node)
             elif is_readable:
                 self._nodes_that_granted_reservation.append(node)
-        self._wake_waiter()
+        self._waiter.wake()
 
     def _merge_replica_record(self, encoded: bytes) -> bool:
         """Merge a replica's record into the result. Return whether it could be decoded."""
@@ -316,7 +317,7 @@ class _TakeAttempt:
         for node in self._possible_reservation_holders:
             self._send_tombstone_and_request_vote(node, records.flat[1])
         deleted = self._write_in_region(records, self._majority_write_options(), self._deadline_s)
-        await self._wait_until(self._is_vote_decided, self._deadline_s)
+        await self._waiter.until(self._is_vote_decided, self._deadline_s)
         if not self._is_majority(self._nodes_that_voted):
             raise self._build_error(
                 WriteTimeout,
@@ -330,8 +331,8 @@ class _TakeAttempt:
                 "the read-once request erased the document, but passed its deadline and so could "
                 "not return it",
             )
-        deleted.add_done_callback(lambda _: self._wake_waiter())
-        await self._wait_until(
+        deleted.add_done_callback(lambda _: self._waiter.wake())
+        await self._waiter.until(
             lambda: deleted.done() and not self._nodes_yet_to_respond,
             context.straggler_deadline_s(self._deadline_s),
         )
@@ -372,7 +373,7 @@ class _TakeAttempt:
         self._nodes_yet_to_respond.remove(node)
         if outcome == [True]:
             self._nodes_that_voted.append(node)
-        self._wake_waiter()
+        self._waiter.wake()
 
     # Both phases --------------------------------------------------------------------------------
 
@@ -386,21 +387,6 @@ class _TakeAttempt:
         fields = [self._document_id, self._reservation_token, *fields]
         peers = self._context.peers
         request_with_tracing(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
-
-    def _wake_waiter(self) -> None:
-        if self._state_changed is not None and not self._state_changed.done():
-            self._state_changed.set_result(None)
-
-    async def _wait_until(self, is_met: Callable[[], bool], until_s: float) -> None:
-        """Wait until a condition holds, or until the monotonic time ``until_s``."""
-        loop, now_s = self._context.loop, self._context.clock.monotonic_s
-        while not is_met() and (left_s := until_s - now_s()) > 0:
-            self._state_changed = loop.create_future()
-            timer = loop.call_later(max(left_s, _RETRY_DELAY_MIN_S), self._wake_waiter)
-            try:
-                await self._state_changed
-            finally:
-                timer.cancel()
 
     def _build_result(
         self, record: Record | None, counted: Sequence[NodeId], won: Create | None = None

@@ -7,7 +7,6 @@ and forbids, and that keys which the release has blocked recover. Run it with
 
 import base64
 import os
-import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing
 from functools import partial
@@ -129,9 +128,7 @@ def _expect_finalize_rejected(cluster: MixedCluster, reason: str) -> None:
 def _upgrade_with_early_finalize(cluster: MixedCluster, release: Release) -> None:
     first = [nodes[0] for nodes in cluster.regions.values()]
     rest = [node for node in cluster.nodes if node not in first]
-    # Nodes of later releases report instead that their own format is finalized.
-    if release.version < (0, 2):
-        _expect_finalize_rejected(cluster, f"Older release on {', '.join(cluster.nodes)}")
+    _expect_finalize_rejected(cluster, f"Older release on {', '.join(cluster.nodes)}")
     cluster.roll(_NEW, *first)
     _expect_rejected(_send_new_requests(cluster, release, first[0], large=False))
     _expect_finalize_rejected(cluster, f"Older release on {', '.join(rest)}")
@@ -153,9 +150,7 @@ def _finalize_new_format(cluster: MixedCluster, release: Release, load: Load) ->
         cluster.wait_connected(TIMEOUT_S)
     _expect_rejected(_send_new_requests(cluster, release, node, large=True))
     _finalize(cluster)
-    # The elections of the old format have ended after one request timeout.
-    timeout_s = cluster.var.settings().http.request_timeout_ms / 1000
-    load.target = replace(load.target, finalized_s=time.time() + timeout_s)
+    load.note_finalized(cluster.var.settings().http)
     for name, (status, _, body) in _send_new_requests(cluster, release, node, large=True).items():
         expect(status < 300, f"{name} works after finalizing, not {status} {body!r}")
 

@@ -106,6 +106,7 @@ class Rounds:
         self._play_under_faults(range(2, rounds - 1), seed)
         # This round does the same for restarted nodes, and takes the values that are left over.
         self._play(self._keys)
+        self._cluster.wait_replicated(RECOVERY_TIMEOUT_S)
         used = cycle(self._keys)
         for number in range(count):
             pair = [
@@ -154,7 +155,6 @@ class Rounds:
     def _measure(self, keys: list[Document]) -> Cost:
         cluster = self._cluster
         nodes = Servers(pid for name, pid in cluster.running().items() if name in cluster.nodes)
-        cluster.wait_replicated(RECOVERY_TIMEOUT_S)
         before_s = nodes.cpu_s()
         operations = self._play(keys)
         cpu_ms = 1000 * (nodes.cpu_s() - before_s) / len(keys)

@@ -207,7 +207,7 @@ def _run_under_load(net: Network, directory: Path) -> bool:
         hosts.wait_until_ready()
         with hosts.clients(list(_INITIAL_NODES.values())) as load:
             monitor = LoadMonitor({"clients": load})
-            for name, action in _steps(hosts, net, upgraded):
+            for name, action in _steps(hosts, net, upgraded, load):
                 monitor.run_step(name, action)
             hosts.run_as_operator("stele --cluster prod status")
             # The final checks send thousands of requests. An empty host at the lost address rejects
@@ -218,7 +218,7 @@ def _run_under_load(net: Network, directory: Path) -> bool:
 
 
 def _steps(
-    hosts: Hosts, net: Network, upgraded: Environment
+    hosts: Hosts, net: Network, upgraded: Environment, load: Load
 ) -> list[tuple[str, Callable[[], None]]]:
     """Return the name and the action of each step, in order."""
 
@@ -253,6 +253,7 @@ def _steps(
             hosts.run(node)
             hosts.wait_until_ready()
         hosts.run_as_operator("stele --cluster prod upgrade finalize")
+        load.note_finalized()
 
     return [
         ("a node is killed", kill),

@@ -21,6 +21,7 @@ from scripts.kubernetes.release import (
 )
 from scripts.stage.cluster import ClusterError
 from scripts.stage.expect import expect
+from scripts.stage.load import Load
 from scripts.stage.play import LoadMonitor
 from scripts.stage.report import say
 from scripts.stage.workload.history import documents_of
@@ -246,12 +247,13 @@ def _cluster_formats(release: Release) -> tuple[int, int]:
     return status["format"], status["newest_format"]
 
 
-def _finalize(release: Release) -> None:
+def _finalize(release: Release, load: Load) -> None:
     before, newest = _cluster_formats(release)
     previous = release.setup.previous_release.format
     expect(before == previous, f"the format stays {previous} until the values change it")
     release.deploy(upgrade={"finalizeFormat": newest})
     expect(_cluster_formats(release)[0] == newest, "the upgrade is finalized")
+    load.note_finalized()
 
 
 def _retire_and_shrink(release: Release) -> None:
@@ -280,6 +282,6 @@ def upgrade(setup: Setup, *, gitops: bool) -> bool:
             else:
                 monitor.run_step("old chart and image", partial(_roll_back_chart, release))
             monitor.run_step("new chart and image", partial(release.deploy, image=new))
-            monitor.run_step("finalize", partial(_finalize, release))
+            monitor.run_step("finalize", partial(_finalize, release, load))
             monitor.run_step("4 to 3 nodes", partial(_retire_and_shrink, release))
             return succeeded(monitor)

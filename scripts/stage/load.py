@@ -3,6 +3,7 @@
 import base64
 import subprocess
 import sys
+import time
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -11,6 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvnode.topology.settings import HttpSettings
 from scripts.stage import checker, workload
 from scripts.stage.checker import Violation
 from scripts.stage.cluster import ClusterError
@@ -20,6 +22,7 @@ from scripts.stage.workload.process import Command, Fill, ReadBack, SendEach, St
 from scripts.stage.workload.target import Target
 
 HISTORY_FILE: Final = "history.json"
+_DEFAULT_HTTP: Final = HttpSettings()
 _LEDGER_DOCUMENTS: Final = 1_000
 _LEDGER_DELETE_EVERY: Final = 5
 #: Imports the workload from the sources in its last argument, and runs it. A container has neither
@@ -83,6 +86,12 @@ class Load:
         operations = msgspec.json.decode(line, type=list[Operation])
         self.history += operations
         return operations
+
+    def note_finalized(self, http: HttpSettings = _DEFAULT_HTTP) -> None:
+        """Record that the cluster has just finalized its upgrade, so no old defect is excused."""
+        # The elections of the old format have ended after one request timeout.
+        finalized_s = time.time() + http.request_timeout_ms / 1000
+        self.target = msgspec.structs.replace(self.target, finalized_s=finalized_s)
 
     def fill(self, count: int) -> list[Document]:
         """Create documents in bulk while the clients are stopped. Raises ClusterError."""

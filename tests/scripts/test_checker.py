@@ -1,12 +1,15 @@
 """Each rule of the workload's checker, on made-up histories that just break it and just keep it."""
 
 import random
+import time
 from functools import partial
 
 import msgspec
 import pytest
 
+from kvnode.topology.settings import HttpSettings
 from scripts.stage import checker
+from scripts.stage.load import Load
 from scripts.stage.report import print_kinds
 from scripts.stage.workload.history import Document, Effect, Operation, Quorum, Result
 from scripts.stage.workload.kinds import expected_of
@@ -231,6 +234,13 @@ def test_one_value_rule_accepts_conflicts_between_regions_and_finds_a_second_win
     steps = run_on_model(rng)
     assert rule not in broken_rules(REUSE, *steps)
     assert rule in broken_rules(REUSE, *steps, put(OK, "second", region=rng.choice("ab")))
+
+
+def test_old_election_is_excused_until_its_requests_have_timed_out(monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: 100.0)
+    load = Load(msgspec.structs.replace(TARGET, release=(0, 2)), None)
+    load.note_finalized(HttpSettings(request_timeout_ms=2000))
+    assert [load.target.has_generations_at(at_s) for at_s in (101, 103)] == [False, True]
 
 
 def test_every_rule_has_a_bad_history():

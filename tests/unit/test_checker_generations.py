@@ -61,13 +61,13 @@ def on_disk(at_s, stored):
     return request(Kind.READ, at_s, UNKNOWN, stored)
 
 
-def evidence_of(steps, *, reuses=True, purged=None):
+def evidence_of(steps, *, reuses=True, purged=None, wrong_clocks=()):
     regions = {"a1": "a", "b1": "b"}
     return SimpleNamespace(
         bounds=replace(BOUNDS, reuses_deleted_keys=reuses, region_of=regions),
         stored_s={ID: {stores: op.invoked_s + 0.1 for op, stores in steps if stores}},
         purged_tombstones_s={ID: purged or {}},
-        wrong_clocks=[],
+        wrong_clocks=wrong_clocks,
         first_fault_s=100,
         atlas=SimpleNamespace(destroyed_since=lambda *_: 0, lost={}),
         is_misled=lambda *_: False,
@@ -126,6 +126,14 @@ def test_history_breaks_exactly_its_rule(steps, invariant):
 def test_only_a_delete_before_the_expiry_holds_a_key_that_is_not_reused():
     assert broken([put(BRIEF), delete(1, BRIEF), put(Y, DELETED)], reuses=False) == set()
     assert broken([put(BRIEF), delete(5, BRIEF), put(Y, DELETED)], reuses=False) == {"I36"}
+
+
+@pytest.mark.parametrize(
+    ("step", "invariants"), [(read(10), set()), (read(20), {"I1"}), (put(Y), {"I9"})]
+)
+def test_wrong_clock_hides_a_document_only_meanwhile_and_frees_no_key(step, invariants):
+    lasting = put(document(b"x", 0, ttl_s=1000))
+    assert broken([lasting, step], wrong_clocks=[("a1", 9, 12)]) == invariants
 
 
 def test_no_read_returns_a_document_once_a_later_one_was_purged():

@@ -19,8 +19,8 @@ I41  A delete removes no document that was sent after its response, or that fail
 
 I1, I3, I9 and I41 need requests that *meet*: both use a majority, in a common region. A session
 gives I1 and I3 at any level. Documents whose elections do not meet may conflict, and the loser has
-no guarantees. Neither has a document that was destroyed (``atlas``). A document with a TTL may
-expire as soon as some clock is wrong (``clocks``).
+no guarantees. Neither has a document that was destroyed (``atlas``). While some clock is wrong
+(``clocks``), a document with a TTL may seem to have expired, but it is not replaced.
 """
 
 from itertools import combinations, product
@@ -137,9 +137,6 @@ class _Key:
     def _ends_s(self, document):
         """Yield the times from which a document may be absent or replaced."""
         yield document.expires_s - self.bounds.clock_error_s
-        if document.expires_s < inf:
-            spans = self.evidence.wrong_clocks
-            yield from (from_s for _, from_s, until_s in spans if until_s >= document.sent_s)
         yield from (at_s for one, at_s in self.tombstones.items() if deletes(one, document.create))
         for rival in self.documents.values():
             if merge(document.record, rival.record).create != document.create and not self.compete(
@@ -173,6 +170,10 @@ class _Key:
             from_s <= (operation.answered_s or inf) and operation.invoked_s <= until_s
             for _, from_s, until_s in self.evidence.wrong_clocks
         )
+
+    def may_seem_expired(self, document, op):
+        """Whether a wrong clock may have hidden a document from an operation or its session."""
+        return document.expires_s < inf and any(map(self.has_wrong_clock, (op, *op.heard_before)))
 
     def meet(self, one, other):
         """Whether two operations use majorities in a common region."""
@@ -277,7 +278,7 @@ def _absences(key):
             # At any level, a node asks a majority before it reports no value, if it can.
             reads_majority = op.answered_s < key.evidence.first_fault_s
             for document in key.documents.values():
-                if op.answered_s < document.may_end_s:
+                if op.answered_s < document.may_end_s and not key.may_seem_expired(document, op):
                     for write in document.writes:
                         if key.must_see(op, write, reads_majority=reads_majority):
                             yield "I1", f"absent: {op}, after {write}"

@@ -393,6 +393,7 @@ def _record_view(held: RecordMetadata | None) -> nodes.RecordView | None:
         size_bytes=held.size_bytes,
         deleted_at_ms=held.deleted_at_ms,
         purge_or_expire_at_ms=held.purge_or_expire_at_ms,
+        generation=held.generation,
     )
 
 

@@ -164,6 +164,7 @@ class RecordMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     deleted_at_ms: int | None
     #: The tombstone's purge time, or the expiry time if there is no tombstone.
     purge_or_expire_at_ms: int | None
+    generation: int = 0
 
 
 class DocumentInspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -208,6 +209,9 @@ def inspect_document(replica: Replica, document_id: bytes, partition: int) -> Do
 
 def encode_inspect_response(inspection: DocumentInspection) -> Fields:
     plain: Fields = list(msgspec.to_builtins(inspection, builtin_types=(bytes,)))
+    if inspection.record is not None and not inspection.record.generation:
+        # Releases without generations reject the field.
+        plain[2] = plain[2][:-1]
     return plain
 
 
@@ -228,4 +232,5 @@ def _metadata_of(record: Record) -> RecordMetadata:
         size_bytes=len(create.content) if create else None,
         deleted_at_ms=tombstone.deleted_at_ms if tombstone else None,
         purge_or_expire_at_ms=tombstone.purge_at_ms if tombstone else expires_at_ms,
+        generation=record.generation,
     )

@@ -382,6 +382,8 @@ class RecordView(msgspec.Struct):
     size_bytes: int | None
     deleted_at_ms: int | None
     purge_or_expire_at_ms: int | None = msgspec.field(name="delete_at_ms")
+    #: The position of the document among those that its key has named, from 0.
+    generation: int = 0
 
 
 class ReplicaView(msgspec.Struct):

@@ -94,7 +94,9 @@ def _replica_cells(document: DocumentReplicasView, replica: ReplicaView) -> Sequ
 
 def _replica_remarks(replica: ReplicaView) -> list[str]:
     """Return notes on a replica, such as that it is unresponsive, rebuilding or corrupt."""
+    generation = replica.record.generation if replica.record else 0
     remarks = {
+        f"generation {generation}": generation,
         f"no response ({replica.failure_reason})": not replica.has_responded,
         f"not serving yet: {replica.not_serving_reason}": replica.not_serving_reason,
         "its copy is corrupt": replica.is_corrupt,

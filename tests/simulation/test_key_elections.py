@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from functools import partial
 from hashlib import sha256
+from itertools import count, islice
 from unittest.mock import Mock
 
 import pytest
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from docservice.documents import CreateSuccess
 from docservice.keys import KeyNotFound, object_quorums, redis_quorums
+from kvnode.admin.reports import report_document_replicas
 from kvnode.codec import encode
 from kvnode.errors import (
     IdempotencyKeyDeleted,
@@ -29,10 +31,11 @@ from kvnode.replica.votes import Vote
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.service import RunOutcome
-from kvnode.storage.keys import idempotency_vote_key, record_key
+from kvnode.storage.keys import MERKLE_LEAF_CHANGES_PREFIX, idempotency_vote_key, record_key
 from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import DocumentSettings, HintSettings
+from kvnode.views.tables import replicas_table
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
@@ -49,6 +52,8 @@ ELECTION = (Op.PREPARE, Op.ACCEPT, Op.ACCEPT_FIRST, Op.MERGE)
 STEP_S = 0.1
 #: Long enough for a request's claim on a key to time out.
 CLAIM_S = 0.6
+#: After its start, a node confirms its reads with a peer for up to this long.
+CAUGHT_UP_S = 10.0
 _OUTCOMES = {
     IdempotencyKeyReused: "exists",
     IdempotencyKeyDeleted: "deleted",
@@ -475,6 +480,35 @@ async def test_resent_put_is_created_only_if_the_document_is_its_own(cluster, is
     assert await key.set(DOCS, "second", create_only=False) == outcome
 
 
+# Deadlines ----------------------------------------------------------------------------------------
+
+
+@simulated(FIVE)
+async def test_pause_after_a_slow_ballot_ends_before_the_deadline(cluster):
+    ballot_s, timeout_s = 0.2, 0.22
+    for owner in OWNERS:
+        cluster.loop.network.latency_s["a4", owner] = (ballot_s, ballot_s)
+    key = Key(cluster)
+    key.lose("a4", [Op.ACCEPT], *OWNERS)
+    for value in "abc":
+        started_s = cluster.now_s()
+        assert await key.set("a4", value, timeout_s=timeout_s) == "unavailable"
+        assert cluster.now_s() - started_s <= timeout_s, "paused beyond the deadline"
+        await asyncio.sleep(CLAIM_S)
+
+
+@simulated(FIVE)
+async def test_confirming_a_dead_record_leaves_time_for_the_delete(cluster):
+    key, weak, timeout_s = Key(cluster), object_quorums(cluster.settings), 0.4
+    await key.set(A1, "first")
+    await cluster.delete_key(A1, key.name, key.quorums)
+    await asyncio.sleep(CAUGHT_UP_S)
+    cluster.pause(A2, A3)
+    started_s = cluster.now_s()
+    assert await key.get(A1, weak, timeout_s=timeout_s) is None
+    assert cluster.now_s() - started_s < 0.9 * timeout_s, "no time is left"
+
+
 # Votes that are left over -------------------------------------------------------------------------
 
 
@@ -592,6 +626,44 @@ async def test_old_document_stays_deleted_after_its_successor_has_expired(cluste
     assert await key.set(A3, "third") == "created"
 
 
+@simulated(reusing(settings_of()))
+async def test_late_generation_costs_no_more_than_an_early_one(cluster):
+    key, sent, numbers = Key(cluster, "key"), [], count()
+    for op in (*ELECTION, Op.RESERVE, Op.CONSUME, Op.FETCH):
+        intercept(cluster, A1, op, lambda send, peer, op=op: (sent.append((op, peer)), send()))
+
+    async def cost_after(rounds):
+        """Return the last round's requests, and the number and sizes of the rows that stay."""
+        for number in islice(numbers, rounds):
+            await asyncio.sleep(STEP_S)
+            sent.clear()
+            assert await key.set(A1, f"{number:03}") == "created"
+            assert await key.take(A1) == f"{number:03}"
+        await asyncio.sleep(STEP_S)
+        return Counter(sent), Counter(
+            (owner, row_key[:1], len(value))
+            for owner in OWNERS
+            for row_key, value in cluster.nodes[owner].disk.values.items()
+            # Every write extends this log, until the next snapshot of the Merkle trees.
+            if not row_key.startswith(MERKLE_LEAF_CHANGES_PREFIX)
+        )
+
+    await asyncio.sleep(CAUGHT_UP_S)
+    assert await cost_after(3) == await cost_after(30)
+
+
+@simulated(FIVE)
+async def test_operator_sees_the_generation_on_each_replica(cluster):
+    key = Key(cluster)
+    await key.set(A1, "first")
+    await key.take(A1)
+    key.lose(A1, ELECTION, A3)
+    await key.set(A1, "second")
+    view = await on(cluster, "a4", lambda node: report_document_replicas(node, "", key.id))
+    remarks = {row[0]: row[-1] for row in replicas_table(view).rows}
+    assert remarks == {A1: "generation 1", A2: "generation 1", A3: ""}
+
+
 # Purges -------------------------------------------------------------------------------------------
 
 
@@ -650,8 +722,7 @@ async def test_session_of_a_rejected_create_hides_the_deleted_generation(cluster
     await key.set(A1, "first")
     await key.take(A1)
     await key.set(A1, "second")
-    # After its start, a node confirms its reads until it has caught up.
-    await asyncio.sleep(10)
+    await asyncio.sleep(CAUGHT_UP_S)
     key.lose(A1, [Op.MERGE, Op.CONSUME], stale)
     assert await key.take(A1) == "second"
     with pytest.raises(IdempotencyKeyDeleted):

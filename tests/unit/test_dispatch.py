@@ -17,7 +17,13 @@ from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavaila
 from kvnode.record import DEFAULT_CONTENT_BYTES_MAX, Create, Record, Tombstone, VersionSeenByClient
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
-from kvnode.replica.handlers import DocumentInspection, ReplicaHandlers, decode_inspect_response
+from kvnode.replica.handlers import (
+    DocumentInspection,
+    RecordMetadata,
+    ReplicaHandlers,
+    decode_inspect_response,
+    encode_inspect_response,
+)
 from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import TakeReservations
@@ -437,6 +443,16 @@ def test_response_with_wrong_fields_fails_validation(op):
             wrong += [[*answer[:at], "text", *answer[at + 1 :]]]
     for fields in wrong:
         assert validate_response(op, fields).startswith("the response is malformed: "), fields
+
+
+@pytest.mark.parametrize(("generation", "extra"), [(0, []), (3, [3])])
+def test_inspect_response_has_a_generation_only_if_it_is_not_0(generation, extra):
+    """Release 0.2 rejects a record with a seventh field."""
+    metadata = RecordMetadata(1, 2, None, 4, 5, 6, generation)
+    inspection = DocumentInspection(True, None, metadata, False, (), None)
+    fields = encode_inspect_response(inspection)
+    assert list(fields[2]) == [1, 2, None, 4, 5, 6, *extra]
+    assert decode_inspect_response(fields) == inspection
 
 
 def test_inspect_request_responds_at_once_and_does_not_show_uncommitted_writes():

@@ -165,6 +165,7 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: LogAndSig
                 client.new_rpc_requester(PEER_TIMEOUT_S),
                 lambda: [node.node_id for node in peers],
             ),
+            eraser=client,
             region=region,
             host=host,
             ports=(arguments.port, arguments.ops_port),

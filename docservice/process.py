@@ -44,7 +44,7 @@ from kvnode.security.hosts import operations_port_hosts
 from kvnode.security.tokens import TokenVerifier
 from kvnode.services.jobs import Jobs
 from kvnode.storage.commit import WRITE_BUFFER_BYTES
-from kvnode.store import DocumentStore, LocalReplica
+from kvnode.store import DocumentStore, LocalReplica, SubjectEraser
 from kvnode.system import SystemClock, SystemEntropy, tune_garbage_collector
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.rates import Traffic
@@ -119,6 +119,7 @@ class DocumentServiceProcess:
         access: AccessRegistry,
         traces: TraceEndpoints,
         *,
+        eraser: SubjectEraser,
         region: str,
         host: str,
         ports: tuple[int, int],
@@ -167,6 +168,7 @@ class DocumentServiceProcess:
             service = Service(
                 store,
                 settings,
+                eraser=eraser,
                 region=region,
                 secret=self.secret,
                 clock=self.clock,

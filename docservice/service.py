@@ -29,7 +29,7 @@ from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.recent import ApproximateLruCache
 from kvnode.security.tokens import Grant, Scope
-from kvnode.store import DocumentStore, LocalReplica
+from kvnode.store import DocumentStore, LocalReplica, SubjectEraser
 from kvnode.subjects import SubjectHasher
 from kvnode.topology.settings import ClusterSettings
 
@@ -66,6 +66,7 @@ class Service:
         store: DocumentStore,
         settings: ClusterSettings,
         *,
+        eraser: SubjectEraser,
         region: str,
         secret: bytes,
         clock: Clock,
@@ -85,7 +86,7 @@ class Service:
         self.session_tokens = SessionTokenCodec(secret)
         self.authenticator = authenticator
         self.quotas: Quotas | None = None
-        self._store, self._secret = store, secret
+        self._store, self._eraser, self._secret = store, eraser, secret
         self._clock, self._wall_ms = clock, clock.wall_ms
         #: The default tenant's documents. Adapters use the ``document_service`` of a caller.
         self.documents = DocumentService(
@@ -153,7 +154,7 @@ class Service:
     ) -> Caller:
         documents = self.documents.for_tenant(tenant)
         hasher = SubjectHasher(self._secret, bytes.fromhex(self.settings.cluster_id), tenant)
-        subjects = SubjectService(self._store, hasher)
+        subjects = SubjectService(self._store, self._eraser, hasher, tenant)
         return Caller(documents, KeyService(documents, self._clock), subjects, grant, account)
 
     def _reset_auth_cache_and_quotas(self) -> None:

@@ -24,12 +24,21 @@ from docservice.client import arguments
 from docservice.http.serving import serve_documents
 from docservice.service import Service
 from kvnode.admin.metrics.requests import HttpMetrics
+from kvnode.attributes import decode_attributes
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode, lifetime_of
 from kvnode.errors import StoreError
 from kvnode.generations import is_reusable, propose_successor
 from kvnode.log import Log
-from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX, Record, Status, merge
+from kvnode.ports import Clock, Entropy
+from kvnode.record import (
+    CONTENT_BYTES_MAX,
+    DEFAULT_CONTENT_BYTES_MAX,
+    Record,
+    Status,
+    Tombstone,
+    merge,
+)
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.store import (
@@ -37,6 +46,7 @@ from kvnode.store import (
     ReadOptions,
     ReadResult,
     ResultCallback,
+    SubjectErasure,
     TakeResult,
     UniformWriteResults,
     WriteOptions,
@@ -56,6 +66,7 @@ R = TypeVar("R")
 
 _REGION: Final = "test"
 _SHUTDOWN_GRACE_S: Final = 1.0
+_ERASURE_ID_BYTES: Final = 16
 
 
 class _AdjustableClock(SystemClock):
@@ -164,11 +175,28 @@ class MemoryStore:
         assert record.tombstone is not None
         stored, taken, majority = self._stored_record(document_id), None, self.copies // 2 + 1
         if stored is not None and stored.status(record.tombstone.deleted_at_ms) is Status.ACTIVE:
-            if is_derived_from_key(document_id):
-                record = Record(tombstone=record.tombstone.naming(stored))
-            taken, stored = stored.create, merge(stored, record)
-            self.records[document_id] = stored
+            taken, stored = stored.create, self._erase(document_id, record.tombstone)
         return TakeResult(taken, stored, majority, majority, self.copies)
+
+    def erase_documents_of(self, subject_hash: bytes, tombstone: Tombstone) -> int:
+        """Erase the documents that have a subject, even deleted ones, and return their number."""
+        ids = [
+            document_id
+            for document_id in list(self.records)
+            if (record := self._stored_record(document_id)) is not None
+            and record.create is not None
+            and subject_hash in decode_attributes(record.create.attributes).subjects
+        ]
+        for document_id in ids:
+            self._erase(document_id, tombstone)
+        return len(ids)
+
+    def _erase(self, document_id: bytes, tombstone: Tombstone) -> Record:
+        stored = self.records[document_id]
+        if is_derived_from_key(document_id):
+            tombstone = tombstone.naming(stored)
+        erased = self.records[document_id] = merge(stored, Record(tombstone=tombstone))
+        return erased
 
     def _merge(self, document_id: bytes, record: Record, options: WriteOptions) -> WriteResult:
         stored = self._stored_record(document_id)
@@ -203,6 +231,50 @@ class _PurgingStore(MemoryStore):
             del self.records[document_id]
             return None
         return record
+
+
+class MemorySubjectEraser:
+    """A ``SubjectEraser`` for a ``MemoryStore``.
+
+    Documents are unreadable at once. An erasure is complete after ``lifecycle.erasure_deadline_s``,
+    which is the longest that a healthy cluster takes.
+    """
+
+    def __init__(
+        self, store: MemoryStore, settings: ClusterSettings, clock: Clock, entropy: Entropy
+    ) -> None:
+        self._store, self._clock, self._entropy = store, clock, entropy
+        self._deadline_ms = 1000 * settings.lifecycle.erasure_deadline_s
+        self._retention_ms = int(1000 * settings.lifecycle.tombstone_retention_s)
+        self._erasures_by_tenant_and_id: dict[tuple[str, bytes], SubjectErasure] = {}
+        self._latest_id_by_subject_hash: dict[bytes, bytes] = {}
+
+    async def erase_subject(
+        self, tenant: str, subject_hash: bytes, deadline_s: float
+    ) -> SubjectErasure | None:
+        now_ms, nodes = self._clock.wall_ms(), self._store.copies
+        tombstone = Tombstone(now_ms, now_ms + self._retention_ms, erased=True)
+        if count := self._store.erase_documents_of(subject_hash, tombstone):
+            new_id = self._entropy.random_bytes(_ERASURE_ID_BYTES)
+            erasure = SubjectErasure(new_id, now_ms, count, nodes, nodes, 0, 0)
+            self._erasures_by_tenant_and_id[tenant, new_id] = erasure
+            self._latest_id_by_subject_hash[subject_hash] = new_id
+        erasure_id = self._latest_id_by_subject_hash.get(subject_hash, b"")
+        return await self.subject_erasure(tenant, erasure_id, deadline_s)
+
+    async def subject_erasure(
+        self, tenant: str, erasure_id: bytes, deadline_s: float
+    ) -> SubjectErasure | None:
+        del deadline_s
+        erasure, now_ms = (
+            self._erasures_by_tenant_and_id.get((tenant, erasure_id)),
+            self._clock.wall_ms(),
+        )
+        if erasure is None or now_ms > erasure.requested_at_ms + self._retention_ms:
+            return None
+        if now_ms < erasure.requested_at_ms + self._deadline_ms:
+            return erasure
+        return msgspec.structs.replace(erasure, confirmed_node_count=erasure.node_count)
 
 
 @contextmanager
@@ -273,9 +345,11 @@ async def _run_http_server(secure: bool, documents: DocumentSettings) -> AsyncIt
     verifier = TokenVerifier(secret, cluster_id)
     # Tokens follow the real time, so that they outlive ``advance``.
     authenticator = Authenticator(verifier, AccessRegistry(), clock=SystemClock(), log=log)
+    store = _PurgingStore(settings, clock)
     service = Service(
-        _PurgingStore(settings, clock),
+        store,
         settings,
+        eraser=MemorySubjectEraser(store, settings, clock, entropy),
         region=_REGION,
         secret=secret,
         clock=clock,

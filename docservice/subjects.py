@@ -8,6 +8,7 @@ Rules
    would miss its copies.
 3. A document that is copied from an export has only hashes. They are accepted only with this
    tenant's key id, because no erasure would find a hash that another key has produced.
+4. An application learns only counts about an erasure, and only about those of its own tenant.
 """
 
 import re
@@ -15,7 +16,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvnode.errors import StoreError, UpgradeNotFinalized
-from kvnode.store import DocumentStore
+from kvnode.store import DocumentStore, SubjectEraser, SubjectErasure
 from kvnode.subjects import (
     SUBJECT_BYTES_MAX,
     SUBJECT_HASH_BYTES,
@@ -35,11 +36,27 @@ class InvalidSubjects(StoreError):
     code = "invalid-document"
 
 
-class SubjectService:
-    """Hashes the subjects of one tenant."""
+class SubjectNotFound(StoreError):
+    """Every node was searched, and none has a document or an earlier erasure of the subject."""
 
-    def __init__(self, store: DocumentStore, hasher: SubjectHasher) -> None:
+    code = "not-found"
+
+
+class ErasureNotFound(StoreError):
+    """The tenant has no erasure with this id."""
+
+    code = "no-such-erasure"
+
+
+class SubjectService:
+    """Hashes and erases the subjects of one tenant."""
+
+    def __init__(
+        self, store: DocumentStore, eraser: SubjectEraser, hasher: SubjectHasher, tenant: str
+    ) -> None:
         self._store = store
+        self._eraser = eraser
+        self._tenant = tenant
         self._hasher = hasher
 
     def hashes_to_store(
@@ -62,12 +79,35 @@ class SubjectService:
                 "would find this document by its subject_hashes; load it into the original tenant "
                 "of the original cluster, or of a cluster that was created with --like"
             )
+        self._require_format()
+        return tuple(sorted(hashes))
+
+    async def erase(self, subject: str, deadline_s: float) -> SubjectErasure:
+        """Erase a subject's documents. Raises InvalidSubjects, SubjectNotFound or StoreError."""
+        subject_hash = self._hash(subject)
+        self._require_format()
+        erasure = await self._eraser.erase_subject(self._tenant, subject_hash, deadline_s)
+        if erasure is None:
+            raise SubjectNotFound(
+                "No document has this subject, so nothing was erased; check its spelling, and the "
+                "token's tenant"
+            )
+        return erasure
+
+    async def get_erasure(self, erasure_id: bytes, deadline_s: float) -> SubjectErasure:
+        """Return the current state of an erasure. Raises ErasureNotFound or StoreError."""
+        self._require_format()
+        erasure = await self._eraser.subject_erasure(self._tenant, erasure_id, deadline_s)
+        if erasure is None:
+            raise ErasureNotFound
+        return erasure
+
+    def _require_format(self) -> None:
         if self._store.cluster_format() < KEY_GENERATIONS_FORMAT:
             raise UpgradeNotFinalized(
                 f"Subjects need cluster format {KEY_GENERATIONS_FORMAT}; upgrade every node, then "
                 "run `stele upgrade finalize`"
             )
-        return tuple(sorted(hashes))
 
     def _hash(self, subject: str) -> bytes:
         if not 0 < (size := len(subject.encode())) <= SUBJECT_BYTES_MAX:

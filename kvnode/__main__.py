@@ -279,6 +279,7 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
             node.coordinator,
             node.access,
             traces,
+            eraser=node.erasures,
             region=node.region,
             host=node.listen_host,
             ports=(node.own_settings.http_port, node.own_settings.ops_port),

@@ -7,6 +7,8 @@
 //     await stele.delete({ id }, { ifMatch: "*" }); // erase: true drops the content too
 //     await stele.create(bytes, { key: "logo", mediaType: "image/png" }); // a Uint8Array
 //     const { data } = await stele.take({ key: "logo" }); // at most one caller gets it
+//     await stele.create("address", { subjects: ["user:42"] });
+//     const { unreadable } = await stele.eraseSubject("user:42"); // all of that user's documents
 //
 // It follows the rules of the Python client. A wrong type or an unknown option throws a TypeError,
 // and nothing is sent. Every other failure throws a SteleError. Retries are safe, because every
@@ -28,12 +30,17 @@ const KEY_BYTES_MAX = 255;
 const TTL_SECONDS_MAX = 100 * 366 * 24 * 3600;
 const CONSISTENCIES = ["one", "two", "quorum", "all", "local_quorum", "each_quorum"];
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
+const ERASURE_ID = /^[0-9a-f]{32}$/;
 const PRINTABLE_ASCII = /^[ -~]+$/;
 const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
 // These fields are allowed so that a returned document can be passed to get, delete and take.
 const DOCUMENT_FIELDS = [
   ...["content", "encoding", "attributes", "status"],
   ...["created_at", "delete_at", "checksum", "generation", "replayed"],
+];
+const BULK_CREATE_FIELDS = [
+  ...["op", "content", "encoding", "idempotency_key", "ttl_seconds", "attributes", "subjects"],
+  ...["expires_at_ms", "reuse_expired_key", "subject_hashes", "subject_key_id"],
 ];
 // A server rejects a delete with "generation-required" if it needs the number.
 const UNKNOWN_GENERATION = "unknown";
@@ -109,17 +116,21 @@ export class Stele {
   /**
    * Create a document from a string, a Uint8Array or an ArrayBuffer. The same `key` gives the same
    * document, however often it is created. `mediaType` is short for `attributes: { media_type }`.
-   * Every method takes `signal` (an AbortSignal), and all except `take` also accept
-   * `consistency` and `sloppy`.
+   * `subjects` lists the people whose data it holds, for `eraseSubject`. Every method takes
+   * `signal` (an AbortSignal). `create`, `get`, `delete` and `bulk` also take `consistency` and
+   * `sloppy`.
    */
   async create(content, options = {}) {
-    const { key, ttlSeconds, mediaType, attributes } = checkFields(options, "options", [
-      ...["key", "ttlSeconds", "mediaType", "attributes"],
+    const { key, ttlSeconds, mediaType, attributes, subjects } = checkFields(options, "options", [
+      ...["key", "ttlSeconds", "mediaType", "attributes", "subjects"],
       ...CALL_OPTIONS,
     ]);
     const call = this.#newCall(options);
-    const checked = checkAttributes(attributes, mediaType);
-    const operation = createOperation(content, key, ttlSeconds, checked, "invalid-header");
+    const fields = {
+      attributes: checkAttributes(attributes, mediaType),
+      subjects: checkTexts(subjects, "subjects"),
+    };
+    const operation = createOperation(content, key, ttlSeconds, fields, "invalid-header");
     const { op, idempotency_key, ...body } = operation;
     const headers = {};
     // Load balancers retry a create only with the header, and older nodes require it.
@@ -128,8 +139,8 @@ export class Stele {
     } else {
       body.idempotency_key = idempotency_key;
     }
-    const request = { method: "POST", path: "", headers, body, operation, accepts: isCreated };
-    const response = await this.#request(call, request);
+    const request = { method: "POST", path: "/documents", headers, body, operation };
+    const response = await this.#request(call, { ...request, accepts: isCreated });
     this.#session.record([[operation, response.value.id]], response);
     return { ...response.value, replayed: response.headers.get("Idempotency-Replayed") === "true" };
   }
@@ -174,7 +185,8 @@ export class Stele {
     const allowed = ["ifMatch", "erase", "generation", ...CALL_OPTIONS];
     const { ifMatch, erase, generation } = checkFields(options, "options", allowed);
     const call = this.#newCall(options);
-    const operation = { ...checkErase(erase), ...namedOperation("delete", name, "invalid-query") };
+    const flag = checkFlag("erase", erase);
+    const operation = { ...flag, ...namedOperation("delete", name, "invalid-query") };
     const accepts = (_, reply) => reply.status === 204 || reply.headers.has("Stele-Acks");
     const send = (limit) => {
       const headers = { "Stele-Generation": `${limit ?? UNKNOWN_GENERATION}` };
@@ -187,6 +199,31 @@ export class Stele {
     });
     const id = response.headers.get("Content-Location")?.split("/").pop();
     this.#session.record([[operation, id]], response);
+  }
+
+  /**
+   * Erase all documents that were created with a subject, in every region. In the result,
+   * `unreadable` reports whether every node has dropped them, and `complete` whether they have
+   * left the nodes' files too. An unknown subject throws "not-found".
+   */
+  async eraseSubject(subject, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", ["signal"]));
+    // An abandoned attempt could run after the call has returned, and erase later documents.
+    call.tryTimeoutMs = TIMER_MS_MAX;
+    const body = { subject: checkText(subject, "subject") };
+    const request = { method: "POST", path: "/subjects/erase", body, accepts: isErasure };
+    return (await this.#request(call, request)).value;
+  }
+
+  /** Return the current state of an erasure, given the `id` that `eraseSubject` returned. */
+  async getErasure(id, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", ["signal"]));
+    // Any other text could lead to another path.
+    if (!ERASURE_ID.test(checkText(id, "id"))) {
+      throw rejection("no-such-erasure", "the id must be 32 hexadecimal digits, as in erasure.id");
+    }
+    const request = { method: "GET", path: `/subjects/erasures/${id}`, accepts: isErasure };
+    return (await this.#request(call, request)).value;
   }
 
   /**
@@ -378,7 +415,7 @@ export class Stele {
     if (authorization) headers.Authorization = authorization;
     if (sessionTokens.length) headers["Stele-Session"] = sessionTokens.join();
     const query = [...(request.query ?? []), ...call.query].join("&");
-    const url = `${server.url}/documents${request.path}${query && "?"}${query}`;
+    const url = `${server.url}${request.path}${query && "?"}${query}`;
     const body = JSON.stringify(request.body);
     // A redirect would turn a POST into a GET, and a cache could return a deleted document.
     const init = { method: request.method, headers, body, redirect: "manual", cache: "no-store" };
@@ -613,6 +650,13 @@ function checkText(value, name) {
   return value;
 }
 
+/** Copy an optional array of strings. Older nodes reject its field, so an empty one is omitted. */
+function checkTexts(values, name) {
+  if (values != null && !Array.isArray(values)) throw wrongType(values, name, "an array");
+  const texts = Array.from(values ?? [], (value) => checkText(value, `an item of ${name}`));
+  return texts.length ? texts : undefined;
+}
+
 /** Combine attributes and a media type into one JSON object. The server checks its fields. */
 function checkAttributes(attributes, mediaType) {
   if (attributes != null && !isPlainObject(attributes)) {
@@ -642,10 +686,10 @@ function isPlainObject(value) {
   return Object.prototype.toString.call(value) === "[object Object]";
 }
 
-/** Validate `erase`. Older nodes reject the field, so it is sent only when it is true. */
-function checkErase(erase = false) {
-  if (typeof erase !== "boolean") throw wrongType(erase, "erase", "a boolean");
-  return erase ? { erase } : {};
+/** Validate a boolean field. Older nodes reject it, so it is sent only when it is true. */
+function checkFlag(name, value = false) {
+  if (typeof value !== "boolean") throw wrongType(value, name, "a boolean");
+  return value ? { [name]: true } : {};
 }
 
 function checkDuration(value, name) {
@@ -706,7 +750,7 @@ function parseServer(given) {
 
 // Operations in the format of bulk requests. `keyCode` is the server's code for an invalid key.
 
-function createOperation(content, key, ttlSeconds, attributes, keyCode) {
+function createOperation(content, key, ttlSeconds, checkedFields, keyCode) {
   const bytes = bytesOf(content);
   if (ttlSeconds != null && !Number.isInteger(ttlSeconds)) {
     throw wrongType(ttlSeconds, "the TTL", "a whole number of seconds");
@@ -724,7 +768,7 @@ function createOperation(content, key, ttlSeconds, attributes, keyCode) {
       `the TTL is ${ttlSeconds}; it must be from 1 to ${TTL_SECONDS_MAX} seconds`,
     );
   }
-  const fields = { idempotency_key, ttl_seconds: ttlSeconds ?? undefined, attributes };
+  const fields = { idempotency_key, ttl_seconds: ttlSeconds ?? undefined, ...checkedFields };
   return { op: "create", ...contentField(content, bytes), ...fields };
 }
 
@@ -800,8 +844,7 @@ function namedOperation(op, name, keyCode) {
 function bulkOperation(given, index) {
   try {
     if (given?.op === "create") {
-      const fields = ["content", "encoding", "idempotency_key", "ttl_seconds", "attributes"];
-      checkFields(given, "a create", ["op", ...fields]);
+      checkFields(given, "a create", BULK_CREATE_FIELDS);
       if (given.encoding != null && given.encoding !== "base64") {
         throw new TypeError('encoding must be "base64", or be left out');
       }
@@ -809,7 +852,7 @@ function bulkOperation(given, index) {
         given.encoding ? fromBase64(checkText(given.content, "content")) : given.content,
         given.idempotency_key,
         given.ttl_seconds,
-        checkAttributes(given.attributes),
+        checkBulkCreateFields(given),
         "invalid-document",
       );
     }
@@ -817,12 +860,28 @@ function bulkOperation(given, index) {
       throw new TypeError('op must be "create", "get" or "delete"');
     const fields = ["op", "id", "key", ...(given.op === "delete" ? ["erase", "generation"] : [])];
     const { op, erase, generation, ...name } = checkFields(given, `a ${given.op}`, fields);
-    const options = { ...checkErase(erase), ...checkGeneration(generation) };
+    const options = { ...checkFlag("erase", erase), ...checkGeneration(generation) };
     return { ...options, ...namedOperation(op, name, "invalid-document") };
   } catch (error) {
     if (error instanceof SteleError) return error;
     throw new TypeError(`operations[${index}]: ${error.message}`);
   }
+}
+
+/** Check the types of a bulk create's optional fields. The server checks their values. */
+function checkBulkCreateFields(given) {
+  if (given.expires_at_ms != null && !Number.isSafeInteger(given.expires_at_ms)) {
+    throw wrongType(given.expires_at_ms, "expires_at_ms", "a whole number of milliseconds");
+  }
+  const subject_hashes = checkTexts(given.subject_hashes, "subject_hashes");
+  return {
+    attributes: checkAttributes(given.attributes),
+    subjects: checkTexts(given.subjects, "subjects"),
+    expires_at_ms: given.expires_at_ms ?? undefined,
+    ...checkFlag("reuse_expired_key", given.reuse_expired_key),
+    subject_hashes,
+    subject_key_id: subject_hashes && checkText(given.subject_key_id, "subject_key_id"),
+  };
 }
 
 // crypto.randomUUID is missing on pages without HTTPS.
@@ -836,7 +895,7 @@ function requestFor(operation) {
   const { op, id, key, erase } = operation;
   const query = id ? [] : [`key=${encodeURIComponent(key)}`];
   if (erase) query.push("erase=true");
-  const path = id ? `/${id}` : "";
+  const path = id ? `/documents/${id}` : "/documents";
   return { method: op.toUpperCase(), path, query, operation, operations: [operation] };
 }
 
@@ -847,7 +906,8 @@ function bulkRequest(operations) {
     value.results.every((result) => Number.isInteger(result?.status));
   const hasDelete = operations.some(({ op }) => op === "delete");
   const headers = hasDelete ? { "Stele-Generation": UNKNOWN_GENERATION } : {};
-  return { method: "POST", path: "/_bulk", body: { operations }, headers, operations, accepts };
+  const path = "/documents/_bulk";
+  return { method: "POST", path, body: { operations }, headers, operations, accepts };
 }
 
 function isCreated(value) {
@@ -856,6 +916,11 @@ function isCreated(value) {
 
 function isDocument(value) {
   return isCreated(value) && typeof value.content === "string";
+}
+
+function isErasure(value) {
+  const flags = [value?.unreadable, value?.complete];
+  return typeof value?.id === "string" && flags.every((flag) => typeof flag === "boolean");
 }
 
 /** Add `data` and `mediaType`. They are not enumerable, so the document's JSON stays the API's. */
@@ -885,6 +950,7 @@ const REJECTIONS = {
   "invalid-header": [400, "A request header is not valid"],
   unauthorized: [401, "A valid token is needed"],
   "scope-missing": [403, "The token does not permit this"],
+  "no-such-erasure": [404, "There is no such erasure"],
   "content-too-large": [413, "The content is too long"],
   "body-too-large": [413, "The request body is too long"],
   "invalid-document": [422, "The body has invalid fields"],

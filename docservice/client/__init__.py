@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING
 from docservice.client import errors
 from docservice.client.core import Options
 from docservice.client.errors import *  # noqa: F403 (it defines __all__)
-from docservice.client.model import Consistency, CreatedDocument, Document, How, NewDocument
+from docservice.client.model import (
+    Consistency,
+    CreatedDocument,
+    Document,
+    Erasure,
+    How,
+    NewDocument,
+)
 from docservice.client.retrying import Retrying
 from docservice.client.session import Session
 from docservice.client.sync import Client
@@ -42,6 +49,7 @@ __all__ = [
     "Consistency",
     "CreatedDocument",
     "Document",
+    "Erasure",
     "How",
     "NewDocument",
     "Options",

@@ -45,7 +45,7 @@ from docservice.client.errors import (
     Unauthorized,
     Untrusted,
 )
-from docservice.client.model import CreatedDocument, Document, How, NewDocument
+from docservice.client.model import CreatedDocument, Document, Erasure, How, NewDocument
 from docservice.client.retrying import Budget, Endpoint, Endpoints, Retrying
 from docservice.client.routing import Routing, parse_routing
 from docservice.client.session import BULK_KNOWN, Session
@@ -302,6 +302,27 @@ class ClientCore(ABC):
         return cast(
             "Document", await self._run_single_operation(wire.about("take", document_id, key), None)
         )
+
+    async def erase_subject(self, subject: str) -> Erasure:
+        """Erase all documents that were created with a subject, in every region.
+
+        The call returns once the reachable nodes have dropped the documents. The result reports
+        whether that includes every node. Their files are rewritten later; poll ``get_erasure``.
+
+        Raises:
+            NotFound: No node has a document or an earlier erasure of this subject.
+            SteleError: Any other error. It is safe to repeat the call.
+        """
+        return wire.erasure_in(await self._send_single(wire.erase_subject_request(subject)))
+
+    async def get_erasure(self, erasure_id: str) -> Erasure:
+        """Return the current state of an erasure, given the ``id`` that ``erase_subject`` returned.
+
+        Raises:
+            NoSuchErasure: The tenant has no such erasure, or it is no longer kept.
+            SteleError: Any other error of ``docservice.client.errors``.
+        """
+        return wire.erasure_in(await self._send_single(wire.get_erasure_request(erasure_id)))
 
     async def _run_single_operation(
         self, operation: Operation, how: How | None, if_match: str | None = None
@@ -606,9 +627,9 @@ class ClientCore(ABC):
         started_s = self._now()
         left_s = min(deadline_s - started_s, _ATTEMPT_TIMEOUT_S_MAX)
         connect_s = max(min(self._retrying.try_timeout_s, left_s), 0.001)
-        # Giving up on a take that was sent loses the document, so it gets all the remaining time.
-        timeout_s = connect_s if request.is_idempotent else max(left_s, 0.001)
-        if not request.is_idempotent:
+        timeout_s = connect_s
+        if request.waits_until_deadline:
+            timeout_s = max(left_s, 0.001)
             request = replace(request, connect_timeout_s=connect_s)
         if self._region is not None:
             headers["Stele-Region"] = endpoint.region

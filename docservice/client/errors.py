@@ -45,6 +45,7 @@ __all__ = [
     "MethodNotAllowed",
     "MethodNotImplemented",
     "NoAnswer",
+    "NoSuchErasure",
     "NoSuchPage",
     "NodeLost",
     "NotAcceptable",
@@ -149,7 +150,10 @@ _ERROR_CATALOGUE_TEXT: Final = """
     restart the nodes.
 404 not-found: There is no such document
     A majority of the document's replicas do not have it. A single lagging replica never causes
-    this response.
+    this response. For POST /subjects/erase, every node was searched, and none knows the subject.
+404 no-such-erasure: There is no such erasure
+    The token's tenant has no erasure with this id, as POST /subjects/erase returned it. An erasure
+    is kept for at least lifecycle.tombstone_retention_s (30 days by default).
 404 no-such-page: Nothing is served at this path
     See /docs or /openapi.json for the paths of this server.
 405 method-not-allowed: The method is not allowed here
@@ -411,6 +415,9 @@ class RangeNotSatisfiable(ProblemError, code="range-not-satisfiable"): ...
 
 
 class NotFound(ProblemError, code="not-found"): ...
+
+
+class NoSuchErasure(ProblemError, code="no-such-erasure"): ...
 
 
 #: HTTP 404 for an unknown URL path. A missing document raises ``NotFound`` instead.

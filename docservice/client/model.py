@@ -121,6 +121,28 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
     replayed: bool = False
 
 
+@dataclass(init=False, repr=False, eq=False, match_args=False)
+class Erasure(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a subject's erasure, as ``erase_subject`` and ``get_erasure`` return it."""
+
+    id: str
+    requested_at: datetime
+    #: The number of documents that were found so far.
+    documents: int
+    #: Whether every node has dropped the documents, so that no read can return them.
+    unreadable: bool
+    #: Whether the documents have also left the files of every node. Backups are not covered.
+    complete: bool
+    #: The number of nodes in all regions.
+    nodes: int
+    #: How many nodes may still serve a document, for example because they are down.
+    nodes_pending_drop: int
+    #: How many nodes may still have a document in their files.
+    nodes_pending_rewrite: int
+    #: How many former nodes have disks that are not known to be wiped.
+    nodes_unwiped: int
+
+
 class NewDocument(msgspec.Struct, frozen=True):
     """A document to create, with its TTL, idempotency key, attributes and subjects.
 

@@ -197,6 +197,8 @@ class Client:
     get = _as_blocking_method(ClientCore.get)
     delete = _as_blocking_method(ClientCore.delete)
     take = _as_blocking_method(ClientCore.take)
+    erase_subject = _as_blocking_method(ClientCore.erase_subject)
+    get_erasure = _as_blocking_method(ClientCore.get_erasure)
     create_many = _as_blocking_method(ClientCore.create_many)
     get_many = _as_blocking_method(ClientCore.get_many)
     delete_many = _as_blocking_method(ClientCore.delete_many)

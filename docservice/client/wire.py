@@ -35,6 +35,7 @@ from docservice.client.errors import (
     InvalidQuery,
     InvalidSession,
     NoAnswer,
+    NoSuchErasure,
     NotFound,
     NotStele,
     Problem,
@@ -50,6 +51,7 @@ from docservice.client.errors import (
 from docservice.client.model import (
     CreatedDocument,
     Document,
+    Erasure,
     ExtendedDocument,
     How,
     NewDocument,
@@ -79,6 +81,7 @@ _RANDOM_IDEMPOTENCY_KEY_BYTES: Final = 16
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
+_ERASURE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 _JSON_HEADERS: Final = {"Content-Type": "application/json"}
 #: Every delete is limited to one generation of its key, so that no attempt can remove the next
 #: one. A server requests the number if it needs it (``docservice.generations``).
@@ -118,6 +121,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     key: str | None = None
     #: False for a take, which must not be sent again once it may have taken effect.
     is_idempotent: bool = True
+    #: Whether an attempt gets all the time until the deadline, instead of ``try_timeout_s``.
+    waits_until_deadline: bool = False
     #: The connect timeout, if it is shorter than the timeout of the attempt.
     connect_timeout_s: float | None = None
 
@@ -437,6 +442,8 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
         document_id=document_id,
         key=key,
         is_idempotent=name != "take",
+        # Giving up on a take that was sent loses the document.
+        waits_until_deadline=name == "take",
     )
     return (
         for_generation(request, operation["generation"]) if "generation" in operation else request
@@ -468,6 +475,32 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
         document_ids=ids_of(operations),
         headers=headers,
     )
+
+
+def erase_subject_request(subject: object) -> Request:
+    """Encode the request that erases a subject. Raises TypeError."""
+    return Request(
+        method="POST",
+        target="/subjects/erase",
+        body=msgspec.json.encode({"subject": arguments.text(subject, "subject")}),
+        headers=_JSON_HEADERS,
+        # An abandoned attempt could run after the call has returned, and erase later documents.
+        waits_until_deadline=True,
+    )
+
+
+def get_erasure_request(erasure_id: object) -> Request:
+    """Encode the request for an erasure's state. Raises TypeError or NoSuchErasure."""
+    checked = arguments.text(erasure_id, "erasure_id")
+    # Any other text could lead to another path.
+    if not _ERASURE_ID_PATTERN.fullmatch(checked):
+        raise refusal(NoSuchErasure, "the id must be 32 hexadecimal digits, as in erasure.id")
+    return Request(method="GET", target=f"/subjects/erasures/{checked}")
+
+
+def erasure_in(answer: Answer) -> Erasure:
+    """Decode the response to a request that starts or polls an erasure."""
+    return _decode_body(answer, Erasure)
 
 
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ Rules
    The request can access only the documents of the token's tenant.
 """
 
+from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Final
 
@@ -35,6 +36,7 @@ from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified, par
 from docservice.http.cors import resource_policy_header
 from docservice.http.creates import CreateApi
 from docservice.http.digests import verify_digests
+from docservice.http.erasures import ErasureApi
 from docservice.http.headers import (
     GENERATION_HEADER,
     IDEMPOTENCY_KEY,
@@ -58,7 +60,10 @@ from docservice.http.replies import (
     BULK_ROUTE,
     DOCUMENT_BY_ID_ROUTE,
     DOCUMENTS_ROUTE,
+    ERASE_SUBJECT_ROUTE,
+    ERASURE_ROUTE,
     OBJECT_ROUTE,
+    TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
     TAKE_PATH_SUFFIX,
     Reply,
@@ -90,6 +95,8 @@ _PARSED_QUERY_CACHE_SIZE: Final = 256
 #: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
 #: need no token.
 AuthenticationResult = Caller | Exception | None
+#: Serves a request, given its caller, session, path and query string.
+_Handler = Callable[[HttpExchange, Caller, Session, str, str], Awaitable[Reply]]
 
 
 class LocalReadMiss(msgspec.Struct):
@@ -124,7 +131,15 @@ class DocumentApi:
         )
         #: Converts a query string to read and write quorums, and caches the result.
         self.parse_quorums = lru_cache(_PARSED_QUERY_CACHE_SIZE)(self._parse_quorums_uncached)
-        self._object_api = ObjectApi(service.settings, replies, clock)
+        erasures = ErasureApi(service, replies, self._body_reader, self.timeout_ms_max, clock)
+        #: The handlers of the routes that ``respond`` does not test for itself.
+        self._handlers: dict[str, _Handler] = {
+            OBJECT_ROUTE: ObjectApi(service.settings, replies, clock).respond,
+            TAKE_BY_ID_ROUTE: self._serve_take,
+            TAKE_BY_KEY_ROUTE: self._serve_take,
+            ERASE_SUBJECT_ROUTE: erasures.erase,
+            ERASURE_ROUTE: erasures.poll,
+        }
         self.create_api = CreateApi(
             service,
             replies,
@@ -172,10 +187,8 @@ class DocumentApi:
                     )
                 elif route is BULK_ROUTE:
                     reply = await self._serve_bulk(exchange, caller, session, query)
-                elif route is OBJECT_ROUTE:
-                    reply = await self._object_api.respond(exchange, caller, session, path, query)
                 else:
-                    reply = await self._serve_take(request, caller, session, path, query)
+                    reply = await self._handlers[route](exchange, caller, session, path, query)
             elif caller is not None:
                 reply = replies.error_response(caller, headers)
             elif cors is not None and (lines := cors.preflight_header_lines(method, headers)):
@@ -266,12 +279,13 @@ class DocumentApi:
         return self.replies.deleted_response(stored, session, request_id)
 
     async def _serve_take(
-        self, request: Request, caller: Caller, session: Session, path: str, query: str
+        self, exchange: HttpExchange, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
         """Serve a *take* request, which returns a document and erases it in one step.
 
         Erasing can't be undone, so the whole request is validated first.
         """
+        request = exchange.request
         headers, documents, replies = request.headers, caller.document_service, self.replies
         if request.method != "POST":
             raise method_not_allowed(request.method, "POST")

@@ -19,6 +19,8 @@ from docservice.http.replies import (
     BULK_ROUTE,
     DOCUMENT_BY_ID_ROUTE,
     DOCUMENTS_ROUTE,
+    ERASE_SUBJECT_ROUTE,
+    ERASURE_ROUTE,
     METHODS,
     OBJECT_ROUTE,
     OTHER_METHOD_LABEL,
@@ -60,9 +62,14 @@ _DOCUMENT_ROUTES: Final = (
     OBJECT_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
+    ERASE_SUBJECT_ROUTE,
+    ERASURE_ROUTE,
 )
-#: ``DocumentApi`` checks the scopes here: a take needs two, and each bulk operation has its own.
-_MULTI_SCOPE_ROUTES: Final = (BULK_ROUTE, TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE)
+#: ``DocumentApi`` checks the scopes here: a take needs two, each bulk operation has its own, and
+#: erasures need ``delete`` whatever their method.
+_ROUTES_WITH_OWN_SCOPES: Final = frozenset(
+    (BULK_ROUTE, TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE, ERASE_SUBJECT_ROUTE, ERASURE_ROUTE)
+)
 #: How many checked Host headers are cached. Clients use only a few different ones.
 _HOST_CACHE_SIZE: Final = 64
 
@@ -146,7 +153,7 @@ class DocumentApplication:
         self, exchange: HttpExchange, route: str
     ) -> AuthenticationResult:
         request = exchange.request
-        scope = None if route in _MULTI_SCOPE_ROUTES else _SCOPE_BY_METHOD.get(request.method)
+        scope = None if route in _ROUTES_WITH_OWN_SCOPES else _SCOPE_BY_METHOD.get(request.method)
         address = partial(self._proxies.client_address, exchange)
         try:
             return self._service.authorize_and_charge_quota(

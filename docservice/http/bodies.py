@@ -45,6 +45,7 @@ from docservice.subjects import SUBJECT_RULE, SubjectService
 from kvnode import native
 from kvnode.attributes import NO_ATTRIBUTES, Attributes, client_attributes_json
 from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX, NEVER_EXPIRES_MS, Create
+from kvnode.store import SubjectErasure
 from kvnode.subjects import SUBJECTS_PER_DOCUMENT_MAX
 from kvnode.topology.ids import format_document_id
 
@@ -213,6 +214,12 @@ class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     operations: list[msgspec.Raw]
 
 
+class EraseSubjectRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of POST /subjects/erase."""
+
+    subject: Annotated[str, Meta(description="Exactly as in the documents' subjects.")]
+
+
 #: How many formatted timestamps (whole seconds) are cached. Formatting one takes a microsecond.
 _TIMESTAMP_CACHE_SIZE: Final = 4096
 
@@ -285,6 +292,26 @@ class BulkResponse(msgspec.Struct, frozen=True, kw_only=True):
     results: list[BulkResult]
 
 
+class Erasure(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a subject's erasure."""
+
+    id: str
+    requested_at: _UtcTimestampString
+    documents: Annotated[int, Meta(description="The documents that were found so far.")]
+    unreadable: Annotated[bool, Meta(description="Every node has dropped the documents.")]
+    complete: Annotated[
+        bool, Meta(description="No node's files contain the documents. Backups are not covered.")
+    ]
+    nodes: Annotated[int, Meta(description="The nodes of all regions.")]
+    nodes_pending_drop: Annotated[int, Meta(description="Nodes that may still serve a document.")]
+    nodes_pending_rewrite: Annotated[
+        int, Meta(description="Nodes whose files may still contain a document.")
+    ]
+    nodes_unwiped: Annotated[
+        int, Meta(description="Former nodes whose disks are not known to be wiped.")
+    ]
+
+
 #: Encodes any of the types above as JSON.
 encode_json: Final = msgspec.json.Encoder().encode
 
@@ -310,6 +337,23 @@ def created_document_json(document_id: bytes, create: Create) -> bytes:
 def create_result_json(document_id: bytes, create: Create) -> bytes:
     """Encode the result of a bulk create that stored a new document, as JSON."""
     return encode_json(BulkResult(status=201, **metadata_fields(document_id, create)))
+
+
+def erasure_json(erasure: SubjectErasure) -> bytes:
+    """Encode the state of a subject's erasure as the JSON body of a response."""
+    return encode_json(
+        Erasure(
+            id=erasure.erasure_id.hex(),
+            requested_at=_format_time(erasure.requested_at_ms),
+            documents=erasure.document_count,
+            unreadable=erasure.dropped_node_count == erasure.node_count,
+            complete=erasure.is_complete,
+            nodes=erasure.node_count,
+            nodes_pending_drop=erasure.node_count - erasure.dropped_node_count,
+            nodes_pending_rewrite=erasure.node_count - erasure.confirmed_node_count,
+            nodes_unwiped=erasure.unwiped_node_count,
+        )
+    )
 
 
 class JsonBodyEncoder:
@@ -393,10 +437,11 @@ def _format_time_without_ms(second: int) -> str:
 
 
 class JsonBodyDecoder:
-    """Decodes and validates the JSON bodies of creates and bulk requests."""
+    """Decodes and validates the JSON bodies of requests."""
 
     def __init__(self) -> None:
         self._create_decoder = msgspec.json.Decoder(CreateRequest)
+        self._erase_decoder = msgspec.json.Decoder(EraseSubjectRequest)
         self._bulk_decoder = msgspec.json.Decoder(_BulkEnvelope)
         self._operation_decoder: msgspec.json.Decoder[Operation] = msgspec.json.Decoder(Operation)
         self._count_json_strings: Callable[[bytes], int] = (
@@ -412,6 +457,15 @@ class JsonBodyDecoder:
         if strings != (2 if request.ttl_seconds is UNSET else 3):
             _validate_create_request(request, body, strings)
         return request
+
+    def decode_subject(self, body: bytes) -> str:
+        """Decode the body of POST /subjects/erase. Raises RequestRefused."""
+        request = _decode_or_reject(
+            self._erase_decoder, body, len(body), diagnostics.explain_invalid_erasure
+        )
+        if self._count_json_strings(body) != 2:
+            raise rejection_with_advice("malformed-json", "The field subject appears twice")
+        return request.subject
 
     def decode_bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
         """Decode the body of a bulk request, and return its operations.

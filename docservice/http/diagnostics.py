@@ -43,7 +43,7 @@ _POSITIVE_INTEGER_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,14}")
 #: quotation mark after the name would be escaped there.
 _FIELD_NAME_PATTERN: Final = re.compile(
     rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase'
-    rb'|expires_at_ms|reuse_expired_key|subjects?|subject_hashes|subject_key_id)"\s*:'
+    rb'|expires_at_ms|reuse_expired_key|subjects|subject_hashes|subject_key_id)"\s*:'
 )
 
 
@@ -77,6 +77,11 @@ def explain_invalid_create(body: bytes) -> str:
 def explain_invalid_bulk(body: bytes) -> str:
     """Explain why a well-formed JSON body is invalid for a bulk request."""
     return _explain_invalid_object(body, {"operations": _check_array}, "operations")
+
+
+def explain_invalid_erasure(body: bytes) -> str:
+    """Explain why a well-formed JSON body is invalid for POST /subjects/erase."""
+    return _explain_invalid_object(body, {"subject": _check_string}, "subject")
 
 
 def explain_invalid_operation(part: bytes) -> str:

@@ -22,6 +22,8 @@ from docservice.http.bodies import (
     CreatedDocument,
     CreateRequest,
     Document,
+    EraseSubjectRequest,
+    Erasure,
 )
 from docservice.http.problems import MEDIA_TYPE, SECURE_CLUSTER_ERROR_CODES, Problem
 
@@ -55,7 +57,16 @@ _DOCUMENT_RESPONSE_HEADERS: Final = (*_COMMON_RESPONSE_HEADERS, "Stele-Acks")
 def openapi_json(*, secure: bool) -> bytes:
     """Build the OpenAPI document as JSON. For a secure cluster it includes bearer tokens."""
     _, schemas = msgspec.json.schema_components(
-        [CreateRequest, BulkRequest, CreatedDocument, BulkResponse, Document, Problem],
+        [
+            CreateRequest,
+            BulkRequest,
+            CreatedDocument,
+            BulkResponse,
+            Document,
+            Problem,
+            EraseSubjectRequest,
+            Erasure,
+        ],
         ref_template="#/components/schemas/{name}",
     )
     described: _JsonObject = {
@@ -206,6 +217,39 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
             "parameters": [_KEY_PARAMETER | {"in": "path"}],
             **_build_object_endpoint_operations(common_codes),
         },
+        **_build_erasure_paths(common_codes),
+    }
+
+
+def _build_erasure_paths(common_codes: Sequence[str]) -> _JsonObject:
+    codes = [*common_codes, "upgrade-not-finalized", "read-timeout"]
+    erase = _build_operation(
+        "eraseSubject",
+        "Erase all documents of a subject",
+        _DIGEST_PARAMETERS,
+        {"202": _build_response("Accepted.", ("Location", *_COMMON_RESPONSE_HEADERS), Erasure)},
+        [*codes, *_BODY_ERROR_CODES, "not-found", "write-timeout", "disk-low"],
+        body=EraseSubjectRequest,
+        description="Erases the tenant's documents that have the subject, in every region. Needs "
+        "the scope delete. A repeated request also erases the documents that were created since.",
+        has_quorum=False,
+    )
+    poll = _build_operation(
+        "getErasure",
+        "Read the state of an erasure",
+        [],
+        {"200": _build_response("The current state.", _COMMON_RESPONSE_HEADERS, Erasure)},
+        [*codes, "not-acceptable", "no-such-erasure"],
+        description="Needs the scope delete.",
+        has_quorum=False,
+    )
+    return {
+        "/subjects/erase": {"post": erase},
+        "/subjects/erasures/{id}": {
+            "parameters": [_ERASURE_ID_PARAMETER],
+            "get": poll,
+            "head": _derive_head_operation(poll, "headErasure"),
+        },
     }
 
 
@@ -226,10 +270,8 @@ def _build_take_endpoint_paths(common_codes: Sequence[str]) -> _JsonObject:
         description="At most one caller gets the document. Needs the scopes read and delete. "
         "Repeat it only if `outcome` is `not_applied`. Web pages must send Content-Type: "
         "application/json.",
+        has_quorum=False,
     )
-    take["parameters"] = [
-        _component_reference("parameters", name) for name in ("timeout", "traceparent", "session")
-    ]
     return {
         "/documents/{id}/take": {"parameters": [_ID_PARAMETER], "post": take},
         "/documents/take": {"post": _derive_by_key_operation(take)},
@@ -324,7 +366,7 @@ def _derive_head_operation(read: _JsonObject, operation_id: str) -> _JsonObject:
     """
     return read | {
         "operationId": operation_id,
-        "summary": "Read a document's headers",
+        "summary": f"{read['summary']}: only the headers",
         "responses": {
             status: {name: value for name, value in response.items() if name != "content"}
             for status, response in read["responses"].items()
@@ -341,8 +383,14 @@ def _build_operation(
     *,
     body: type | None = None,
     description: str = "",
+    has_quorum: bool = True,
 ) -> _JsonObject:
-    """Build an OpenAPI operation object. ``codes`` lists the error codes that it can return."""
+    """Build an OpenAPI operation object.
+
+    Args:
+        codes: The error codes that the operation can return.
+        has_quorum: Whether a client can choose its consistency level.
+    """
     by_status: dict[str, list[str]] = {}
     for code in codes:
         by_status.setdefault(str(CATALOGUE[code].status), []).append(code)
@@ -356,7 +404,11 @@ def _build_operation(
     described = {
         "operationId": operation_id,
         "summary": summary,
-        "parameters": [*_COMMON_PARAMETERS, *parameters],
+        "parameters": [
+            *(_QUORUM_PARAMETERS if has_quorum else ()),
+            *_COMMON_PARAMETERS,
+            *parameters,
+        ],
         "responses": responses | problems,
     }
     if body is not None:
@@ -415,7 +467,8 @@ def _query_parameter(name: str, description: str, schema: _JsonObject) -> _JsonO
 
 _RESPONSE_HEADERS: Final[Mapping[str, _JsonObject]] = {
     "Location": _response_header(
-        "The document's path.", "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
+        "The path of the document or the erasure.",
+        "/documents/01890a5d-ac96-774b-bcce-b302099a8057",
     ),
     "Content-Location": _response_header(
         "The document's path by id, when the request selected it by key.",
@@ -498,14 +551,21 @@ _PARAMETERS: Final[Mapping[str, _JsonObject]] = {
         "idempotency_key in the body.",
     ),
 }
+_QUORUM_PARAMETERS: Final = [
+    _component_reference("parameters", name) for name in ("consistency", "r", "w", "sloppy")
+]
 _COMMON_PARAMETERS: Final = [
-    _component_reference("parameters", name) for name in _PARAMETERS if name != "idempotencyKey"
+    _component_reference("parameters", name) for name in ("timeout", "traceparent", "session")
 ]
 _ID_PARAMETER: Final = _query_parameter(
     "id", "The document's id.", {"type": "string", "format": "uuid"}
 ) | {
     "in": "path",
     "required": True,
+}
+_ERASURE_ID_PARAMETER: Final = _ID_PARAMETER | {
+    "description": "The erasure's id.",
+    "schema": {"type": "string"},
 }
 _KEY_PARAMETER: Final = _query_parameter(
     "key",

@@ -16,7 +16,7 @@ from typing import Final
 
 from docservice.client.errors import PROBLEM_TYPE_PREFIX
 from docservice.documents import CreateSuccess, FoundDocument
-from docservice.http.bodies import JsonBodyEncoder, created_document_json, encode_json
+from docservice.http.bodies import JsonBodyEncoder, created_document_json, encode_json, erasure_json
 from docservice.http.conditions import etag_of
 from docservice.http.cors import Cors
 from docservice.http.credentials import www_authenticate_header
@@ -31,7 +31,7 @@ from kvnode.errors import drop_tracebacks
 from kvnode.log import Log
 from kvnode.ports import Entropy
 from kvnode.record import Create
-from kvnode.store import ReadResult, WriteResult
+from kvnode.store import ReadResult, SubjectErasure, WriteResult
 from kvnode.topology.ids import format_document_id
 
 # The routes, as they appear in metric labels.
@@ -41,6 +41,8 @@ BULK_ROUTE: Final = "/documents/_bulk"
 TAKE_BY_ID_ROUTE: Final = "/documents/{id}/take"
 TAKE_BY_KEY_ROUTE: Final = "/documents/take"
 OBJECT_ROUTE: Final = "/objects/{key}"
+ERASE_SUBJECT_ROUTE: Final = "/subjects/erase"
+ERASURE_ROUTE: Final = "/subjects/erasures/{id}"
 ROOT_ROUTE: Final = "/"
 DOCS_ROUTE: Final = "/docs"
 OPENAPI_ROUTE: Final = "/openapi.json"
@@ -63,6 +65,7 @@ METHODS: Final = (
     OTHER_METHOD_LABEL,
 )
 OBJECTS_PREFIX: Final = "/objects/"
+ERASURES_PREFIX: Final = "/subjects/erasures/"
 TAKE_PATH_SUFFIX: Final = "/take"
 _REQUEST_URN_PREFIX: Final = "urn:stele:request:"
 _JSON_TYPE_HEADER: Final = "Content-Type: application/json\r\n"
@@ -71,7 +74,9 @@ _NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
 #: document, and that document has the same ETag if its content is the same.
 _NO_STORE_HEADER: Final = "Cache-Control: no-store\r\n"
 _REQUEST_ID_HEADER_PREFIX: Final = "X-Request-Id: "
-_DOCUMENTATION_ROUTES: Final = (ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE)
+#: The rarely used routes: those without parameters, and those that end with one.
+_FIXED_ROUTES: Final = (ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE, ERASE_SUBJECT_ROUTE)
+_ROUTE_BY_PREFIX: Final = {ERASURES_PREFIX: ERASURE_ROUTE, PROBLEM_TYPE_PREFIX: PROBLEM_PAGE_ROUTE}
 _IDEMPOTENCY_REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
 _PREFERENCE_APPLIED_HEADER: Final = "Preference-Applied: return=representation\r\n"
 #: The headers of an error response. Its body may quote the request, so browsers must not interpret
@@ -277,6 +282,13 @@ class ReplyWriter:
         """Build the 200 response to a bulk request from its encoded results."""
         return self.ok(body, "application/json", self._session_header(session))
 
+    def erasure_response(self, erasure: SubjectErasure, session: Session, *, is_new: bool) -> Reply:
+        """Build the 202 response to the erasure of a subject, or the 200 response to a poll."""
+        lines = f"{_NO_STORE_HEADER}{self._session_header(session)}"
+        if is_new:
+            lines += f"Location: {ERASURES_PREFIX}{erasure.erasure_id.hex()}\r\n"
+        return self.ok(erasure_json(erasure), "application/json", lines, 202 if is_new else 200)
+
     def ok(self, body: bytes, media_type: str, headers: str = "", status: int = 200) -> Reply:
         """Build a 2xx response. ``headers`` are additional header lines, each ending in CRLF."""
         head = (
@@ -385,9 +397,10 @@ def route_of(path: str) -> str:
         return DOCUMENTS_ROUTE
     if path.startswith(OBJECTS_PREFIX):
         return OBJECT_ROUTE
-    if path in _DOCUMENTATION_ROUTES:
+    if path in _FIXED_ROUTES:
         return path
-    return PROBLEM_PAGE_ROUTE if path.startswith(PROBLEM_TYPE_PREFIX) else UNMATCHED_ROUTE
+    matches = (route for prefix, route in _ROUTE_BY_PREFIX.items() if path.startswith(prefix))
+    return next(matches, UNMATCHED_ROUTE)
 
 
 def _acks_header_for_read(fetched: ReadResult) -> str:

@@ -54,6 +54,12 @@ class Driver:
     def take(self, name, **options):
         return self.concurrently(("take", name, options))[0]
 
+    def erase_subject(self, subject):
+        return self.concurrently(("erase_subject", subject, {}))[0]
+
+    def get_erasure(self, erasure_id):
+        return self.concurrently(("get_erasure", erasure_id, {}))[0]
+
     def create_many(self, documents):
         return self.concurrently(("create_many", documents, {}))[0]
 
@@ -106,7 +112,7 @@ class PythonDriver(Driver):
             return self._client.create(argument, **options)
         if method == "create_many":
             return self._client.create_many([stele.NewDocument(**fields) for fields in argument])
-        if method.endswith("_many"):
+        if method.endswith("_many") or method in ("erase_subject", "get_erasure"):
             return getattr(self._client, method)(argument, **options)
         name = {"document_id" if field == "id" else field: v for field, v in argument.items()}
         return getattr(self._client, method)(**name, **options)
@@ -204,6 +210,8 @@ class JavaScriptDriver(Driver):
 
 _JAVASCRIPT_NAMES = {
     "ttl_seconds": "ttlSeconds",
+    "erase_subject": "eraseSubject",
+    "get_erasure": "getErasure",
     "if_match": "ifMatch",
     "media_type": "mediaType",
     "deadline_s": "deadlineMs",
@@ -221,7 +229,7 @@ def _javascript_call(method, argument, options):
     if method in ("get_many", "delete_many"):
         return ["bulk", [{"op": method[:-5], "id": id_, **options} for id_ in argument]]
     if method != "create_many":
-        return [method, argument, renamed]
+        return [_JAVASCRIPT_NAMES.get(method, method), argument, renamed]
     operations = [
         {"op": "create"} | {"idempotency_key" if f == "key" else f: v for f, v in fields.items()}
         for fields in argument

@@ -144,6 +144,10 @@ WRONG_DOCUMENTS = [
     *({"content": "a", "ttl_seconds": value} for value in (nan, inf, 1.5, "60", True)),
     *({"content": "a", "key": value} for value in (17, b"x", "\ud800")),
     *({"content": "a", "attributes": value} for value in ("a/b", [], {"a": nan}, {"a": b"x"})),
+    *({"content": "a", "subjects": value} for value in ("ann", 5, [42], [None], {"ann": 1})),
+    {"content": "a", "subject_hashes": ["00" * 16]},
+    {"content": "a", "expires_at_ms": "soon"},
+    {"content": "a", "reuse_expired_key": 1},
     *({"content": "a", name: 60} for name in ("ttl", "ttlSeconds", "expires")),
 ]
 
@@ -672,6 +676,61 @@ def test_take_request_uses_the_whole_deadline_instead_of_the_per_attempt_timeout
     driver.connect(proxy.url, try_timeout_s=5)
     assert driver.take({"id": ID}).code == "not-found"
     assert int(proxy.requests[-1].headers["stele-timeout-ms"]) > 5000
+
+
+# Subjects
+
+
+def test_client_erases_a_subject_and_polls_the_erasure(client, proxy, key):
+    subject = f"{key}, é/%41"
+    assert failure(client.erase_subject(subject)) == ("not-found", "not_applied")
+    created = [
+        client.create("text", subjects=["another", subject]),
+        *client.create_many([{"content": "text", "subjects": s} for s in ([subject], [], None)]),
+    ]
+    # Older nodes reject the field.
+    assert proxy.requests[-1].body.count(b'"subjects"') == 1
+    erasure = client.erase_subject(subject)
+    assert (erasure["documents"], erasure["unreadable"], erasure["complete"]) == (2, True, False)
+    assert client.get_erasure(erasure["id"]) == erasure
+    results = client.get_many([item["id"] for item in created])
+    assert [getattr(result, "code", None) for result in results] == ["deleted"] * 2 + [None] * 2
+    assert client.create("text", subjects=[""]).code == "invalid-document"
+
+
+def test_invalid_subject_or_erasure_id_sends_no_request(client, proxy):
+    for value in (None, 42, ["ann"], "\ud800"):
+        assert client.erase_subject(value).code == client.get_erasure(value).code == "argument"
+    for erasure_id in ("", "../../documents", "0" * 32 + "\n"):
+        assert failure(client.get_erasure(erasure_id)) == ("no-such-erasure", "not_applied")
+    assert proxy.requests == []
+    assert client.get_erasure("0" * 32).code == "no-such-erasure"
+
+
+def test_erasure_is_retried_after_a_lost_response_but_never_abandoned(driver, proxy, key):
+    driver.connect(proxy.url, try_timeout_s=5)
+    driver.create("text", subjects=[key])
+    proxy.script.append(faults.cut_body)
+    assert driver.erase_subject(key)["documents"] == 1
+    assert [int(ms) > 5000 for ms in proxy.header_values("stele-timeout-ms")[-2:]] == [True] * 2
+
+
+def test_another_servers_success_is_not_an_erasure(client, proxy):
+    proxy.otherwise = response(200, b'{"id": "1"}')
+    assert client.erase_subject("ann").code == client.get_erasure("0" * 32).code == "not-stele"
+
+
+def test_bulk_create_passes_on_the_fields_of_an_export(client, proxy, key):
+    fields = {
+        "expires_at_ms": 9 * 10**12,
+        "reuse_expired_key": True,
+        "subject_hashes": ["00" * 16],
+        "subject_key_id": "of another cluster",
+    }
+    [result] = client.create_many([{"content": "text", "key": key, **fields}])
+    assert json.loads(proxy.requests[-1].body)["operations"][0].items() >= fields.items()
+    assert result.code == "invalid-document"
+    assert "another tenant or cluster" in result.message
 
 
 # Routing

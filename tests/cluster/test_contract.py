@@ -329,3 +329,31 @@ def test_commands_accept_utf8_keys_and_print_no_control_characters(cluster):
     cluster.stele("put", "--key", key, content=b"text")
     assert cluster.stele("get", "--key", key).stdout == "text"
     assert cluster.stele("rm", "--key", key).stderr.startswith("世界\\x1b[2J deleted")
+
+
+def test_erasing_a_subject_erases_its_earlier_documents_and_no_others(url, client, key):
+    with pytest.raises(stele.NotFound):
+        client.erase_subject(key)
+    everywhere = stele.How("all")
+    live, keyed, deleted, other = (
+        client.create("text", key=name, subjects=subjects, how=everywhere)
+        for name, subjects in ((None, [key]), (key, ["x", key]), (None, [key]), (None, ["x"]))
+    )
+    client.delete(deleted.id, how=everywhere)
+    assert (
+        call("PUT", f"{url}/objects/o{key}", "text", headers={"Stele-Subject": key}).status == 201
+    )
+
+    erasure = client.erase_subject(key)
+    assert (erasure.documents, erasure.unreadable, erasure.nodes_pending_drop) == (4, True, 0)
+    assert client.erase_subject(key).id == client.get_erasure(erasure.id).id == erasure.id
+    for gone in (live, keyed, deleted):
+        with pytest.raises(stele.Deleted):
+            client.get(gone.id)
+    assert call("GET", f"{url}/objects/o{key}").status == 404
+    with pytest.raises(stele.Deleted):
+        client.create("text", key=key, subjects=["x", key])
+    later = client.create("text", subjects=[key], how=everywhere)
+    assert [client.get(kept.id).content for kept in (other, later)] == ["text"] * 2
+    with pytest.raises(stele.NoSuchErasure):
+        client.get_erasure("0" * 32)

@@ -50,6 +50,8 @@ SENT_ONCE = [
     ("DELETE", "/documents?key=k", {"If-None-Match": '"a", "b"'}),
     ("DELETE", UNKEYED, {"If-Unmodified-Since": "Sun, 06 Nov 1994 08:49:37 GMT"}),
     ("POST", "/documents", {}),
+    ("POST", "/subjects/erase", {}),
+    ("POST", "/subjects/erase", KEY),
     *(
         ("POST", f"/documents/{rest}", headers)
         for rest in ("x/take", "take?key=k", "_bulk")
@@ -58,6 +60,7 @@ SENT_ONCE = [
 ]
 REPEATED = [
     ("GET", "/objects/k", {"If-None-Match": "*"}),
+    ("GET", "/subjects/erasures/0", {}),
     ("PUT", "/objects/k", {}),
     ("DELETE", f"{UNKEYED}?erase=true", {}),
     ("DELETE", KEYED, GENERATION),

@@ -12,6 +12,8 @@ from docservice.http.replies import (
     BULK_ROUTE,
     DOCUMENT_BY_ID_ROUTE,
     DOCUMENTS_ROUTE,
+    ERASE_SUBJECT_ROUTE,
+    ERASURE_ROUTE,
     OBJECT_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
@@ -67,7 +69,7 @@ def test_every_openapi_reference_resolves():
 def test_openapi_operations_have_unique_ids_and_error_responses():
     """Operation ids become function names in generated clients."""
     names = [operation["operationId"] for _, _, operation in operations()]
-    assert len(set(names)) == len(names) == 14
+    assert len(set(names)) == len(names) == 17
     assert {path for _, path, _ in operations()} == {
         DOCUMENTS_ROUTE,
         DOCUMENT_BY_ID_ROUTE,
@@ -75,6 +77,8 @@ def test_openapi_operations_have_unique_ids_and_error_responses():
         TAKE_BY_ID_ROUTE,
         TAKE_BY_KEY_ROUTE,
         OBJECT_ROUTE,
+        ERASE_SUBJECT_ROUTE,
+        ERASURE_ROUTE,
     }
     for _, _, operation in operations():
         assert {"400", "405", "429", "503"} <= set(operation["responses"])

@@ -91,6 +91,7 @@ class Clients:
         fields |= random.choice([{}, {}, {"ttl_seconds": 2}, {"ttl_seconds": None}, {"ttl": 1}])
         binary, typed = {"content": "/w==", "encoding": "base64"}, {"media_type": "a/b"}
         fields |= random.choice([{}, {}, {}, {}, binary, {"attributes": typed}])
+        fields |= random.choice([{}, {}, {}, {"subjects": [key]}])
         operations = [
             random.choice(
                 [
@@ -117,6 +118,7 @@ class Clients:
                         ("GET", f"/objects/{key}", None),
                         ("POST", f"/documents/{name}/take", None),
                         ("DELETE", f"/documents/{name}?erase=true", None),
+                        ("POST", "/subjects/erase", {"subject": key}),
                     ]
                 ),
             ]

@@ -70,7 +70,7 @@ def test_documented_examples_run(tmp_path, monkeypatch):
     Path("shop.token").write_text("token")
     Path("ca.crt").write_text(authority().certificate)
     examples = [block for block in BLOCKS if "def test_" not in block]
-    assert len(examples) == 6
+    assert len(examples) == 7
     typed = {"__name__": "page"}
     with stele.testing.server() as url:
         for block in examples:
@@ -89,3 +89,17 @@ def test_paste_service_example_in_the_docs_passes_its_example_test(monkeypatch):
     tests = {"__name__": "test_paste"}
     exec(compiled(test), tests)
     tests["test_a_paste_is_kept_under_its_name"]()
+
+
+def test_erasure_completes_at_the_erasure_deadline_and_is_kept_for_the_retention():
+    with stele.testing.server() as url, stele.Client(url) as documents:
+        documents.create("text", subjects=["ann"])
+        erasure = documents.erase_subject("ann")
+        assert (erasure.complete, erasure.nodes_pending_rewrite) == (False, erasure.nodes)
+        url.advance(86_400)
+        assert documents.get_erasure(erasure.id).complete
+        url.advance(30 * 86_400)
+        with pytest.raises(stele.NoSuchErasure):
+            documents.get_erasure(erasure.id)
+        with pytest.raises(stele.NotFound):
+            documents.erase_subject("ann")

@@ -252,6 +252,7 @@ class NodeMachine(Machine):
         service = Service(
             node.coordinator,
             self.settings,
+            eraser=node.erasures,
             region=self.own.region,
             secret=SECRET,
             clock=self.clock,

@@ -20,6 +20,7 @@ from docservice.http.replies import METHODS
 from docservice.http.server.listener import Listener
 from docservice.http.serving import serve_documents
 from docservice.service import Service
+from docservice.standin import MemorySubjectEraser
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.capacity.capacity import Capacity
@@ -367,7 +368,15 @@ class LocalReplica:
 
 @asynccontextmanager
 async def serving(
-    *, http=None, replication=None, trace=None, book=None, tls=None, entropy=None, documents=None
+    *,
+    http=None,
+    replication=None,
+    trace=None,
+    book=None,
+    tls=None,
+    entropy=None,
+    documents=None,
+    eraser=None,
 ):
     """A listener on a free port, which is stopped when the block is left.
 
@@ -407,6 +416,7 @@ async def serving(
     service = Service(
         store,
         settings,
+        eraser=eraser or MemorySubjectEraser(store, settings, clock, entropy),
         region=REGION,
         secret=SECRET,
         clock=clock,

@@ -340,9 +340,9 @@ def test_erasing_a_subject_erases_its_earlier_documents_and_no_others(url, clien
         for name, subjects in ((None, [key]), (key, ["x", key]), (None, [key]), (None, ["x"]))
     )
     client.delete(deleted.id, how=everywhere)
-    assert (
-        call("PUT", f"{url}/objects/o{key}", "text", headers={"Stele-Subject": key}).status == 201
-    )
+    for subject, status in ((key, 201), (key, 200), ("x", 409)):
+        put = call("PUT", f"{url}/objects/o{key}", "text", {"Stele-Subject": subject})
+        assert put.status == status
 
     erasure = client.erase_subject(key)
     assert (erasure.documents, erasure.unreadable, erasure.nodes_pending_drop) == (4, True, 0)

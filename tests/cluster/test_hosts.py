@@ -41,12 +41,12 @@ WITHIN_S = 60
 class Hosts:
     """The hosts, each with its node file and its disk, and an operator's directory."""
 
-    def __init__(self, root):
+    def __init__(self, root, settings=""):
         self.root, self.prod = root, root / "prod"
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.port_base, self._claims = claim_ports(1)
         config = root / "config.toml"
-        config.write_text(f"{QUICK}[edge]\ndrain_s = 0\n")
+        config.write_text(f"{QUICK}{settings}[edge]\ndrain_s = 0\n")
         nodes = [word for name, at in PLACES.items() for word in ("--node", f"{name}={at}")]
         port = str(self.port_base + 101)
         self.stele("cluster", "new", "prod", *nodes, "--port-base", port, "--config", str(config))
@@ -136,6 +136,30 @@ def ask(connection, method, path, body=None, *, bearer=""):
     return answer.status, json.loads(answer.read() or "{}")
 
 
+def start_document_service(hosts):
+    """Start a standalone document service, and return its port."""
+    authority = CertificateAuthority(hosts.signing.certificate, hosts.signing.key)
+    cluster_id, file = hosts.nodes[0].cluster_id, hosts.root / "web.stele"
+    own = authority.issue_credentials(
+        "service", cluster_id, "web", ["127.0.0.1"], now_s=time.time()
+    )
+    trust = TrustBundle(hosts.signing.certificate, (own,), hosts.signing.secret)
+    write_credentials_file(file, hosts.var.settings(), trust)
+    port, ops_port = hosts.port_base + 109, hosts.port_base + 2109
+    ports = ("--port", str(port), "--ops-port", str(ops_port))
+    hosts.run("web", "docservice", "--cluster-file", file, *ports)
+
+    def is_ready():
+        try:
+            with hosts.connection("127.0.0.1", ops_port) as service:
+                return ask(service, "GET", "/readyz")[0] == 200
+        except OSError:
+            return False
+
+    wait_until(is_ready)
+    return port
+
+
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
     """Three hosts that run, and are ready."""
@@ -172,28 +196,12 @@ def test_application_tokens_can_be_issued_and_revoked(hosts):
 
 def test_document_is_readable_via_every_node_and_a_document_service(hosts):
     """Reads use HTTPS and a token. Without a token they are rejected."""
-    authority = CertificateAuthority(hosts.signing.certificate, hosts.signing.key)
-    cluster_id, now_s = hosts.nodes[0].cluster_id, time.time()
-    own = authority.issue_credentials("service", cluster_id, "web", ["127.0.0.1"], now_s=now_s)
-    trust = TrustBundle(hosts.signing.certificate, (own,), hosts.signing.secret)
-    write_credentials_file(hosts.root / "web.stele", hosts.var.settings(), trust)
-    port, ops_port = hosts.port_base + 109, hosts.port_base + 2109
-    ports = ("--port", str(port), "--ops-port", str(ops_port))
-    hosts.run("web", "docservice", "--cluster-file", hosts.root / "web.stele", *ports)
+    port = start_document_service(hosts)
     bearer, body = hosts.token(Scope.CREATE, Scope.READ), {"content": "known to all"}
     with hosts.connection(hosts.nodes[0].host, hosts.nodes[0].http_port) as first:
         assert ask(first, "POST", "/documents", body)[0] == 401
         status, made = ask(first, "POST", "/documents?w=all", body, bearer=bearer)
     assert status == 201
-
-    def is_ready():
-        try:
-            with hosts.connection("127.0.0.1", ops_port) as service:
-                return ask(service, "GET", "/readyz")[0] == 200
-        except OSError:
-            return False
-
-    wait_until(is_ready)
     path = f"/documents/{made['id']}"
     for at in (*((node.host, node.http_port) for node in hosts.nodes), ("127.0.0.1", port)):
         with hosts.connection(*at) as connection:

@@ -406,7 +406,7 @@ async def test_cors_allows_configured_origin_to_use_a_token(shared):
         assert asked.status == 204
         assert asked.headers["access-control-allow-origin"] == APP
         assert method.lower() in listed(asked, "access-control-allow-methods")
-        assert {"authorization", "content-type", "idempotency-key"} <= listed(
+        assert {"authorization", "content-type", "idempotency-key", "stele-subject"} <= listed(
             asked, "access-control-allow-headers"
         )
     made = await shared.call("POST", "/documents", b'{"content":"a"}', Origin=APP, **bearer())

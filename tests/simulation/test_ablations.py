@@ -24,13 +24,14 @@ from tests.simulation.ablations import (
     requests,
     sessions,
     stale_reads,
+    subject_api,
     takes,
 )
 
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(exports, format5, keys),
+    *(exports, subject_api, format5, keys),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )

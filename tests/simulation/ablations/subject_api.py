@@ -1,0 +1,50 @@
+"""Ablations of the safeguards that keep the API from storing a document that no erasure finds."""
+
+import asyncio
+
+from docservice.http import creates
+from docservice.subjects import SubjectService
+from kvnode import store
+from tests.http import test_subjects as tests
+from tests.simulation.ablations import instead
+from tests.support.http import serving
+
+
+def served(test, *arguments):
+    """Return a check that runs an HTTP test against a new server."""
+
+    async def run():
+        async with serving() as running:
+            await test(running, *arguments)
+
+    return lambda: asyncio.run(run())
+
+
+_REPEAT = served(
+    tests.test_repeat_succeeds_only_if_the_document_has_its_subjects, tests.put, "a", "c"
+)
+_HEADER = served(tests.test_json_create_does_not_ignore_the_header, tests.create)
+_FORMAT = served(tests.test_subjects_wait_for_the_upgrade, tests.create)
+_KEY_ID = served(
+    tests.test_rejects_exported_hashes_that_no_erasure_would_find, {"subject_key_id": "0"}
+)
+
+
+@instead(store, "_has_content_and_subjects_of", "200", _REPEAT)
+def repeated_put_drops_its_subjects(held, wanted):
+    return held.checksum == wanted.checksum
+
+
+@instead(creates, "reject_subject_header", "201", _HEADER)
+def json_create_ignores_the_subject_header(_):
+    """The document is stored without the subjects in the header."""
+
+
+@instead(SubjectService, "_require_format", "201", _FORMAT)
+def subjects_are_stored_before_the_upgrade(_):
+    """Nodes of the previous release store the document without indexing it."""
+
+
+@instead(SubjectService, "hashes_to_store", "201", _KEY_ID)
+def hashes_of_another_key_are_accepted(self, original, subjects, exported_hashes, _):
+    return original(self, subjects, exported_hashes, tests.HASHER.key_id)

@@ -27,6 +27,7 @@ from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.attributes import decode_attributes
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode, lifetime_of
+from kvnode.erasure_order import ERASURE_ID_BYTES
 from kvnode.errors import StoreError
 from kvnode.generations import is_reusable, propose_successor
 from kvnode.log import Log
@@ -66,7 +67,6 @@ R = TypeVar("R")
 
 _REGION: Final = "test"
 _SHUTDOWN_GRACE_S: Final = 1.0
-_ERASURE_ID_BYTES: Final = 16
 
 
 class _AdjustableClock(SystemClock):
@@ -255,7 +255,7 @@ class MemorySubjectEraser:
         now_ms, nodes = self._clock.wall_ms(), self._store.copies
         tombstone = Tombstone(now_ms, now_ms + self._retention_ms, erased=True)
         if count := self._store.erase_documents_of(subject_hash, tombstone):
-            new_id = self._entropy.random_bytes(_ERASURE_ID_BYTES)
+            new_id = self._entropy.random_bytes(ERASURE_ID_BYTES)
             erasure = SubjectErasure(new_id, now_ms, count, nodes, nodes, 0, 0)
             self._erasures_by_tenant_and_id[tenant, new_id] = erasure
             self._latest_id_by_subject_hash[subject_hash] = new_id

@@ -23,7 +23,7 @@ from kvnode.subjects import (
     SUBJECTS_PER_DOCUMENT_MAX,
     SubjectHasher,
 )
-from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
+from kvnode.topology.formats import ERASURE_ORDERS_FORMAT
 
 #: The requirement for a valid subject, as error messages state it.
 SUBJECT_RULE: Final = f"1 to {SUBJECT_BYTES_MAX} bytes in UTF-8"
@@ -103,9 +103,9 @@ class SubjectService:
         return erasure
 
     def _require_format(self) -> None:
-        if self._store.cluster_format() < KEY_GENERATIONS_FORMAT:
+        if self._store.cluster_format() < ERASURE_ORDERS_FORMAT:
             raise UpgradeNotFinalized(
-                f"Subjects need cluster format {KEY_GENERATIONS_FORMAT}; upgrade every node, then "
+                f"Subjects need cluster format {ERASURE_ORDERS_FORMAT}; upgrade every node, then "
                 "run `stele upgrade finalize`"
             )
 

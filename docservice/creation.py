@@ -86,11 +86,12 @@ class PreparedDocument(msgspec.Struct, frozen=True, gc=False):
 
 
 def prepare_document(
-    new: NewDocument, entropy: Entropy, cluster_format: int, tenant: str | None
+    new: NewDocument, entropy: Entropy, cluster_format: Callable[[], int], tenant: str | None
 ) -> PreparedDocument:
     """Encode a new document's content and attributes.
 
-    ``tenant`` is None in a cluster that has no tenants.
+    ``tenant`` is None in a cluster that has no tenants. ``cluster_format`` is called only for a
+    document that has a name.
     """
     content, key = new.content, new.key
     if isinstance(content, str):
@@ -110,9 +111,9 @@ def prepare_document(
             new.attributes, binary=binary, key=key, nonce=nonce, subjects=new.subject_hashes
         )
         attributes = hashed = encode_attributes(stored)
-        if tenant is not None and cluster_format >= KEY_GENERATIONS_FORMAT:
+        if tenant is not None and cluster_format() >= KEY_GENERATIONS_FORMAT:
             attributes = encode_attributes(msgspec.structs.replace(stored, tenant=tenant))
-    elif (key is not None or tenant is not None) and cluster_format >= KEY_GENERATIONS_FORMAT:
+    elif (key is not None or tenant is not None) and cluster_format() >= KEY_GENERATIONS_FORMAT:
         attributes = encode_attributes(StoredAttributes(key=key, tenant=tenant))
     return PreparedDocument(content, attributes, new.ttl_s or 0, key, hashed, new.expires_at_ms)
 

@@ -40,7 +40,7 @@ Rules for logging and takes
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import copy
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Final
@@ -117,6 +117,8 @@ _document_of_batch_item: Final = itemgetter(0)
 DEFAULT_TENANT: Final = ""
 #: The maximum number of cached per-tenant services.
 _CACHED_TENANTS_MAX: Final = 1024
+#: Requests use only a few different write options.
+_CACHED_WRITE_OPTIONS_MAX: Final = 256
 _DELETED_OR_EXPIRED_REASON: Final = "a client removed it, or it has expired"
 
 
@@ -322,9 +324,7 @@ class DocumentService:
             session: The client's session, in which the new document is recorded.
         """
         stored_id = None
-        prepared = prepare_document(
-            new, self._entropy, self._cluster_format(), self._recorded_tenant
-        )
+        prepared = prepare_document(new, self._entropy, self._cluster_format, self._recorded_tenant)
         size = len(prepared.content) + len(prepared.attributes)
         # Most creates cannot fail the check, and are spared the call.
         if (new.key is not None or size > self.content_bytes_max) and (
@@ -354,7 +354,7 @@ class DocumentService:
         """
         if wanted and wanted[0].key is not None:
             options = _idempotent_write_options(options)
-        cluster_format, tenant = self._cluster_format(), self._recorded_tenant
+        cluster_format, tenant = self._cluster_format, self._recorded_tenant
         documents = (prepare_document(new, self._entropy, cluster_format, tenant) for new in wanted)
         prepared = [self._precheck_create(new, options, session) or new for new in documents]
         batches: list[list[_CreateBatchItem]] = []
@@ -384,7 +384,7 @@ class DocumentService:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
         if new.expires_at_ms and new.expires_at_ms <= self._wall_ms():
             return DocumentDeleted("its expiry time has passed, so it was not stored")
-        if new.key is not None and session.encoded_entries:
+        if new.key is not None and (session.encoded_client_entries or session.encoded_new_entries):
             entry = session.get_document_entry(document_id := self.id_of_key(new.key))
             if (
                 entry is not None
@@ -491,7 +491,7 @@ class DocumentService:
             or CURRENT_SPAN.get() is not None
         ):
             return None
-        database = local_replica.database()
+        database = local_replica.storage.native_database
         if database is None:
             return None
         started_s = self._clock.monotonic_s()
@@ -844,5 +844,6 @@ def _to_create_result(
     return CreateSuccess(document_id, create, result, replayed)
 
 
+@lru_cache(_CACHED_WRITE_OPTIONS_MAX)
 def _idempotent_write_options(options: WriteOptions) -> WriteOptions:
     return msgspec.structs.replace(options, has_idempotency_key=True)

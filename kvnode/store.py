@@ -51,7 +51,7 @@ class ReadOptions(msgspec.Struct, frozen=True):
     peer_request_to_reuse: object = None
 
 
-class WriteOptions(msgspec.Struct, frozen=True, gc=False):
+class WriteOptions(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     """The options of a write. They omit the deadline, so that many writes can share one object."""
 
     #: The number of distinct nodes that must have the record on disk.
@@ -311,6 +311,13 @@ def _has_content_and_subjects_of(held: Create, wanted: Create) -> bool:
 PeerConfirmationCallback = Callable[[ReadOptions | None], None]
 
 
+class NativeStorage(Protocol):
+    """The part of a storage engine that the native core reads."""
+
+    #: The core's database handle, or None without the core. It changes if the database is reopened.
+    native_database: object | None
+
+
 class LocalReplica(Protocol):
     """Direct access to the replica in this process, for the fast path of reads.
 
@@ -318,8 +325,7 @@ class LocalReplica(Protocol):
     (``kvnode.capacity.capacity``).
     """
 
-    def database(self) -> object | None:
-        """Return the database handle for the C++ extension, or None if it is unavailable."""
+    storage: NativeStorage
 
     def serves_partition(self, partition: int) -> bool:
         """Return whether reads of a partition use this node's disk, if need be with a peer."""

@@ -93,6 +93,8 @@ class DocumentApplication:
         self._is_host_allowed: Callable[[str], bool] | None = None
         if service.anonymous_caller is not None and (hosts := document_api_hosts(service.settings)):
             self._is_host_allowed = lru_cache(_HOST_CACHE_SIZE)(hosts.allows)
+        #: Most requests repeat this Host header, so they need only one comparison.
+        self._last_allowed_host: str | None = None
         self._replies = replies
         self._proxies = TrustedProxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
@@ -120,8 +122,7 @@ class DocumentApplication:
         split, should_sample = self._split_natively, self._should_sample
         route, path, query = split(request.target) or _split_route_path_and_query(request.target)
         method, caller = request.method, self._anonymous_caller
-        is_host_allowed = self._is_host_allowed
-        if is_host_allowed is not None and not is_host_allowed(request.host):
+        if request.host != self._last_allowed_host and not self._check_host(request.host):
             caller = _host_not_allowed(request.host)
         elif route not in _DOCUMENT_ROUTES or (method == "OPTIONS" and self._is_preflight(request)):
             caller = None
@@ -142,6 +143,13 @@ class DocumentApplication:
             elif method == "POST" and route is DOCUMENTS_ROUTE:
                 return partial(self._respond_to_create, exchange, caller, query)
         return self._api.respond(exchange, route, path, query, caller)
+
+    def _check_host(self, host: str) -> bool:
+        """Return whether a Host header is allowed, and cache it if so."""
+        if self._is_host_allowed is not None and not self._is_host_allowed(host):
+            return False
+        self._last_allowed_host = host
+        return True
 
     def _is_preflight(self, request: Request) -> bool:
         cors = self._replies.cors
@@ -173,7 +181,9 @@ class DocumentApplication:
     ) -> None:
         """Add a response to the metrics, and record a trace span if it was slow or a 5xx error."""
         seconds, status = self._now_s() - started_s, response.status
-        method = request.method if request and request.method in METHODS else OTHER_METHOD_LABEL
+        method = OTHER_METHOD_LABEL
+        if request is not None and request.method in METHODS:
+            method = request.method
         self._metrics.observe(method, response.route, status, seconds, response.used_native_core)
         if (seconds >= self._traces.slow_threshold_s or status >= 500) and request:
             self._traces.record_slow_or_failed_request(request, response, started_s, seconds)

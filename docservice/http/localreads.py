@@ -65,7 +65,7 @@ class LocalReadFastPath:
         metrics: HttpMetrics,
     ) -> None:
         documents, clock = service.documents, traces.tracer.clock
-        self._local_replica, self._api = local_replica, api
+        self._local_replica, self._storage, self._api = local_replica, local_replica.storage, api
         self._default_read_options = api.parse_quorums("").read
         self._timeout_ms_max = api.timeout_ms_max
         self._cors = api.replies.cors
@@ -136,9 +136,7 @@ class LocalReadFastPath:
                     effective_timeout_ms = parse_timeout_ms(headers, effective_timeout_ms)
         except (RequestRefused, StoreError):
             return None
-        local_replica = self._local_replica
-        get_database = local_replica.database
-        database = get_database()
+        database = self._storage.native_database
         if database is None or options.quorum_in_each_region:
             return None
         mask, now_ms = caller.document_service.id_mask, self._clock.wall_ms()
@@ -148,7 +146,7 @@ class LocalReadFastPath:
             found = self._native_responder.respond(
                 database, mask, now_ms, name, session, header_suffix
             )
-            if found is not None and local_replica.can_read_locally(found[0]):
+            if found is not None and self._local_replica.can_read_locally(found[0]):
                 _, response, body_bytes = found
                 if caller.quota_account is not None:
                     caller.quota_account.charge(body_bytes)
@@ -162,7 +160,7 @@ class LocalReadFastPath:
                 return response  # type: ignore[no-any-return]
         elif options.quorum == _QUORUM_OF_TWO:
             found = self._native_responder.prepare(database, mask, now_ms, name, session)
-            if found is not None and local_replica.can_read_locally(found[0]):
+            if found is not None and self._local_replica.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + effective_timeout_ms / 1000
                 return partial(
@@ -209,6 +207,8 @@ class LocalReadFastPath:
         """Add the buffered durations of single-replica reads to the metrics."""
         for route, durations_s in self._unflushed_durations_s.items():
             if durations_s:
+                # Each histogram sorts its durations, which is quick if they are in order already.
+                durations_s.sort()
                 self._metrics.observe_native_core_requests("GET", route, 200, durations_s)
                 if self._read_histograms is not None:
                     self._read_histograms[1].add_all(durations_s)

@@ -17,10 +17,12 @@ Rules
    writes (``kvnode.storage.commit``).
 4. A batch is split into one write per replica set, so a slow node delays only the documents that it
    stores. These writes start together, so they still share RPC messages and disk commits.
+5. An item is written alone if its request is traced or needs a quorum in each region, or if its key
+   needs a full election (``kvnode.coordinator.election``).
 """
 
 import asyncio
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any, Final, TypeVar
 
 from kvnode.ports import Clock
@@ -32,6 +34,7 @@ from kvnode.store import (
     WriteOptions,
     start_batch_write,
 )
+from kvnode.tracing import CURRENT_SPAN
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -79,10 +82,21 @@ class _BatchQueue:
 
 
 class WriteBatcher:
-    """Queues the writes of one coordinator, and starts them in batches."""
+    """Queues the writes of one coordinator, and starts them in batches.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
+    Args:
+        group_of: Returns a document's replica set (``WritePlan.replica_set_key``), or None if the
+            document must be written alone.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Clock,
+        group_of: Callable[[bytes, WriteOptions], Hashable | None],
+    ) -> None:
         self._loop = loop
+        self._group_of = group_of
         self._now_s = clock.monotonic_s
         self._queues: dict[Hashable, _BatchQueue] = {}
 
@@ -95,16 +109,18 @@ class WriteBatcher:
         options: WriteOptions,
         deadline_s: float,
         done: ResultCallback[R],
-        group: Hashable = None,
     ) -> None:
         """Queue one create or delete (``item``) for the next batch.
 
         The batch is stored by calling ``write``. ``done`` is then called with this item's result.
-
-        Args:
-            group: Identifies the document's replica set (``WritePlan.replica_set_key``). Each
-                group gets a separate write. It is ignored if ``document_id`` is None.
         """
+        if (
+            options.quorum_in_each_region
+            or CURRENT_SPAN.get() is not None
+            or (document_id is not None and (group := self._group_of(document_id, options)) is None)
+        ):
+            start_batch_write(write, [item], options, deadline_s, [done])
+            return
         now_s = self._now_s()
         kind = write, options, round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)
         queue = self._queues.get(kind)

@@ -10,7 +10,7 @@ writes (``kvnode.replica.freshness``).
 import asyncio
 from collections.abc import Awaitable, Hashable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -36,26 +36,19 @@ from kvnode.errors import (
 from kvnode.ports import Entropy
 from kvnode.record import Record
 from kvnode.store import (
-    BatchWriteFunction,
     EncodedRecords,
     PeerConfirmationCallback,
     ReadOptions,
     ReadResult,
-    ResultCallback,
     TakeResult,
     WriteOptions,
     WriteResult,
     WriteResultOrError,
     single_result_or_raise,
-    start_batch_write,
 )
 from kvnode.topology.formats import ERASURE_FORMAT, NEWEST_FORMAT
 from kvnode.topology.ids import PartitionId, partition_of
-from kvnode.tracing import CURRENT_SPAN
 from kvnode.work import await_callback_result
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 #: How often a read tries again while this node reconnects to its peers after a pause.
 _RECONNECT_POLL_S: Final = 0.1
@@ -78,9 +71,7 @@ class Coordinator:
         self.context = context
         self.clock, self.copies, self.counts = context.clock, context.copies, context.counts
         self.other_regions = other_regions
-        #: A function that returns the database handle for the C++ extension, or None
-        #: (``kvnode.store.LocalReplica``).
-        self.database = context.replica.get_native_database
+        self.storage = context.replica.storage
         #: Serves requests at the consistency level ``each_quorum``.
         self.each_region = EachQuorumCoordinator(context)
         self._entropy = entropy
@@ -94,7 +85,8 @@ class Coordinator:
         self._cluster_format = context.node_state.format
         self._erasure_orders = context.replica.erasure_orders
         self._partition_count = context.placement.ring.partitions
-        self._batcher = WriteBatcher(context.loop, self.clock)
+        self._batcher = WriteBatcher(context.loop, self.clock, self._batch_group_of)
+        self.batch = self._batcher.add
         self._strict_majority_options = WriteOptions(context.copies // 2 + 1, sloppy=False)
 
     def cluster_format(self) -> int:
@@ -132,34 +124,16 @@ class Coordinator:
             and not context.clock_guard.is_wrong
         )
 
-    def batch(
-        self,
-        write: BatchWriteFunction[T, R],
-        item: T,
-        document_id: bytes | None,
-        size_bytes: int,
-        options: WriteOptions,
-        deadline_s: float,
-        done: ResultCallback[R],
-    ) -> None:
-        """Queue one create or delete (``item``), so that concurrent ones are sent as one batch.
-
-        The write is not batched if its request is traced, needs a quorum in each region, or has a
-        key that needs a full election (``kvnode.coordinator.election``).
-        """
-        group: Hashable = None
-        can_share = not options.quorum_in_each_region and CURRENT_SPAN.get() is None
-        if document_id is not None:
-            plan = self.writes.plan_for_document(document_id, sloppy=options.sloppy)
-            group = plan.replica_set_key
-            if options.has_idempotency_key and self._keyed_creates.needs_election(options):
-                can_share = can_share and allows_fast_election(plan)
-        if can_share:
-            self._batcher.add(
-                write, item, document_id, size_bytes, options, deadline_s, done, group
-            )
-        else:
-            start_batch_write(write, [item], options, deadline_s, [done])
+    def _batch_group_of(self, document_id: bytes, options: WriteOptions) -> Hashable | None:
+        """Return a document's replica set, or None if its key needs a full election."""
+        plan = self.writes.plan_for_document(document_id, sloppy=options.sloppy)
+        if (
+            options.has_idempotency_key
+            and self._keyed_creates.needs_election(options)
+            and not allows_fast_election(plan)
+        ):
+            return None
+        return plan.replica_set_key
 
     # Creating -----------------------------------------------------------------------------------
 

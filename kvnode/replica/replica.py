@@ -97,6 +97,7 @@ from kvnode.storage.keys import (
     purge_state_key,
     scan_prefix,
 )
+from kvnode.store import NativeStorage
 from kvnode.topology.ids import is_derived_from_key, partition_of
 from kvnode.topology.settings import ClusterSettings
 
@@ -159,8 +160,8 @@ class Replica:
         on_conflict: Callable[[IdempotencyConflict], None] = lambda _: None,
     ) -> None:
         self._engine = engine
-        #: Returns the open database of the native core, if there is one.
-        self.get_native_database = engine.native_database_handle
+        #: Gives the fast path of reads its access to the database.
+        self.storage: NativeStorage = engine
         self._clock = clock
         self._node_state = node_state
         self._owns_partition = owned

@@ -109,6 +109,7 @@ class Engine(ABC):
         "batch_in_flight",
         "has_failed",
         "is_closed",
+        "native_database",
         "out_of_space",
     )
 
@@ -140,6 +141,8 @@ class Engine(ABC):
         #: Whether commits wait for free space (rule 7).
         self.out_of_space = False
         self.is_closed = False
+        #: The native core's database handle, or None if this engine does not use the core.
+        self.native_database: object | None = None
         #: When concurrent load was last seen (rule 2).
         self._last_concurrent_load_s = -inf
         self._commit_started_s = self._commit_ended_s = -inf
@@ -192,10 +195,6 @@ class Engine(ABC):
     @abstractmethod
     def _close_files(self) -> None:
         """Close the database's files."""
-
-    def native_database_handle(self) -> object | None:
-        """Return the native core's database handle, or None if this engine does not use it."""
-        return None
 
     async def run_in_background(self, call: Callable[[], _T]) -> _T:
         """Run a slow call outside the event loop, while the database stays open."""

@@ -114,7 +114,7 @@ class LevelDBEngine(Engine):
         ] = {}
         self._is_closing = False
         try:
-            self._database, self._is_writable = self._open_writable(), True
+            self._open(read_only=False)
         except CannotStart as error:
             if not is_disk_full_error(error):
                 raise
@@ -140,6 +140,13 @@ class LevelDBEngine(Engine):
         if leveldb is not core:
             self._reopen_periodically()
 
+    def _open(self, *, read_only: bool) -> None:
+        self._database = (
+            open_database(self._directory, read_only=True) if read_only else self._open_writable()
+        )
+        self._is_writable = not read_only
+        self.native_database = self._database if leveldb is core else None
+
     def _open_writable(self) -> leveldb.DB:
         return open_database(self._directory, write_buffer_bytes=self._write_buffer_bytes)
 
@@ -150,9 +157,6 @@ class LevelDBEngine(Engine):
         except leveldb.Error as error:
             msg = f"LevelDB cannot read a key: {error}"
             raise CorruptBlock(msg) from error
-
-    def native_database_handle(self) -> object | None:
-        return self._database if leveldb is core else None
 
     def scan_skipping_corruption(
         self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
@@ -455,14 +459,14 @@ class LevelDBEngine(Engine):
     def _open_writable_or_read_only(self) -> None:
         """Open the database, or open it read-only if the disk is full. Raises CannotStart."""
         try:
-            self._database, self._is_writable = self._open_writable(), True
+            self._open(read_only=False)
         except CannotStart as error:
             if not (
                 is_disk_full_error(error) and self._on_out_of_space_changed and can_open_read_only()
             ):
                 raise
             self._is_writable = False
-            self._database = open_database(self._directory, read_only=True)
+            self._open(read_only=True)
 
     def _reopen_after_disk_full(self, error: BaseException) -> None:
         """Reopen the database and retry the batch in flight, or keep waiting for space."""

@@ -172,5 +172,5 @@ async def test_shutdown_removes_the_compaction_rate_limit(database):
     engine = open_engine(database)
     engine._database = spy = Mock(wraps=engine._database, closed=False)
     engine.prepare_to_close()
-    assert spy.method_calls == ([call.unthrottle()] if engine.native_database_handle() else [])
+    assert spy.method_calls == ([call.unthrottle()] if engine.native_database else [])
     await engine.close()

@@ -3,7 +3,7 @@
 import asyncio
 import json
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, PropertyMock
 
 import pytest
 from msgspec.structs import replace
@@ -141,10 +141,11 @@ async def test_quorum_read_that_falls_back_to_python_keeps_its_deadline_and_sees
     assert calls == [calls[0]] * 2
 
 
-async def test_read_of_an_absent_document_calls_the_native_core_only_once(served):
-    served.own.database = Mock(wraps=served.own.database)
+async def test_read_of_an_absent_document_calls_the_native_core_only_once(served, monkeypatch):
+    database = PropertyMock(return_value=served.own.native_database)
+    monkeypatch.setattr(type(served.own), "native_database", database)
     assert (await served.call("GET", "/documents?key=absent")).status == 404
-    assert served.own.database.call_count == 1
+    assert database.call_count == 1
 
 
 async def test_deleted_document_is_not_served_from_the_cache(served):
@@ -233,7 +234,7 @@ async def test_concurrent_creates_are_batched_only_within_one_tenant():
     async with serving(book=AccessRegistry()) as served:
         documents, sizes, store_create = served.service.documents, [], served.store.create
         documents._store.batch = WriteBatcher(
-            asyncio.get_running_loop(), Mock(monotonic_s=float)
+            asyncio.get_running_loop(), Mock(monotonic_s=float), lambda *_: "replicas"
         ).add
         served.store.create = lambda records, *more: (
             sizes.append(len(records)) or store_create(records, *more)

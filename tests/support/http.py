@@ -341,7 +341,12 @@ class LocalReplica:
         #: Whether a peer confirms this process's records, for reads at R=2.
         self.confirms = True
 
-    def database(self):
+    @property
+    def storage(self):
+        return self
+
+    @property
+    def native_database(self):
         """The database with all records, unless a test has changed how the store reads."""
         store = self._store
         if store.failure or store.gate or store.more or "read" in vars(store):

@@ -22,7 +22,8 @@ class Writes:
         #: The items and the deadline of each write.
         self.batches = []
         self.result_of = str.upper
-        self._batcher = WriteBatcher(self.loop, SimpleNamespace(monotonic_s=self.loop.time))
+        clock = SimpleNamespace(monotonic_s=self.loop.time)
+        self._batcher = WriteBatcher(self.loop, clock, lambda *_: "replicas")
 
     @property
     def sizes(self):

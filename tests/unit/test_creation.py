@@ -30,7 +30,8 @@ every_builder = pytest.mark.parametrize(
 
 
 def built(build, new, cluster_format, tenant):
-    prepared = prepare_document(new, SimpleNamespace(random_bytes=bytes), cluster_format, tenant)
+    entropy = SimpleNamespace(random_bytes=bytes)
+    prepared = prepare_document(new, entropy, lambda: cluster_format, tenant)
     return build([prepared], 5, bytes(10), 0, 8, bytes(16), "", bytes(16))
 
 

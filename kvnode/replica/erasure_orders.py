@@ -107,13 +107,18 @@ class ErasureOrders:
         return self.covering(create) is not None
 
     def latest_for(self, tenant: str, subject_hash: bytes) -> ErasureOrder | None:
-        """Return the latest order for a subject, or for the tenant if the hash is empty."""
+        """Return the latest order that erased a subject, or the tenant if the hash is empty.
+
+        An order that has found nothing is no evidence that the subject existed, and is ignored.
+        """
         orders = self._by_tenant_and_prefix.get((tenant, subject_hash[:SUBJECT_PREFIX_BYTES]), ())
-        return max(
-            (order for order in orders if not subject_hash or order.is_for_subject(subject_hash)),
-            key=lambda order: order.requested_at_ms,
-            default=None,
-        )
+        matches = [
+            order
+            for order in orders
+            if (not subject_hash or order.is_for_subject(subject_hash))
+            and (order.found_count or order.has_predecessor or self.states[order.id].locations)
+        ]
+        return max(matches, key=lambda order: order.requested_at_ms, default=None)
 
     def require_space(self, tenant: str, *, is_operator: bool) -> None:
         """Raise Overloaded if a new request would exceed a limit."""

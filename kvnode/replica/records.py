@@ -18,11 +18,13 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, cast
 
+from kvnode.attributes import subjects_in
 from kvnode.codec import (
     DELETED,
     EXPIRING,
     LASTING,
     RecordLifetime,
+    attributes_of,
     decode_without_verifying,
     lifetime_of,
     verify,
@@ -298,6 +300,13 @@ class RecordStore:
     def delete_expiry_entry(self, document_id: bytes, bucket: TimeBucket) -> None:
         """Delete an expiry index entry whose record has moved to another bucket or is gone."""
         self._engine.delete(expiry_index_key(bucket, document_id))
+
+    def remove_subject_row_if_stale(self, prefix: bytes, document_id: bytes) -> None:
+        """Delete a row of the subject index unless its record, which must be valid, needs it."""
+        stored = self.get_including_uncommitted(document_id)
+        subjects = () if stored is None else subjects_in(attributes_of(stored))
+        if not any(subject_hash.startswith(prefix) for subject_hash in subjects):
+            self.subjects.remove(prefix, document_id)
 
     def _remove_corrupt_from_index(self, document_id: bytes, bucket: TimeBucket) -> None:
         """Remove a corrupt record from the expiry index.

@@ -6,7 +6,7 @@ Rules
    the record.
 2. A row's key has only a short prefix of the subject's hash, because LevelDB copies keys into its
    manifest and its log. So a row is only a candidate, and the record decides.
-3. A row may outlast a corrupt record, whose subjects are unknown.
+3. A row may outlast a corrupt record, whose subjects are unknown, until its subject is erased.
 """
 
 from collections.abc import Iterator

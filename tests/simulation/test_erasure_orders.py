@@ -132,7 +132,10 @@ async def test_unknown_subject_stores_nothing_and_an_erased_one_is_already_erase
     for _ in range(2):
         status = await erase_subject(cluster, "a1", "ann")
         assert (status.result, status.erasure) == ("not_found", None)
+    for _ in range(2):
+        assert (await erase_subject(cluster, "a1", "ann", missing_ok=True)).result == "not_found"
     assert await as_application(cluster, "a1", "erase_subject", "", "ann") is None
+    await asyncio.sleep(6)
     document_id = await create(cluster, "a1", "x", "ann")
     status = await erase_subject(cluster, "a1", "ann", dry_run=True)
     assert (status.ids, status.erasure) == ([format_document_id(document_id)], None)

@@ -46,13 +46,21 @@ from kvnode.services.membership.upgrade import RollingUpgrade
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.erasure import DiskErasureService
+from kvnode.services.removal.erasures import ErasureCoordinator
 from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.repair.vote_copier import VoteCopier
 from kvnode.storage.commit import PENDING_BYTES_MAX
-from kvnode.store import ReadOptions, ReadResult, TakeResult, WriteOptions, WriteResult
+from kvnode.store import (
+    ReadOptions,
+    ReadResult,
+    SubjectErasure,
+    TakeResult,
+    WriteOptions,
+    WriteResult,
+)
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HintSettings, TraceSettings
@@ -127,6 +135,14 @@ class StubCoordinator:
         assert isinstance(options.sloppy, bool)
         if self._error is not None:
             raise self._error
+
+
+class StubErasures(ErasureCoordinator):
+    async def erase_subject(self, _, subject_hash, __):
+        return SubjectErasure(subject_hash, 1, 2, 3, 3, 0, 0)
+
+    async def subject_erasure(self, *_):
+        return None
 
 
 def _ignore(*_, **__):
@@ -205,6 +221,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **RepairLedger(context_of(replica=replica, rings=RINGS)).handlers(),
             **TombstonePurger(context, knows_region_states=lambda _: True).handlers(),
             **LocalErasure(context, DiskErasureService(context)).handlers(requests),
+            **StubErasures(context, None, int).handlers(requests),
         }
         dispatch = RpcDispatcher(handlers, tracer)
         answers = Answers()
@@ -213,8 +230,8 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
                 dispatch(answers, "a2", message)
             except ProtocolError as refusal:
                 answers.ended.append(str(refusal))
-        await engine.close()
         await asyncio.gather(*requests._request_bytes_by_task)
+        await engine.close()
         await requests.close()
         return answers
 
@@ -314,6 +331,16 @@ RECORDED = {
     Op.INSPECT: ([ID], [True, None, None, False, [], None]),
     Op.TRACES: ([[], b""], [[]]),
     Op.ERASE: ([ID, encode(ID, Record(None, Tombstone(1, 2, True)))], [None, "", [], 0, []]),
+    Op.ERASE_PAGE: ([ID, 0, [[ID, ERASURE]]], []),
+    Op.ERASURE_PROGRESS: (
+        [ID, None],
+        [None, "", [], 0, [], False, False, 0.0, None, [], [], False],
+    ),
+    Op.SEARCH_SUBJECT: (["shop", ID, None], [NOW_MS, None, [], 0, ""]),
+    Op.OFFER_ORDERS: ([[ID]], [bytes(8), [ID]]),
+    Op.STORE_ORDERS: ([[[ID, "shop", 1, 2, True, b"abc", ID, 3, False]], False], []),
+    Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0]),
+    Op.SUBJECT_ERASURE: (["shop", ID], []),
 }
 
 

@@ -21,7 +21,7 @@ Rules
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -57,7 +57,7 @@ class _Job(msgspec.Struct):
 
     state: OrderState
     #: The partitions whose records remain to be searched.
-    partitions: set[int]
+    partitions: Collection[int]
     is_dry_run: bool = False
     #: Whether the records have been searched once, so that none of them is served any more.
     is_dropped: bool = False
@@ -91,10 +91,10 @@ class OrderExecutor(ServiceBase):
 
     def start_dry_run(self, order: ErasureOrder) -> None:
         """Start counting the records that an order would erase."""
-        job = _Job(OrderState(order), set(range(self._rings.partitions)), is_dry_run=True)
+        job = _Job(OrderState(order), range(self._rings.partitions), is_dry_run=True)
         self._dry_runs[order.id] = job
         if len(self._dry_runs) > _DRY_RUNS_MAX:
-            self._dry_runs.popitem(last=False)[1].partitions.clear()
+            self._dry_runs.popitem(last=False)
         self._queue_next_step(job)
 
     def poll(self, order_id: bytes) -> NodeProgress:
@@ -153,7 +153,7 @@ class OrderExecutor(ServiceBase):
 
     def _start(self, state: OrderState) -> None:
         if state.confirmed_at_ms is None:
-            job = _Job(state, set(range(self._rings.partitions)))
+            job = _Job(state, range(self._rings.partitions))
             self._jobs_by_id[state.order.id] = job
             self._queue_next_step(job)
 
@@ -211,6 +211,8 @@ class OrderExecutor(ServiceBase):
         for number, document_id in enumerate(candidates, 1):
             if obstacle := self._erase_record(job, document_id):
                 remaining.add(partition_of(document_id, partitions))
+            else:
+                self._replica.records.remove_subject_row_if_stale(prefix, document_id)
             if obstacle or number % _RECORDS_PER_SLICE == 0:
                 yield obstacle
         if gaps:
@@ -220,9 +222,10 @@ class OrderExecutor(ServiceBase):
         job.partitions = remaining
 
     def _scan_partitions(self, job: _Job) -> Iterator[str]:
-        for partition in sorted(job.partitions):
-            if partition not in job.partitions:
-                continue
+        job.partitions = remaining = set(job.partitions)
+        for partition in sorted(remaining):
+            if job.is_dry_run and job.state.order.id not in self._dry_runs:
+                return
             gaps: list[tuple[bytes, bytes]] = []
             is_finished, erased_before = True, job.state.erased_counts.get(partition)
             job.state.unattributed_counts.pop(partition, None)
@@ -236,7 +239,7 @@ class OrderExecutor(ServiceBase):
                 is_finished &= not obstacle
                 yield obstacle
             if is_finished:
-                job.partitions.discard(partition)
+                remaining.discard(partition)
             if not job.is_dry_run and job.state.erased_counts.get(partition) != erased_before:
                 self._orders.save(job.state)
 
@@ -281,7 +284,8 @@ class OrderExecutor(ServiceBase):
             state.unattributed_counts[partition] = state.unattributed_counts.get(partition, 0) + 1
         if not order.concerns(attributes):
             return False
-        if not is_early_enough and self._node_state.clock_guard.is_in_future(create.created_at_ms):
+        ahead_ms = create.created_at_ms - self._node_state.clock_guard.latest_possible_now_ms()
+        if not is_early_enough and ahead_ms > self._replica.lifecycle.clock_skew_max_ms:
             state.failure = (
                 "a wrong clock has dated one of the documents in the future; erase it by its id, "
                 "which a dry run lists, and then repeat this erasure"

@@ -1,0 +1,137 @@
+"""The subject index follows the records, and tickets follow the erasure marks."""
+
+import asyncio
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.codec import encode
+from kvnode.erasure_order import ErasureOrder
+from kvnode.errors import Overloaded
+from kvnode.record import Create, Record, Tombstone
+from kvnode.replica import erasure_orders
+from kvnode.storage.keys import SUBJECT_INDEX_PREFIX, record_key, subject_index_key
+from kvnode.topology.ids import uuid7
+from tests.unit.test_erasure import ERASED, NOW_MS, Node
+
+#: The first two share their prefix.
+ANN, TWIN, BOB = b"ann" + bytes(13), b"ann" + b"x" * 13, b"bob" + bytes(13)
+IDS = [uuid7(NOW_MS, bytes([number]) * 10) for number in range(3)]
+
+
+def document(*subjects, created_at_ms=NOW_MS):
+    attributes = encode_attributes(StoredAttributes(subjects=subjects))
+    return Record(Create(b"secret", created_at_ms, 0, bytes(32), bytes(16), attributes))
+
+
+def order_for(subject_hash, number=0, tenant=""):
+    return ErasureOrder(bytes([number]) * 16, tenant, NOW_MS, NOW_MS, True).for_subject(
+        subject_hash
+    )
+
+
+async def merge(node, document_id, record):
+    node.replica.merge_all([(document_id, encode(document_id, record))], lambda _: None)
+    await node.replica.wait_until_durable()
+
+
+async def carry_out(node, order):
+    node.replica.erasure_orders.add(order)
+    await node.run_erasures()
+    return node.requests.executor.poll(order.id)
+
+
+def index_rows(node):
+    return {key for key in node.disk.values if key.startswith(SUBJECT_INDEX_PREFIX)}
+
+
+records = st.builds(
+    lambda subjects, earlier_ms: document(*sorted(subjects), created_at_ms=NOW_MS - earlier_ms),
+    st.sets(st.sampled_from([ANN, TWIN, BOB])),
+    st.integers(0, 2),
+) | st.sampled_from([Record(None, ERASED), Record(None, Tombstone(NOW_MS, ERASED.purge_at_ms))])
+
+
+@given(st.lists(st.tuples(st.sampled_from(IDS), records), max_size=8))
+@settings(max_examples=60, deadline=None)
+def test_index_has_exactly_the_subjects_of_the_records_with_content(merges):
+    async def run():
+        node = Node()
+        for pair in merges:
+            await merge(node, *pair)
+        stored = {id_: found[0].create for id_ in IDS if (found := node.replica.get(id_))}
+        assert index_rows(node) == {
+            subject_index_key(subject_hash[:3], document_id)
+            for document_id, create in stored.items()
+            for subject_hash in (ANN, TWIN, BOB)
+            if create is not None and subject_hash in create.attributes
+        }
+
+    asyncio.run(run())
+
+
+async def test_order_spares_a_subject_with_the_same_prefix():
+    node = Node()
+    await merge(node, IDS[0], document(ANN))
+    await merge(node, IDS[1], document(TWIN))
+    progress = await carry_out(node, order_for(ANN))
+    assert (progress.is_clean, progress.erased_counts) == (True, [(0, 1)])
+    assert (node.holds(ANN), node.holds(TWIN)) == ("", "r")
+    assert index_rows(node) == {subject_index_key(b"ann", IDS[1])}
+
+
+async def test_order_fails_while_a_candidate_is_corrupt_and_removes_its_row_later():
+    node, order = Node(), order_for(ANN)
+    await merge(node, IDS[0], document(ANN))
+    node.disk.values[record_key(IDS[0])] += b"!"
+    assert "unreadable" in (await carry_out(node, order)).error_message
+    node.replica.records.remove_corrupt(IDS[0], None)
+    node.passed_s += 2
+    assert (await carry_out(node, order)).is_clean
+    assert (await carry_out(node, order_for(ANN, 1))).is_clean
+    assert (index_rows(node), node.holds(ANN)) == (set(), "")
+
+
+async def test_document_that_is_dated_in_the_future_fails_the_order():
+    node = Node()
+    await merge(node, IDS[0], document(ANN, created_at_ms=NOW_MS + 3_600_000))
+    assert "in the future" in (await carry_out(node, order_for(ANN))).error_message
+
+
+async def test_one_tenant_cannot_use_up_the_orders_of_others(monkeypatch):
+    monkeypatch.setattr(erasure_orders, "ORDERS_PER_TENANT_MAX", 1)
+    orders = Node().replica.erasure_orders
+    orders.add(order_for(ANN, tenant="shop"))
+    with pytest.raises(Overloaded, match="the limit is 1"):
+        orders.require_space("shop", is_operator=False)
+    orders.require_space("bank", is_operator=False)
+    orders.require_space("shop", is_operator=True)
+    await asyncio.sleep(0)
+
+
+@given(st.lists(st.sampled_from(["mark", "ticket", "start", "fail", "finish"]), max_size=12))
+@settings(max_examples=200, deadline=None)
+def test_ticket_is_pending_exactly_while_an_earlier_deletion_is_on_disk(steps):
+    async def run():
+        marks = Node().replica.erasure_marks
+        on_disk, being_rewritten, deletions_by_ticket = set(), None, {}
+        for number, step in enumerate(steps):
+            if step == "mark":
+                marks.mark_range_for_rewrite(b"h")
+                on_disk.add(number)
+            elif step == "ticket":
+                deletions_by_ticket[marks.new_ticket()] = set(on_disk)
+            elif step == "start":
+                marks.mark_ranges_being_rewritten([b"h"])
+                being_rewritten = set(on_disk)
+            elif step == "finish" and being_rewritten is not None:
+                marks.mark_ranges_rewritten([b"h"])
+                on_disk -= being_rewritten
+            if step in ("fail", "finish"):
+                being_rewritten = None
+            for ticket, deletions in deletions_by_ticket.items():
+                assert marks.is_marked_before(b"h", ticket) == bool(deletions & on_disk)
+
+    asyncio.run(run())

@@ -195,7 +195,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} may hold erased or expired content {{ $value | humanizeDuration }} past the erasure deadline"
+          summary: "{{ $labels.node }}, or a node that it has yet to reach, may hold erased or expired content {{ $value | humanizeDuration }} past the erasure deadline"
           do: "Run `stele doctor`: a full disk, a wrong clock or replicas that are down delay erasure. If the cluster is healthy, raise lifecycle.erasure_deadline_s."
       - alert: SteleRemovedAlive
         expr: stele_purge_contradicted_total > 0

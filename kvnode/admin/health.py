@@ -62,6 +62,7 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "downtime",
         "any-host",
         "probation",
+        "erasure",
     }
 )
 _UNREADY_REASON_BY_DRAIN_STATE: Final = {
@@ -215,6 +216,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         ],
         "comparisons": list(_antientropy_findings(node)),
         "probation": list(_probation_findings(node)),
+        "erasure": list(_erasure_findings(node)),
     }
 
 
@@ -381,6 +383,15 @@ def _probation_findings(node: Node) -> Iterator[Finding]:
         yield make_finding("probation", own, severity=Severity.WARNING, **values)
     else:
         yield make_finding("probation", own, count=count)
+
+
+def _erasure_findings(node: Node) -> Iterator[Finding]:
+    """Report content that may have outlived the erasure deadline, here or on other nodes."""
+    own, background = node.own_settings.id, node.background
+    if overdue_s := background.own_erasure_overdue_s:
+        yield make_finding("erasure-overdue", own, for_s=overdue_s)
+    if late := background.undelivered_erasures.overdue_s:
+        yield make_finding("erasure-undelivered", own, others=[*late], for_s=max(late.values()))
 
 
 def _blocked_purge_findings(node: Node) -> Iterator[Finding]:

@@ -389,6 +389,13 @@ class Coordinator:
             count_quarantined=count_quarantined,
         )
 
+    def store_on_running_replicas(
+        self, document_id: bytes, encoded: bytes, deadline_s: float
+    ) -> "asyncio.Future[Sequence[WriteResultOrError]]":
+        """Store a record for which ``store_from_other_region`` found no majority."""
+        records, options = EncodedRecords([document_id, encoded]), WriteOptions(1, sloppy=False)
+        return self.writes.start(records, options, deadline_s, from_replica=True)
+
     def _disk_low_error(self) -> DiskLow:
         state = "full" if self.context.replica.out_of_space else "nearly full"
         return DiskLow(

@@ -10,8 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from kvnode.codec import decode, verify
+from kvnode.codec import decode, generation_of, has_tombstone, verify
 from kvnode.coordinator.coordinator import Coordinator
+from kvnode.errors import Unavailable
 from kvnode.record import VersionSeenByClient
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.batches import RECORDS_MAX, check_raw_document_id, parse_record_pairs, unpack_batch
@@ -206,7 +207,16 @@ class CoordinatorHandlers:
     ) -> ResponseWithSize:
         """Store a batch. If any write fails, wait for the others and then raise the first error."""
         writes = [self._coordinator.store_from_other_region(*pair, deadline_s) for pair in pairs]
-        for results in [await write for write in writes]:
+        outcomes = [await write for write in writes]
+        # Until a majority is back, the running replicas must not keep serving a deleted document.
+        for write in [
+            self._coordinator.store_on_running_replicas(document_id, encoded, deadline_s)
+            for (document_id, encoded), (result,) in zip(pairs, outcomes, strict=True)
+            if isinstance(result, Unavailable)
+            and (has_tombstone(encoded) or generation_of(encoded))
+        ]:
+            await write
+        for results in outcomes:
             single_result_or_raise(results)
         return [], 0
 

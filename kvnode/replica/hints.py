@@ -89,6 +89,8 @@ class PendingRepair(msgspec.Struct, frozen=True):
 
     target_node: NodeId
     partition: int
+    #: The target may lack writes from this time on.
+    since_ms: int = 0
 
 
 def encode_hint(stored_at_ms: int, encoded_record: bytes) -> bytes:
@@ -147,9 +149,9 @@ class Hints:
 
     def load_from_disk(self) -> None:
         """Load the pending repairs and the hint statistics from the database."""
-        for key, _ in scan_prefix_skipping_corruption(self._engine, PENDING_REPAIR_PREFIX):
+        for key, row in scan_prefix_skipping_corruption(self._engine, PENDING_REPAIR_PREFIX):
             self._pending_repairs[parse_pending_repair_key(key)] = PendingRepair(
-                *parse_pending_repair_key(key)
+                *parse_pending_repair_key(key), int.from_bytes(row, "big")
             )
         gaps: list[tuple[bytes, bytes]] = []
         for key, value in scan_prefix_skipping_corruption(self._engine, HINT_PREFIX, gaps):
@@ -248,7 +250,9 @@ class Hints:
             self.superseded_count += 1
         else:
             self.dropped_counts[reason] += 1
-            self.schedule_repair(target, partition_of(document_id, self._partitions))
+            # The time in a corrupt hint is unreliable.
+            since_ms = decode_hint(value)[0] if reason == "expired" else None
+            self.schedule_repair(target, partition_of(document_id, self._partitions), since_ms)
         return True
 
     def _record_lost_hint(self, target: NodeId, partition: int, loss: HintLossReason) -> None:
@@ -389,13 +393,19 @@ class Hints:
     def pending_repairs(self) -> list[PendingRepair]:
         return list(self._pending_repairs.values())
 
-    def schedule_repair(self, target: NodeId, partition: int) -> None:
-        """Schedule an anti-entropy repair of a partition with ``target``, whose hints were lost."""
+    def schedule_repair(self, target: NodeId, partition: int, since_ms: int | None = None) -> None:
+        """Schedule an anti-entropy repair of a partition with ``target``, whose hints were lost.
+
+        ``since_ms`` is the time of the lost write, by default now.
+        """
         if self._owns_partition(partition):
-            if (target, partition) not in self._pending_repairs:
-                lost_at_ms = self._clock.wall_ms().to_bytes(8, "big")
-                self._engine.put(pending_repair_key(target, partition), lost_at_ms)
-            self._pending_repairs[target, partition] = PendingRepair(target, partition)
+            since_ms = self._clock.wall_ms() if since_ms is None else since_ms
+            before = self._pending_repairs.get((target, partition))
+            if before is None or since_ms < before.since_ms:
+                self._engine.put(pending_repair_key(target, partition), since_ms.to_bytes(8, "big"))
+            else:
+                since_ms = before.since_ms
+            self._pending_repairs[target, partition] = PendingRepair(target, partition, since_ms)
 
     def complete_repair(self, repair: PendingRepair) -> bool:
         """Clear a pending repair. Returns False if hints were lost again since it started."""

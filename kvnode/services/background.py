@@ -36,6 +36,7 @@ from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.removal.sweep import Sweep
+from kvnode.services.removal.undelivered import UndeliveredErasures
 from kvnode.services.removal.verification import RemovalVerifier
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.catchup import CatchUp
@@ -85,6 +86,7 @@ class BackgroundServices(ServiceBase):
         self.erased_copy_cleaner = ErasedCopyCleaner(context)
         self.erasure = DiskErasureService(context)
         self.local_erasure = LocalErasure(context, self.erasure)
+        self.undelivered_erasures = UndeliveredErasures(context)
         # Repair and rebalancing.
         self.handoff = Handoff(context)
         self.ledger = ledger
@@ -120,7 +122,12 @@ class BackgroundServices(ServiceBase):
 
     @property
     def erasure_overdue_s(self) -> float:
-        """How many seconds this node is late in erasing deleted content; 0 if it is on time."""
+        """How many seconds this node is late in erasing content or in delivering an erasure."""
+        return max([self.own_erasure_overdue_s, *self.undelivered_erasures.overdue_s.values()])
+
+    @property
+    def own_erasure_overdue_s(self) -> float:
+        """How many seconds this node is late in erasing its own content; 0 if it is on time."""
         scanners = self.sweep, self.deleted_content_eraser, self.erased_copy_cleaner
         unchecked_s = (
             self._clock.wall_ms() - min(scanner.processed_until_ms for scanner in scanners)
@@ -186,6 +193,7 @@ class BackgroundServices(ServiceBase):
         erasing: list[Service] = [
             self.deleted_content_eraser,
             self.erased_copy_cleaner,
+            self.undelivered_erasures,
             self.erasure,
             *self.local_erasure.services(),
         ]

@@ -35,7 +35,8 @@ FindingCode = Literal[
     "region-silent", "region-lost", "region-cut-off", "region-behind", "region-log", "region-owed",
     "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
-    "recoverable", "aside", "suspected", "any-host", "probation",
+    "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
+    "erasure-undelivered",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -462,6 +463,31 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "layout": "wait for the layout change to finish; `stele layout` shows the progress",
                 "minority": "start a majority of the replicas of its partitions",
             },
+        ),
+        "erasure-overdue": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"may hold erased content {format_durations(v['for_s'])} past the erasure deadline"
+            ),
+            advice=(
+                "fix any other finding first; if there is none, the disk is too slow for "
+                "lifecycle.erasure_deadline_s, so raise that setting"
+            ),
+            cause="A full or slow disk, a wrong clock or replicas that are down delay erasure.",
+            degrades_cluster=False,
+        ),
+        "erasure-undelivered": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has writes for {format_values(v['others'])} that may erase content, and that are "
+                f"{format_durations(v['for_s'])} past the erasure deadline"
+            ),
+            advice="start or replace the nodes that are down; `stele status` lists them",
+            cause=(
+                "A node keeps erased content until it receives the erasure, which waits in a hint, "
+                "an outbox or a pending repair."
+            ),
+            degrades_cluster=False,
         ),
         "warning": FindingType(
             Severity.WARNING,

@@ -76,6 +76,8 @@ def node():
             scrub=Fake(corrupt_count=0, healed_count=0),
             removal_verifier=Fake(surviving_copy_count=0),
             purge=Fake(vetoes={}),
+            own_erasure_overdue_s=0.0,
+            undelivered_erasures=Fake(overdue_s={}),
             antientropy=Fake(
                 rounds={
                     peer: Fake(
@@ -103,6 +105,7 @@ def test_healthy_node_has_no_findings():
     ("changes", "code", "severity", "values"),
     [
         ({"replica.disk_low": True}, "disk", "critical", {}),
+        ({"background.own_erasure_overdue_s": 9.0}, "erasure-overdue", "warning", {"for_s": 9.0}),
         ({"replica.commit_latency_s": 0.42}, "commits", "warning", {"commit_s": 0.42}),
         ({"state.incarnations.copy_detected_ms": 7}, "copy", "warning", {"at_ms": 7}),
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),

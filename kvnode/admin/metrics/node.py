@@ -241,7 +241,7 @@ def _expiry_and_purge_metrics(node: Node) -> Iterator[Metric]:
     )
     yield gauge(
         "stele_erasure_overdue_seconds",
-        "How far the oldest content that may still be in a file is past the erasure deadline.",
+        "How far the oldest unfinished or undelivered erasure is past the erasure deadline.",
         background.erasure_overdue_s,
     )
     yield counter(

@@ -20,6 +20,11 @@ Rules
 4. Once it has caught up, the service runs at every interval without throttling, to keep the
    replication lag low. While it is behind, it is throttled like other services.
 5. While there is nothing to send, the service sleeps until the node coordinates a write.
+6. The remote node rejects a batch if it can't store one record, for example because that record's
+   partition has no majority. It still stores the others. So during the backoff, rounds continue
+   *ahead* of the cursor, and other partitions keep receiving their writes. These rounds never move
+   the cursor, which keeps the watermark true. They return to the cursor at intervals of a quarter
+   of the erasure deadline, because a partition that they passed may have recovered.
 """
 
 import asyncio
@@ -32,7 +37,13 @@ from typing import Final
 import msgspec
 
 from kvnode.codec import RECORD_BYTES_MAX, verify
-from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.errors import (
+    CorruptRecord,
+    DiskLow,
+    Unavailable,
+    UnsupportedFormat,
+    UpgradeNotFinalized,
+)
 from kvnode.log import LogRateLimiter
 from kvnode.replica.outbox import OutboxEntry
 from kvnode.rpc.batches import RECORDS_MAX, BatchPacker
@@ -50,6 +61,11 @@ _BATCHES_IN_FLIGHT_MAX: Final = 4
 _BATCHES_PER_ROUND: Final = 32
 #: The most trace ids in one log line.
 _TRACE_IDS_PER_LOG_LINE_MAX: Final = 10
+#: The errors that concern single records of a batch (rule 6).
+_RECORD_ERROR_CODES: Final = frozenset(
+    error.code
+    for error in (Unavailable, DiskLow, CorruptRecord, UnsupportedFormat, UpgradeNotFinalized)
+)
 
 
 class _Batch(msgspec.Struct):
@@ -88,6 +104,12 @@ class CrossRegionShipper(OutboxReader):
         self._failure_count = 0
         self._batch_packer = BatchPacker()
         self._backoff = Backoff(max_s=10.0)
+        #: Whether the last failure concerned single records, so that later batches may succeed.
+        self._may_send_ahead = False
+        #: The last entry that was sent ahead of the cursor, and when such rounds return to it.
+        self._sent_ahead_sequence, self._return_to_cursor_at_s = 0, 0.0
+        #: The outbox's last entry when they last returned to the cursor.
+        self._last_sequence_of_pass = 0
         self._log_sampler = LogRateLimiter(per_s=1)
         #: The record count and the trace ids that the next log line will report.
         self._shipped_since_last_log = 0
@@ -109,9 +131,11 @@ class CrossRegionShipper(OutboxReader):
 
     async def _send_queued_batches(self) -> RunOutcome:
         target = self._choose_target_node()
-        if target is None or self._clock.monotonic_s() < self._backoff.retry_at_s:
+        is_ahead = self._clock.monotonic_s() < self._backoff.retry_at_s
+        if target is None or (is_ahead and not self._may_send_ahead):
             return RunOutcome.IDLE
-        batches = islice(self._build_batches(), _BATCHES_PER_ROUND)
+        after = self._start_of_round_ahead() if is_ahead else 0
+        batches = islice(self._build_batches(after), _BATCHES_PER_ROUND)
         in_flight: deque[tuple[_Batch, asyncio.Future[ResponseOrFailure] | None]] = deque()
         count = 0
         while True:
@@ -125,16 +149,34 @@ class CrossRegionShipper(OutboxReader):
                 return RunOutcome.BUSY if count == _BATCHES_PER_ROUND else RunOutcome.IDLE
             batch, pending = in_flight.popleft()
             response = await pending if pending is not None else []
-            if isinstance(response, RpcFailure):
-                self._back_off(target, response)
-                return RunOutcome.IDLE
-            self._backoff.reset()
             assert batch.last_outbox_entry is not None
+            if isinstance(response, RpcFailure):
+                self._may_send_ahead = response.code in _RECORD_ERROR_CODES
+                if not is_ahead:
+                    self._back_off(target, response)
+                if not (is_ahead and self._may_send_ahead):
+                    return RunOutcome.IDLE
+            if is_ahead:
+                self._sent_ahead_sequence = batch.last_outbox_entry.sequence
+                continue
+            self._backoff.reset()
             self._outbox.acknowledge(self._target_region, batch.last_outbox_entry)
             self.shipped_count += len(batch.records)
             self._shipped_since_last_log += len(batch.records)
             for context in batch.trace_contexts:
                 self._trace_ids_since_last_log[context[:TRACE_ID_BYTES].hex()] = None
+
+    def _start_of_round_ahead(self) -> int:
+        """Return the sequence number after which a round ahead of the cursor starts (rule 6)."""
+        now_s = self._clock.monotonic_s()
+        if now_s >= self._return_to_cursor_at_s:
+            interval_s = self._settings.lifecycle.erasure_deadline_s / 4
+            self._return_to_cursor_at_s = now_s + interval_s
+            # A pass that takes longer than the interval must still reach the newest entries.
+            if self._sent_ahead_sequence >= self._last_sequence_of_pass:
+                self._sent_ahead_sequence = 0
+                self._last_sequence_of_pass = self._outbox.last_sequence
+        return self._sent_ahead_sequence
 
     def _choose_target_node(self) -> NodeId | None:
         """Return the connected node to ship to, or None if the region is unreachable.
@@ -148,9 +190,10 @@ class CrossRegionShipper(OutboxReader):
         first = (position + self._failure_count) % len(nodes)
         return next(filter(self._transport.connected, nodes[first:] + nodes[:first]), None)
 
-    def _build_batches(self) -> Iterator[_Batch]:
-        after, upto = self._outbox.cursors[self._target_region].sequence, self._outbox.last_sequence
-        batch = _Batch()
+    def _build_batches(self, after: int = 0) -> Iterator[_Batch]:
+        """Yield batches of the entries after both the cursor and the sequence number ``after``."""
+        after = max(after, self._outbox.cursors[self._target_region].sequence)
+        upto, batch = self._outbox.last_sequence, _Batch()
         while after < upto and (
             entries := self._outbox.read(after, self._settings.regions.batch_bytes_max)
         ):

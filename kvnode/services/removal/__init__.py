@@ -9,6 +9,7 @@
     deleted_content_eraser.py   erases the content of deleted documents after their recovery window
     erased_copy_cleaner.py      drops erased and expired content from hints, the outbox and the
                                 quarantine
+    undelivered.py              finds overdue erasures that other nodes have not received
     erasure.py                  rewrites the files that still contain dropped content, before the
                                 deadline
 

@@ -7,6 +7,7 @@ import pytest
 
 from kvnode.codec import decode
 from kvnode.coordinator.ballot import Ballot
+from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator, _RegionResult
 from kvnode.coordinator.write import Write
@@ -16,14 +17,14 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.handshake import Handshake
 from kvnode.rpc.operations import Op
 from kvnode.services.background import BackgroundServices
-from kvnode.services.regions import repair
+from kvnode.services.regions import repair, shipping
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.rings import Rings
-from tests.simulation import test_region_loss, test_regions
+from tests.simulation import test_region_loss, test_regions, test_undelivered_erasures
 from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_returns
 
@@ -40,6 +41,7 @@ _FOUND = test_regions.test_new_document_is_readable_from_another_region
 _EACH_REGION = test_regions.test_write_at_level_each_quorum_is_immediately_readable_in_every_region
 _ASLEEP = test_regions.test_conflicting_creates_never_both_succeed_if_one_coordinator_is_paused
 _UNTRUSTED = test_regions.test_fenced_remote_replicas_do_not_count_towards_a_quorum
+_BLOCKED = test_undelivered_erasures.test_a_partition_without_a_majority_delays_no_erasure
 _THREE = test_regions.test_shipped_writes_are_not_forwarded_to_a_third_region
 
 
@@ -54,6 +56,17 @@ def cursor_moved_when_sent(self, original, target, batch):
     """A batch counts as acknowledged as soon as it is sent."""
     self._outbox.acknowledge(self._target_region, batch.last_outbox_entry)
     return original(self, target, batch)
+
+
+@ablation("still has", first_failing(_BLOCKED))
+def rejected_batch_blocks_the_outbox(patch):
+    """Nothing is sent after a batch in which one record has no majority."""
+    patch.setattr(shipping, "_RECORD_ERROR_CODES", ())
+
+
+@instead(Coordinator, "store_on_running_replicas", "still has", first_failing(_BLOCKED))
+async def delete_without_majority_is_not_stored(self, document_id, encoded, deadline_s):
+    """A partition's last running replica does not receive deletes from other regions."""
 
 
 @instead(CoordinatorHandlers, "_store_cross_region_batch", "I20|still", first_failing(_POWER))

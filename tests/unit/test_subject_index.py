@@ -135,3 +135,19 @@ def test_ticket_is_pending_exactly_while_an_earlier_deletion_is_on_disk(steps):
                 assert marks.is_marked_before(b"h", ticket) == bool(deletions & on_disk)
 
     asyncio.run(run())
+
+
+async def test_order_that_arrives_during_a_commit_finds_a_record_of_the_next_commit():
+    node = Node()
+    replica, wait = node.replica, node.replica.wait_until_durable
+
+    async def wait_and_receive():
+        del replica.wait_until_durable
+        await wait()
+        replica.merge_verified(IDS[0], encode(IDS[0], document(BOB)))
+        replica.erasure_orders.add(order_for(BOB, 1))
+
+    replica.wait_until_durable = wait_and_receive
+    await carry_out(node, order_for(ANN))
+    assert node.requests.executor.poll(order_for(BOB, 1).id).is_clean
+    assert node.holds(BOB) == ""

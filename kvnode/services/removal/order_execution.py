@@ -135,19 +135,22 @@ class OrderExecutor(ServiceBase):
         self._queue_due_retries()
         if self._waiting_for_copies and not self._is_searching_copies:
             self._is_searching_copies = True
-            self._scans.appendleft(self._erase_copies(self._waiting_for_copies))
+            self._scans.append(self._erase_copies(self._waiting_for_copies))
             self._waiting_for_copies = []
         if self._replica.out_of_space or not (self._subject_searches or self._scans):
             is_waiting = self._jobs_by_id or self._waiting_for_retry or self._scans
             return self._sleeper.sleep(_RECHECK_INTERVAL_S if is_waiting else None)
-        # A search sees only durable rows. The replica's filter checks all later ones.
+        # A search sees only durable rows, so it needs a commit that started after its order
+        # arrived. The replica's filter checks all later rows.
+        searches, self._subject_searches = self._subject_searches, deque()
         await self._replica.wait_until_durable()
-        if self._subject_searches:
-            searches, self._subject_searches = self._subject_searches, deque()
+        if searches:
             await run_slices(_chain(searches))
             self._subject_searches.extendleft(reversed(searches))
         elif await run_slices(self._scans[0], lambda: bool(self._subject_searches)):
             self._scans.popleft()
+        else:
+            self._scans.rotate(-1)
         await self._replica.wait_until_durable()
         return RunOutcome.BUSY
 

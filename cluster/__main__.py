@@ -63,7 +63,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
     "Documents": {
         "put": "put.put",
         "get": "documents.get",
-        "rm": "documents.rm",
+        "rm": "rm.rm",
         "take": "documents.take",
         "recover": "repair.recover",
         "erase": "erase.erase",

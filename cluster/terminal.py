@@ -104,6 +104,25 @@ def progress_bars(console: "Console") -> Iterator[Callable[[str, int], ProgressC
         yield start_bar
 
 
+@contextmanager
+def step_progress_bar(console: "Console") -> Iterator[Callable[[str, float], None]]:
+    """Yield a function that shows a step's name and its progress, from 0 to 1, on a terminal."""
+    from rich.progress import Progress
+
+    with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
+        task, current = progress.add_task("", total=1), ""
+
+        def report(step: str, fraction: float) -> None:
+            nonlocal current
+            if step != current:
+                # The estimate of the remaining time applies to one step only.
+                progress.reset(task, description=step)
+            current = step
+            progress.update(task, completed=fraction)
+
+        yield report
+
+
 def print_json(value: object, *, one_line: bool = False) -> None:
     typer.echo(json.dumps(msgspec.to_builtins(value), indent=None if one_line else 2))
 

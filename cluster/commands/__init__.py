@@ -3,7 +3,8 @@
     nodes.py           up, down, clean, start, stop, restart
     status.py          status, doctor            inspection.py   ring, owners, hints, traces, trace
     logs.py            events, logs              top.py          top
-    documents.py       get, take, rm             put.py          put
+    documents.py       get, take                 put.py          put
+    rm.py              rm
     erase.py           erase                     load.py         load
     backup.py          backup                    restore.py      restore
     export.py          export                    clocks.py       clocks
@@ -17,7 +18,7 @@
     options.py   shared options, and the printing of results
     access.py    connects the commands for documents to the HTTP API
     selection.py selects a document by its id or its key
-    lookups.py   explains why a document was not found
+    erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
     tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.

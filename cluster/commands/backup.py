@@ -27,7 +27,7 @@ from cluster.backup.nodes import NodeConnectionPool
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import Storage, TarStreamStorage
 from cluster.backup.taking import BackupRunResult, take_backup
-from cluster.commands.options import Invocation
+from cluster.commands.options import Invocation, path
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.terminal import create_console, print_stderr, print_text, progress_bars
 from kvnode.config.commands import quote_path
@@ -41,6 +41,14 @@ _VERIFY_SUBCOMMAND: Final = "verify"
 _RESUME_ADVICE: Final = "run the same command to continue"
 #: The advice when temporary files cannot be written.
 TEMP_FILE_WRITE_ERROR_ADVICE: Final = "free some space there, or set TMPDIR to another directory"
+
+
+def location(argument: str) -> str:
+    """Parse an argument that is a backup's path or URL.
+
+    Do not rename this function: help pages show its name as the argument's type.
+    """
+    return argument if is_url(argument) else str(path(argument))
 
 
 def backup(

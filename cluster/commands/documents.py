@@ -1,4 +1,4 @@
-"""Commands for existing documents: ``get``, ``take`` and ``rm``.
+"""Commands for existing documents: ``get`` and ``take``.
 
 Scripts call these commands in loops, and imports take most of their run time. A test checks that
 they import no slow modules (``tests/clients/test_command_imports.py``).
@@ -7,31 +7,22 @@ they import no slow modules (``tests/clients/test_command_imports.py``).
 import base64
 import re
 import sys
-from typing import Annotated, Final, cast
+from typing import Final, cast
 
 import msgspec
 import typer
 
 import docservice.client as stele
-from cluster.admin.erasure import DocumentEraser
 from cluster.commands.access import DocumentInvocation, explain_client_errors
-from cluster.commands.lookups import (
-    MissingOkOption,
-    advice_if_not_found,
-    describe_doubts,
-    in_tenant,
-)
 from cluster.commands.selection import DocumentIdArgument, DocumentKeyOption, check_id_or_key
 from cluster.errors import CommandError, UsageError
-from cluster.terminal import escape_control_characters, print_json, print_stderr
+from cluster.terminal import print_json, print_stderr
 from docservice.client.wire import (
     Answer,
     about,
     result_in,
-    with_erase_flag,
 )
 from kvnode import streams
-from kvnode.views.erasure import ERASURE_RESULTS, DocumentLookup, DocumentSelector, LookupRequest
 from kvnode.views.formatting import format_count
 
 #: The header ``Stele-Acks`` of the document API.
@@ -116,97 +107,6 @@ def _is_text(data: bytes) -> bool:
         return "\0" not in data.decode()
     except UnicodeDecodeError:
         return False
-
-
-def rm(
-    call: DocumentInvocation,
-    documents: Annotated[
-        list[str] | None, typer.Argument(metavar="[ID]...", help="Document ids.")
-    ] = None,
-    key: DocumentKeyOption = None,
-    erase: Annotated[
-        bool,
-        typer.Option("--erase", help="Also erase the content, so that it cannot be recovered."),
-    ] = False,
-    missing_ok: MissingOkOption = False,
-) -> None:
-    """Delete documents.
-
-    With --erase, exits with code 1 if a document is not found. Otherwise it is not an error if a
-    document is unknown or already deleted.
-
-    A deleted document's key cannot be reused for 30 days (by default), unless the cluster has
-    documents.reuse_deleted_keys. Without --erase, --key blocks the key even if no document has it.
-    """
-    for document in documents or [""]:
-        check_id_or_key(document, key)
-    with explain_client_errors("it is safe to repeat the command unless a key is set again"):
-        deletes = {document_id: about("delete", document_id) for document_id in documents or []}
-        if key:
-            deletes = {key: about("delete", None, key)}
-        eraser, missing_count = DocumentEraser(call.usable_nodes), 0
-        with call.connect() as send:
-            for name, delete in deletes.items():
-                lookup = eraser.look_up(
-                    DocumentSelector(delete.get("id"), key or None, call.tenant)
-                )
-                sent = None
-                if not erase or lookup.state != "not_found":
-                    sent = send(with_erase_flag(delete, erase))
-                else:
-                    missing_count += 1
-                    if lookup.unchecked_nodes:
-                        # Unlike the document API, this route marks the tombstone as blind.
-                        request = LookupRequest(lookup.id, None, call.tenant, with_generation=True)
-                        eraser.start(lookup, eraser.look_up(request).generation)
-                if call.is_json:
-                    identifiers = {"id": lookup.id, "key": key} if key else {"id": name}
-                    print_json(identifiers | _delete_as_json(lookup, sent, erase), one_line=True)
-                else:
-                    text = _describe_delete(lookup, in_tenant(lookup, call.settings), sent, erase)
-                    print_stderr(escape_control_characters(f"{name} {text}"))
-    if missing_count and not missing_ok:
-        raise CommandError(
-            f"{format_count(missing_count, 'document')} could not be found. "
-            f"{advice_if_not_found(call.settings)}"
-        )
-
-
-def _delete_as_json(
-    lookup: DocumentLookup, sent: tuple[str, Answer] | None, erase: bool
-) -> dict[str, object]:
-    result = ERASURE_RESULTS[lookup.state]
-    return {
-        "tenant": lookup.tenant,
-        "result": "deleted" if lookup.state == "stored" and not erase else result,
-        "deleted": sent is not None,
-        **({"erased": sent is not None} if erase else {}),
-        "acks": sent and parse_acks(sent[1]),
-        "unchecked_nodes": lookup.unchecked_nodes,
-        "other_tenants": lookup.other_tenants,
-    }
-
-
-def _describe_delete(
-    lookup: DocumentLookup, tenant_phrase: str, sent: tuple[str, Answer] | None, erase: bool
-) -> str:
-    if sent is None:
-        done = (
-            "any copy on an unchecked node will be erased"
-            if lookup.unchecked_nodes
-            else "nothing was erased"
-        )
-        text = f"not found{tenant_phrase}; {done}"
-    else:
-        node, response = sent
-        done = {
-            "stored": f"{'erased' if erase else 'deleted'}{tenant_phrase}",
-            "erased": f"already erased{tenant_phrase}; tombstone renewed",
-            "not_found": f"not found{tenant_phrase}; tombstone stored",
-        }[lookup.state]
-        text = f"{done} by {node}: {describe_acks(response)}"
-    doubts = describe_doubts(lookup)
-    return f"{text}. {' '.join(doubts)}" if doubts else text
 
 
 def parse_acks(response: Answer) -> dict[str, int]:

@@ -1,218 +1,243 @@
-"""``stele erase`` erases a document from the files of every node, and prints a receipt."""
+"""``stele erase`` erases documents, a subject or a tenant from every node, and prints a receipt."""
 
-import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Annotated, Final
 
-import msgspec
 import typer
 
-from cluster.admin.erasure import DocumentEraser
-from cluster.commands.lookups import MissingOkOption, advice_if_not_found, describe_doubts
-from cluster.commands.options import Invocation, TenantOption
-from cluster.commands.selection import DocumentIdArgument, DocumentKeyOption, check_id_or_key
-from cluster.commands.tables import AutoFitTable, Printable
-from cluster.errors import EXIT_DEGRADED
-from cluster.terminal import escape_control_characters
-from kvnode.views.erasure import (
-    ERASURE_RESULTS,
-    DocumentLookup,
-    ErasureReceipt,
-    LookupRequest,
-    NodeErasureReceipt,
-)
-from kvnode.views.formatting import format_count, format_size
+from cluster.backup.forgetting import BackupErasure
+from cluster.backup.scope import ErasedItem
+from cluster.commands.backup import location
+from cluster.commands.erase_backup import check_backup_target, erase_from_backup
+from cluster.commands.erase_selection import Selection
+from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
+from cluster.commands.selection import MissingOkOption
+from cluster.commands.tables import Printable
+from cluster.erasure import advice, output
+from cluster.erasure.driver import Erasure
+from cluster.erasure.lists import ListFormat
+from cluster.erasure.receipt import Receipt
+from cluster.errors import EXIT_DEGRADED, CommandError, Interrupted
+from cluster.terminal import step_progress_bar
+from kvnode.views.erasure import DocumentToErase, EraseSubjectRequest, EraseTenantRequest
 
-_POLL_INTERVAL_S: Final = 0.2
-#: How long an unreachable node keeps being polled, in case it was only slow.
-_UNREACHABLE_NODE_GRACE_PERIOD_S: Final = 2.0
-#: The states of a node that has finished erasing. With ``partial``, an old database of the node may
-#: still contain the document.
-_FINISHED_STATES: Final = ("confirmed", "partial")
+_DEFAULT_TIMEOUT_S: Final = 600.0
 
 
 def erase(
     call: Invocation,
-    document: DocumentIdArgument = None,
-    key: DocumentKeyOption = None,
-    tenant: TenantOption = "",
-    timeout_s: Annotated[
-        float,
+    ids: Annotated[
+        list[str] | None, typer.Argument(metavar="[ID]...", help="Document ids.")
+    ] = None,
+    keys: Annotated[
+        list[str] | None,
         typer.Option(
-            min=0, metavar="SECONDS", help="How long to wait for the nodes to finish erasing."
+            "--key",
+            metavar="KEY",
+            help="Select a document by its key (as in `stele put --key`). May be repeated.",
         ),
-    ] = 600.0,
+    ] = None,
+    ids_from: Annotated[
+        list[Path] | None,
+        typer.Option(
+            parser=path,
+            metavar="FILE",
+            help="Read ids from a file, or from standard input if FILE is -. The file may have one "
+            "id per line, or be CSV or JSON.",
+        ),
+    ] = None,
+    keys_from: Annotated[
+        list[Path] | None,
+        typer.Option(parser=path, metavar="FILE", help="Like --ids-from, but read keys."),
+    ] = None,
+    subjects: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--subject",
+            metavar="SUBJECT",
+            help="Erase all documents that name this subject, such as user:42. May be repeated.",
+        ),
+    ] = None,
+    tenant: TenantOption = "",
+    whole_tenant: Annotated[
+        bool, typer.Option("--all", help="Erase all documents of the tenant. Needs --yes.")
+    ] = False,
+    receipts: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--receipt",
+            parser=path,
+            metavar="FILE",
+            help="Repeat the erasures in this JSON receipt, or in a directory of receipts. Later "
+            "documents are spared. May be repeated.",
+        ),
+    ] = None,
+    backups: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--backup",
+            parser=location,
+            metavar="TARGET",
+            help="Then update this existing backup, which removes the content from it. May be "
+            "repeated.",
+        ),
+    ] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only show what would be erased.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Confirm --all.")] = False,
     missing_ok: MissingOkOption = False,
+    unattributed_ok: Annotated[
+        bool,
+        typer.Option(
+            "--unattributed-ok",
+            help="With --all, accept that documents which name no tenant are not erased.",
+        ),
+    ] = False,
     generation: Annotated[
         int | None,
         typer.Option(
             min=0,
             metavar="NUMBER",
-            help="Erase only this generation of the key and earlier ones. Use it to repeat an "
-            "erasure, because the key may have a new document by then.",
+            help="For a single key, erase only this generation and earlier ones. Use it to repeat "
+            "an erasure, because the key may have a new document by then.",
         ),
     ] = None,
+    timeout_s: Annotated[
+        float,
+        typer.Option(
+            min=0, metavar="SECONDS", help="How long to wait for the nodes to finish erasing."
+        ),
+    ] = _DEFAULT_TIMEOUT_S,
+    file_format: Annotated[
+        ListFormat | None,
+        typer.Option("--format", help="Format of the lists (default: detect it where possible)."),
+    ] = None,
+    column: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Column or field of the lists (default: id or key)."),
+    ] = None,
+    encoding: EncodingOption = None,
 ) -> None:
-    """Erase a document from every node's files now, and print a receipt.
+    """Erase documents, a subject or a tenant from every node's files now, and print a receipt.
 
-    This cannot be undone. It also works for a document that is already deleted. An existing backup
-    keeps the content until you update that backup with `stele backup`.
+    This cannot be undone. It also works for documents that are already deleted. Each result is
+    erased, already erased or not found.
 
-    The receipt's result is erased, already erased or not found. Exits with code 1 if the document
-    is not found, or if some node has not confirmed the erasure. It is safe to run the command
-    again, but pass the receipt's --generation if the key can be reused.
+    Exits with code 1 unless the receipt is complete: everything was found, every node has
+    confirmed, and every --backup is clean. Save the receipt with -o json. You can then pass it to
+    --receipt, to finish the erasure or to repeat it after a restore.
     """
-    check_id_or_key(document, key)
-    eraser = DocumentEraser(call.settings.node)
-    lookup = eraser.look_up(
-        LookupRequest(document or None, key or None, tenant, with_generation=True)
+    selection = Selection(
+        ids=ids or (),
+        keys=keys or (),
+        id_lists=ids_from or (),
+        key_lists=keys_from or (),
+        subjects=subjects or (),
+        is_whole_tenant=whole_tenant,
+        receipts=receipts or (),
+        tenant=tenant,
+        generation=generation,
+        file_format=file_format,
+        column=column,
+        encoding=encoding,
     )
-    if lookup.is_certainly_missing and not missing_ok:
-        _report_nothing_erased(call, lookup)
-        return
-    # The request may be repeated on another node, and must not erase the key's next document then.
-    receipt = eraser.start(lookup, lookup.generation if generation is None else generation)
-    if receipt.result == "already_erased":
-        # The lookup may have found a later generation.
-        lookup.state = "erased"
-    receipt = _wait_for_nodes(eraser, receipt, timeout_s)
-    is_found = missing_ok or lookup.state != "not_found"
-    is_complete = is_found and all(node.state == "confirmed" for node in receipt.nodes)
-    pending = [] if is_found else [advice_if_not_found(call.settings)]
-    pending += [line for node in receipt.nodes for line in _describe_manual_cleanup_steps(node)]
-    if is_found and not is_complete and receipt.generation is not None:
-        pending.append(
-            f"Repeat with --generation {receipt.generation} to spare the key's next document."
+    selection.check(call)
+    if whole_tenant and not (yes or dry_run):
+        raise CommandError(
+            f"this would erase all documents of tenant {tenant} in every region, and cannot be "
+            f"undone. To count them, run `stele erase --tenant {tenant} --all --dry-run`. To "
+            "proceed, repeat the command with --yes."
         )
-    pending.append(_backups_keep_document_warning(receipt))
-    call.print_final_result(
-        msgspec.to_builtins(receipt) | _json_summary(lookup, pending, is_complete=is_complete),
-        *_format_facts(call, lookup, receipt),
-        *_format_nodes(receipt, lookup),
-        "",
-        "Pending:",
-        *(f"- {escape_control_characters(line)}" for line in pending),
-        exit_code=not is_complete,
-    )
+    erasure = selection.prepare(call)
+    receipt = erasure.receipt
+    receipt.dry_run = dry_run
+    for target in receipt.targets:
+        target.missing_ok |= missing_ok
+    for tenant_target in receipt.tenants:
+        tenant_target.unattributed_ok |= unattributed_ok
+    for backup in backups or ():
+        check_backup_target(call.settings, backup)
+        if not dry_run:
+            receipt.backups.append(BackupErasure(backup, [f"{backup} has not been updated."]))
+    error = _run(call, erasure, timeout_s) or _clean_backups(call, receipt)
+    repeat = _advise_on_repeating(call, selection, receipt)
+    value, parts = _present(call, receipt, repeat if advice.is_worth_repeating(receipt) else "")
+    if selection.is_single_document:
+        value |= output.single_document_json(receipt.documents[0], call.settings.cluster_id)
+    call.print_final_result(value, *parts)
+    if error:
+        raise error
+    if not receipt.is_successful:
+        raise typer.Exit(EXIT_DEGRADED)
 
 
-def _report_nothing_erased(call: Invocation, lookup: DocumentLookup) -> None:
-    advice = advice_if_not_found(call.settings)
-    value = dict.fromkeys(ErasureReceipt.__struct_encode_fields__) | {
-        "cluster_id": call.settings.cluster_id,
-        "id": lookup.id,
-        "tenant": lookup.tenant,
-        "nodes": [],
-    }
-    call.print_final_result(
-        value | _json_summary(lookup, [advice], is_complete=False),
-        *_format_facts(call, lookup, None),
-        "",
-        "No node has the document, so nothing was erased.",
-        *describe_doubts(lookup),
-        advice,
-        exit_code=EXIT_DEGRADED,
-    )
+def replay(
+    call: Invocation, erasure: Erasure
+) -> tuple[dict[str, object], Sequence[Printable], bool]:
+    """Run an erasure from ``read_receipts``, for another command.
+
+    Returns the receipt as JSON and as text, and whether it is complete.
+    """
+    _run(call, erasure, _DEFAULT_TIMEOUT_S)
+    is_complete = erasure.receipt.is_complete
+    repeat = "To repeat only the erasures, pass the receipts to `stele erase --receipt FILE`."
+    return *_present(call, erasure.receipt, "" if is_complete else repeat), is_complete
 
 
-def _wait_for_nodes(
-    eraser: DocumentEraser, receipt: ErasureReceipt, timeout_s: float
-) -> ErasureReceipt:
-    started_s = time.monotonic()
-    while (waited_s := time.monotonic() - started_s) < timeout_s:
-        states = [node.state for node in receipt.nodes]
-        if "running" not in states and (
-            "unreachable" not in states or waited_s > _UNREACHABLE_NODE_GRACE_PERIOD_S
-        ):
-            break
-        time.sleep(_POLL_INTERVAL_S)
-        # A confirmation stays true if its node goes down afterwards.
-        done = {node.node: node for node in receipt.nodes if node.state in _FINISHED_STATES}
-        receipt = eraser.poll(receipt)
-        receipt.nodes = [done.get(node.node, node) for node in receipt.nodes]
-    return receipt
+def _run(call: Invocation, erasure: Erasure, timeout_s: float) -> CommandError | None:
+    with step_progress_bar(call.console) as report:
+        return erasure.run(timeout_s, report)
 
 
-def _json_summary(
-    lookup: DocumentLookup, pending: Sequence[str], *, is_complete: bool
-) -> dict[str, object]:
-    return {
-        "result": ERASURE_RESULTS[lookup.state],
-        "unchecked_nodes": lookup.unchecked_nodes,
-        "other_tenants": lookup.other_tenants,
-        "complete": is_complete,
-        "pending": pending,
-    }
-
-
-def _describe_manual_cleanup_steps(node: NodeErasureReceipt) -> list[str]:
-    match node.state:
-        case "unreachable":
-            return [
-                f"{node.node} is unreachable ({node.reason}). Repeat this command when it is up."
-            ]
-        case "failed":
-            return [f"{node.node} failed: {node.reason}. Fix that, then repeat this command."]
-        case "running":
-            return [f"{node.node} is still rewriting files. Repeat with a longer --timeout-s."]
-    return [
-        f"{node.node} has an old database, {path}, that may contain the document. "
-        "Remove it when you no longer need it."
-        for path in node.old_database_directories
+def _clean_backups(call: Invocation, receipt: Receipt) -> Interrupted | None:
+    """Erase a receipt's targets from its backups. Returns the interruption, if there was one."""
+    items: list[ErasedItem] = [
+        DocumentToErase(name, None, item.tenant, generation, item.created_until_ms)
+        for item in receipt.documents
+        for name, generation in [
+            (item.id, item.generation if item.is_found else None),
+            *((copy, None) for copy in item.recovered_copies),
+        ]
     ]
-
-
-def _backups_keep_document_warning(receipt: ErasureReceipt) -> str:
-    latest = receipt.last_backup_at
-    known = (
-        f"The latest backup is from {latest}."
-        if latest
-        else "The cluster has no record of any backup."
-    )
-    return f"Backups keep the document until you update each of them with `stele backup`. {known}"
-
-
-def _format_facts(
-    call: Invocation, lookup: DocumentLookup, receipt: ErasureReceipt | None
-) -> list[str]:
-    facts = {
-        "document": lookup.id,
-        "generation": ""
-        if receipt is None or receipt.generation is None
-        else str(receipt.generation),
-        "tenant": lookup.tenant or ("(default)" if call.settings.secure else ""),
-        "result": ERASURE_RESULTS[lookup.state].replace("_", " "),
-        "cluster": call.settings.cluster_id,
-    }
-    if receipt is not None:
-        facts["erased at" if lookup.state == "stored" else "requested at"] = receipt.erased_at
-        facts["requested by"] = escape_control_characters(receipt.requested_by)
-    return [f"{name:<13} {fact}" for name, fact in facts.items() if fact]
-
-
-def _format_nodes(receipt: ErasureReceipt, lookup: DocumentLookup) -> list[Printable]:
-    rows = [
-        (
-            node.node,
-            node.region,
-            node.state,
-            node.completed_at or "",
-            format_size(node.rewritten_bytes) if node.completed_at else "",
-            ", ".join(node.removed_from),
-        )
-        for node in receipt.nodes
+    items += [
+        EraseSubjectRequest(item.subject, item.tenant, item.created_until_ms)
+        for item in receipt.subjects
     ]
-    columns = ("node", "region", "state", "completed at", "rewritten", "removed from")
-    confirmed = sum(node.state == "confirmed" for node in receipt.nodes)
-    claim = (
-        "their files have no content for this id"
-        if lookup.state == "not_found"
-        else "the content is gone from their files"
+    items += [EraseTenantRequest(item.tenant, item.created_until_ms) for item in receipt.tenants]
+    latest_ms = max(target.created_until_ms or 0 for target in receipt.targets)
+    try:
+        for index, backup in enumerate(receipt.backups):
+            receipt.backups[index] = erase_from_backup(
+                call.settings, backup.target, call.console, items, latest_ms
+            )
+    except KeyboardInterrupt:
+        receipt.error = "the command was interrupted"
+        return Interrupted("a backup may still have the content")
+    return None
+
+
+def _present(
+    call: Invocation, receipt: Receipt, last_step: str
+) -> tuple[dict[str, object], Sequence[Printable]]:
+    """Return a receipt as JSON and as text."""
+    has_tenants = call.settings.secure
+    steps = advice.list_pending_steps(receipt, has_tenants, last_step)
+    pending = [call.var.add_cluster_option_to_commands(step) for step in steps]
+    return (
+        output.receipt_as_json(receipt, pending),
+        output.format_receipt(receipt, pending, has_tenants),
     )
-    return [
-        "",
-        AutoFitTable(columns, rows, ("rewritten", "removed from")),
-        "",
-        f"{confirmed} of {format_count(len(rows), 'node')} confirmed that {claim}.",
-        *map(escape_control_characters, describe_doubts(lookup)),
-    ]
+
+
+def _advise_on_repeating(call: Invocation, selection: Selection, receipt: Receipt) -> str:
+    """Return how to finish an erasure without erasing later documents, as far as possible."""
+    generations = [item.generation for item in receipt.documents if item.generation is not None]
+    if selection.receipts or not (generations or receipt.orders):
+        return "Then repeat this command."
+    if selection.is_single_document:
+        return f"Then repeat with --generation {generations[0]}, to spare the key's next document."
+    if call.is_json:
+        return "Then pass this receipt to `stele erase --receipt FILE`, to spare later documents."
+    return "Then repeat this command. That will also erase matching documents that are newer."

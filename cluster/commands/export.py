@@ -17,12 +17,13 @@ from cluster.backup.storage import DirectoryStorage
 from cluster.commands.backup import (
     TEMP_FILE_WRITE_ERROR_ADVICE,
     explain_write_errors,
+    location,
     now_ms,
     run_backup,
     warn_if_incomplete,
 )
 from cluster.commands.options import Invocation, path
-from cluster.commands.restore import STDIN_OR_STDOUT_PATH, location, open_backup_source
+from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT
 from cluster.terminal import create_console, print_stderr

@@ -38,9 +38,10 @@ from cluster.commands.backup import (
     backup_completeness_json,
     describe_completeness,
     explain_write_errors,
+    location,
     warn_if_incomplete,
 )
-from cluster.commands.options import Invocation, path
+from cluster.commands.options import Invocation
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.loading.files import InputFile
 from cluster.terminal import print_stderr, progress_bars
@@ -80,14 +81,6 @@ _IDENTITY_LOSS_LABELS: Final = {
 _LOAD_LOSS_LABELS: Final = _IDENTITY_LOSS_LABELS | {
     "keys_unchecked": "keys work only if this cluster has the exported one's id and secret"
 }
-
-
-def location(argument: str) -> str:
-    """Parse an argument that is a backup's path or URL.
-
-    Do not rename this function: help pages show its name as the argument's type.
-    """
-    return argument if is_url(argument) else str(path(argument))
 
 
 def restore(

@@ -35,6 +35,13 @@ DocumentKeyOption = Annotated[
         callback=decode_key_as_utf_8,
     ),
 ]
+MissingOkOption = Annotated[
+    bool,
+    typer.Option(
+        "--missing-ok",
+        help="Accept the result 'not found', for example for a document that has expired.",
+    ),
+]
 
 
 def check_id_or_key(document: str | None, key: str | None) -> None:

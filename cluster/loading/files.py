@@ -27,7 +27,7 @@ from typing import IO, BinaryIO, Final
 
 import msgspec
 
-from cluster.encodings import input_record_bytes_max
+from cluster.encodings import count_line_breaks, input_record_bytes_max
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.loading import formats, names
 from cluster.loading.documents import (
@@ -60,6 +60,8 @@ _SPOOL_BYTES_MAX: Final = 8 * 1024**3
 _COMPRESSION_RATIO_MAX: Final = 200
 #: Up to this decompressed size, any compression ratio is accepted.
 _COMPRESSION_CHECK_AFTER_BYTES: Final = 256 * 1024**2
+#: The limit on a file that is read into memory at once.
+_WHOLE_TEXT_BYTES_MAX: Final = 1024**3
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
 
@@ -387,6 +389,30 @@ def read_json_records(source: InputFile) -> Iterator[Record | RejectedInput]:
         yield from formats.read_json_records(
             source.name, text, input_record_bytes_max(CONTENT_BYTES_MAX)
         )
+
+
+def read_text(source: InputFile, encoding: str | None = None) -> str:
+    """Return a whole text file, decompressed and decoded. Raises UnreadableFileError or OSError."""
+    if isinstance(source, SkippedInputFile):
+        skip = source.reason
+        raise UnreadableFileError(
+            skip.description if isinstance(skip, SkippedInput) else skip.reason
+        )
+    data = bytearray()
+    with source.open() as stream:
+        for block in formats.decode_file(_decompress(stream), encoding):
+            data += block
+            if len(data) > _WHOLE_TEXT_BYTES_MAX:
+                raise UnreadableFileError(
+                    f"the file has more than {_WHOLE_TEXT_BYTES_MAX:,} bytes; split it"
+                )
+    try:
+        return data.decode()
+    except UnicodeDecodeError as error:
+        raise UnreadableFileError(
+            "the line is not valid UTF-8; pass --encoding, such as --encoding cp1252",
+            count_line_breaks(data[: error.start].decode()) + 1,
+        ) from None
 
 
 def _decompress(stream: BufferedReader) -> Iterator[bytes]:

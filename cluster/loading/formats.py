@@ -247,7 +247,7 @@ def detect_format(name: str, head: bytes) -> InputFormat:
 
     Raises UnreadableFileError if the format is ambiguous.
     """
-    by_extension = _FORMATS_BY_EXTENSION.get(_extension(name))
+    by_extension = format_by_extension(name)
     lines = head.splitlines()
     body = _strip_leading_comments(lines)
     is_json = _JSON_START_PATTERN.match(body) is not None
@@ -286,6 +286,11 @@ def is_json_lines(head: bytes) -> bool:
     lines = _strip_leading_comments(head.splitlines()).splitlines()
     is_array = _JSON_ARRAY_START_PATTERN.match(b"\n".join(lines[:2])) is not None
     return not is_array and any(map(jsonfiles.is_complete_object, lines))
+
+
+def format_by_extension(name: str) -> InputFormat | None:
+    """Return the format that a file's extension indicates, if any."""
+    return _FORMATS_BY_EXTENSION.get(_extension(name))
 
 
 def _extension(name: str) -> str:

@@ -82,11 +82,14 @@ def read_lines(
 
 
 def read_objects(
-    file: str, blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX
+    file: str, blocks: Iterable[bytes], limit: int = INPUT_RECORD_BYTES_MAX, scalar_field: str = ""
 ) -> Iterator[Record | RejectedInput]:
     """Yield the records of a JSON file in any form other than one object per line.
 
     An example is an array of objects. Raises UnreadableFileError.
+
+    Args:
+        scalar_field: If set, a value that is not an object is read as an object with this field.
     """
     pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
@@ -98,7 +101,7 @@ def read_objects(
         line += count_line_breaks(gap)
         arrays += gap.count("[") - gap.count("]")
         if start < len(text):
-            if text[start] != "{":
+            if text[start] != "{" and not scalar_field:
                 excerpt = format_value(text[start : start + _ERROR_EXCERPT_CHARS])
                 raise UnreadableFileError(
                     f"expected an object, but found {excerpt}; each document must be a JSON object",
@@ -110,6 +113,7 @@ def read_objects(
                 syntax_error = _describe_syntax_error(error, start)
             else:
                 item += 1
+                value = value if text[start] == "{" else {scalar_field: value}
                 position = FilePosition(file, line, item)
                 if offset - start > limit:
                     yield RejectedInput(

@@ -97,11 +97,11 @@ def find_header(lines: Sequence[bytes], separators: Sequence[str], options: Fiel
         separators: The candidate separators. A single-column table uses the first.
     """
     column = options.content_field
-    content_name = _normalise_column_name(column or "content")
+    content_name = normalise_column_name(column or "content")
     rows: list[Header] = []
     for number, line in enumerate(lines[:HEADER_SEARCH_LINES_MAX], 1):
         text = line.decode(errors="replace").strip("\r\n")
-        if separator := _parse_excel_separator_line(text):
+        if separator := parse_excel_separator_line(text):
             separators = (separator,)
             continue
         for separator in separators:
@@ -172,7 +172,7 @@ def find_header(lines: Sequence[bytes], separators: Sequence[str], options: Fiel
 def column_names(line: str, separator: str) -> tuple[str, ...]:
     """Split a line into cells, and normalise them as column names."""
     try:
-        return tuple(map(_normalise_column_name, next(csv.reader([line], delimiter=separator), ())))
+        return tuple(map(normalise_column_name, next(csv.reader([line], delimiter=separator), ())))
     except csv.Error:
         return ()
 
@@ -192,7 +192,7 @@ def read_table(
     lines = iter(lines)
     above = [line for _, line in (next(lines) for _ in range(header.line_number))][:-1]
     titles = [number for number, line in enumerate(above, 1) if line.strip(b'\r\n\t ,;|"')]
-    if titles and not _parse_excel_separator_line(
+    if titles and not parse_excel_separator_line(
         above[titles[0] - 1].decode(errors="replace").strip()
     ):
         yield SkippedInput(FilePosition(file, titles[0]), "a title above the header row")
@@ -365,11 +365,11 @@ def _check_column_names(header: Header, options: FieldOptions) -> None:
         )
 
 
-def _parse_excel_separator_line(line: str) -> str:
+def parse_excel_separator_line(line: str) -> str:
     """Parse Excel's optional first line, such as ``sep=;``. Return the separator, or ""."""
     return line[4] if line.lower().startswith("sep=") and len(line) == 5 else ""
 
 
-def _normalise_column_name(cell: str) -> str:
+def normalise_column_name(cell: str) -> str:
     """Normalise a column name: ``TTL Seconds`` becomes ``ttl_seconds``."""
     return "_".join(cell.strip().lower().replace("-", " ").replace("_", " ").split())

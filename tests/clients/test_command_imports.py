@@ -14,12 +14,13 @@ PROGRAM = """
 import json, sys
 from types import SimpleNamespace
 from cluster.__main__ import main
-from cluster.admin.erasure import DocumentEraser
+from cluster.admin.erasure import ErasureClient
 from cluster.commands import access
 from cluster.terminal import print_stderr
 
 access.readiness_request = lambda *_: SimpleNamespace(ready=True)
-DocumentEraser.look_up = lambda *_: None
+ErasureClient.fetch_cluster_info = lambda _: SimpleNamespace(record_version=3)
+ErasureClient.look_up = lambda *_: None
 
 def send(client, request):
     print_stderr("message")

@@ -7,6 +7,7 @@ from uuid import uuid4
 import pytest
 
 from cluster.admin import api
+from cluster.erasure import format5
 from docservice.client import Client
 from kvnode.security.tokens import Scope
 from scripts.stage.cluster import call
@@ -26,6 +27,20 @@ def outcome(cluster, *words):
     return done.returncode, json.loads(done.stdout)["result"]
 
 
+def assert_recovered_copy_is_erased(cluster, command):
+    original = create(cluster)
+    cluster.stele("rm", original)
+    copy = json.loads(cluster.stele("recover", original, "-o", "json").stdout)["id"]
+    done = cluster.stele(*command, original)
+    assert copy in done.stdout + done.stderr
+    assert "was erased" in cluster.stele("recover", copy, exit_code=1).stderr
+
+
+@pytest.mark.parametrize("command", ERASING_COMMANDS, ids=" ".join)
+def test_recovered_copy_is_erased_and_named(single, command):
+    assert_recovered_copy_is_erased(single, command)
+
+
 @pytest.mark.parametrize("command", ERASING_COMMANDS, ids=" ".join)
 def test_only_a_document_that_was_found_is_reported_as_erased(single, command):
     document, unknown = create(single), str(uuid4())
@@ -37,6 +52,18 @@ def test_only_a_document_that_was_found_is_reported_as_erased(single, command):
         assert outcome(single, *command, *name) == (1, "not_found")
         done = single.stele(*command, *name, exit_code=1)
         assert "not found" in done.stdout + done.stderr
+
+
+def test_receipt_for_one_document_has_the_fields_of_release_0_2(single):
+    receipt = json.loads(single.stele("erase", create(single), "-o", "json").stdout)
+    types = dict.fromkeys(("cluster_id", "id", "tenant", "requested_by", "erased_at"), str)
+    types |= {"erased_at_ms": int, "nodes": list, "complete": bool, "pending": list}
+    assert {name: type(receipt[name]) for name in types} == types
+    assert "last_backup_at" in receipt
+    assert receipt["nodes"][0].keys() >= {
+        *("node", "region", "state", "completed_at"),
+        *("removed_from", "rewritten_bytes", "set_aside", "reason"),
+    }
 
 
 def test_receipt_for_a_missing_document_has_every_field_and_confirms_nothing(single):
@@ -83,14 +110,19 @@ def test_nodes_without_the_lookup_route_give_no_false_success(single, command, m
 
     def as_release_0_2(node, path, timeout_s, **request):
         assert b"missing_ok" not in (request.get("body") or b"")
+        assert "erasures" not in path
         return open_response(node, path.replace("lookup", "no-such-route"), timeout_s, **request)
 
     monkeypatch.setattr(api, "open_response", as_release_0_2)
+    monkeypatch.setattr(format5, "_RECORD_VERSION_OF_FORMAT_6", 4)
     key = str(uuid4())
     for _ in range(2):
         assert outcome(single, *command, "--key", key) == (1, "not_found")
     single.stele("put", "--key", key, content=b"a secret")
     assert outcome(single, *command, "--key", key) == (0, "erased")
+    assert_recovered_copy_is_erased(single, command)
+    rejected = single.stele("erase", "--subject", "user:42", exit_code=1)
+    assert "upgrade finalize" in rejected.stderr
 
 
 def test_wrong_tenant_is_not_found_even_after_an_erasing_delete_in_that_tenant(tmp_path):
@@ -110,3 +142,17 @@ def test_wrong_tenant_is_not_found_even_after_an_erasing_delete_in_that_tenant(t
         assert hosts.stele("get", document, "--tenant", "shop") == "text"
         printed = hosts.stele("erase", document, "--tenant", "shop")
         assert "tenant        shop\nresult        erased\n" in printed
+        assert_tenant_is_erased_only_after_confirmation(hosts)
+
+
+def assert_tenant_is_erased_only_after_confirmation(hosts):
+    for tenant in ("bank", "bank", "shop"):
+        document = hosts.stele("put", "--tenant", tenant, content=b"text").strip()
+    bank = ["erase", "--all", "--tenant", "bank", "-o", "json"]
+    hosts.stele(*bank, exit_code=1)
+    for option in ("--dry-run", "--yes"):
+        receipt = json.loads(hosts.stele(*bank, option))
+        assert receipt["tenants"][0]["document_count"] == 2
+        assert receipt["complete"] == (option == "--yes")
+    assert "not found" in hosts.stele("erase", "--all", "--tenant", "Bank", "--yes", exit_code=1)
+    assert hosts.stele("get", document, "--tenant", "shop") == "text"

@@ -48,6 +48,7 @@ LAYERS = """
     cluster.local
     cluster.hosts cluster.loading
     cluster.backup
+    cluster.erasure
     cluster.commands
 """
 ORDER = {name: at for at, names in enumerate(LAYERS.split("\n")) for name in names.split()}

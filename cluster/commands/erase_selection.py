@@ -1,0 +1,119 @@
+"""Validates what the arguments of ``stele erase`` select, before anything is erased."""
+
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from cluster.commands.options import Invocation
+from cluster.commands.selection import check_id_or_key, decode_as_utf_8, selected_id
+from cluster.erasure.driver import Erasure
+from cluster.erasure.lists import ListFormat, ListOptions, read_list
+from cluster.erasure.receipt import DocumentTarget, SubjectTarget, TenantTarget
+from cluster.erasure.replay import read_receipts
+from cluster.errors import UsageError
+from cluster.loading.files import find_input_files
+from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
+from kvnode.subjects import SUBJECT_BYTES_MAX
+
+
+class Selection(NamedTuple):
+    """The arguments of ``stele erase`` that select documents."""
+
+    ids: Sequence[str]
+    keys: Sequence[str]
+    id_lists: Sequence[Path]
+    key_lists: Sequence[Path]
+    subjects: Sequence[str]
+    is_whole_tenant: bool
+    receipts: Sequence[Path]
+    tenant: str
+    generation: int | None
+    file_format: ListFormat | None
+    column: str | None
+    encoding: str | None
+
+    @property
+    def is_single_document(self) -> bool:
+        return len(self.ids) + len(self.keys) == 1
+
+    def check(self, call: Invocation) -> None:
+        """Raise UsageError if the arguments contradict each other or the cluster."""
+        lists = [*self.id_lists, *self.key_lists]
+        forms = (self.ids, self.keys, self.id_lists, self.key_lists, self.subjects, self.receipts)
+        if sum(map(bool, (*forms, self.is_whole_tenant))) != 1:
+            raise UsageError(
+                "specify exactly one of: document ids, --key, --ids-from, --keys-from, --subject, "
+                "--receipt, or --tenant NAME --all."
+            )
+        if self.generation is not None and not self.is_single_document:
+            raise UsageError("--generation needs a single key. To repeat a set, use --receipt.")
+        if (self.file_format or self.column) and not lists:
+            raise UsageError("--format and --column need --ids-from or --keys-from.")
+        if self.is_whole_tenant and not self.tenant:
+            raise UsageError("--all needs --tenant NAME. The default tenant cannot be erased.")
+        if self.tenant and self.receipts:
+            raise UsageError("a receipt names its tenants. Omit --tenant.")
+        if self.tenant and not call.settings.secure:
+            raise UsageError("a cluster without authentication has no tenants. Omit --tenant.")
+        if self.tenant and not is_valid_name(self.tenant):
+            raise UsageError(f"{self.tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}.")
+
+    def prepare(self, call: Invocation) -> Erasure:
+        """Return the selected erasure, without starting it. Raises UsageError for invalid input."""
+        if self.receipts:
+            return read_receipts(call.settings, self.receipts, self.encoding)
+        documents: dict[tuple[str, str], DocumentTarget] = {}
+        keys: dict[tuple[str, str], str] = {}
+        for source, name, tenant in self._read_names(call):
+            key = name if self.keys or self.key_lists else None
+            document_id = selected_id(call, None if key else name, key, tenant)
+            documents.setdefault(
+                (tenant, document_id),
+                DocumentTarget(
+                    id=document_id, tenant=tenant, source=source, generation=self.generation
+                ),
+            )
+            if key:
+                keys[tenant, document_id] = key
+        subjects = dict.fromkeys(map(_parse_subject, self.subjects))
+        erasure = Erasure(call.settings.node)
+        if not self.is_single_document:
+            erasure.require_format_6()
+        erasure.keys, erasure.receipt.documents = keys, list(documents.values())
+        erasure.receipt.subjects = [SubjectTarget(subject=s, tenant=self.tenant) for s in subjects]
+        if self.is_whole_tenant:
+            erasure.receipt.tenants = [TenantTarget(tenant=self.tenant)]
+        return erasure
+
+    def _read_names(self, call: Invocation) -> Iterator[tuple[str, str, str]]:
+        """Yield each id or key between its source and its tenant."""
+        for document_id in self.ids:
+            check_id_or_key(document_id, None)
+            yield "", document_id, self.tenant
+        for number, key in enumerate(self.keys, 1):
+            check_id_or_key(None, decoded := decode_as_utf_8(key, "--key"))
+            yield f"--key number {number}", decoded, self.tenant
+        if not (paths := self.id_lists or self.key_lists):
+            return
+        options = ListOptions(
+            "id" if self.id_lists else "key",
+            self.tenant,
+            call.settings.secure,
+            self.file_format,
+            self.column,
+            self.encoding,
+        )
+        for file in find_input_files(paths, sys.stdin.buffer if Path("-") in paths else None):
+            try:
+                entries = read_list(file, options)
+            finally:
+                file.close()
+            yield from ((str(entry.position), entry.value, entry.tenant) for entry in entries)
+
+
+def _parse_subject(argument: str) -> str:
+    subject = decode_as_utf_8(argument, "--subject")
+    if not 0 < (size := len(subject.encode())) <= SUBJECT_BYTES_MAX:
+        raise UsageError(f"--subject has {size:,} bytes, but must have 1 to {SUBJECT_BYTES_MAX}.")
+    return subject

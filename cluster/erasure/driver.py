@@ -1,0 +1,317 @@
+"""``Erasure`` sends the targets of a receipt to the cluster, and waits for the nodes.
+
+Rules
+-----
+1. Any request may be executed twice, because the client fails over. A key's generation is therefore
+   read before the key is erased, and every later request specifies that generation.
+2. All documents form one job, and each subject or tenant another. All jobs start before the first
+   is polled, so that the nodes can serve them in one pass.
+3. If a node reports that a job was interrupted, the job is sent again, a limited number of times.
+4. A node's confirmation stays true if the node goes down afterwards.
+"""
+
+import getpass
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from cluster.admin import fanout
+from cluster.admin.erasure import combine_node_states
+from cluster.erasure import format5
+from cluster.erasure.receipt import (
+    CLUSTER_ID_DIGITS,
+    DocumentTarget,
+    OrderTarget,
+    Receipt,
+    SubjectTarget,
+    Target,
+)
+from cluster.errors import CommandError, Interrupted, UsageError
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.erasure import (
+    DOCUMENTS_PER_PAGE_MAX,
+    PAGES_PER_ERASURE_MAX,
+    DocumentToErase,
+    ErasedDocument,
+    EraseDocumentsRequest,
+    EraseSubjectRequest,
+    EraseTenantRequest,
+    ErasureStatus,
+    ErasureStatusRequest,
+    NodeErasureReceipt,
+)
+
+#: Reports the name of the current step, and how much of it is done, from 0 to 1.
+ProgressReporter = Callable[[str, float], None]
+
+#: Two pages may be partly filled, because ``missing_ok`` applies to a whole page.
+_DOCUMENTS_MAX: Final = DOCUMENTS_PER_PAGE_MAX * (PAGES_PER_ERASURE_MAX - 1)
+_POLL_INTERVAL_S: Final = 0.2
+#: How long a node that has never responded keeps being polled, in case it was only slow.
+_SLOW_NODE_GRACE_PERIOD_S: Final = 2.0
+#: How long a node that has stopped responding keeps being polled, in case it is restarting.
+_RESTART_GRACE_PERIOD_S: Final = 10.0
+_RESENDS_MAX: Final = 3
+_FINISHED_STATES: Final = ("confirmed", "partial")
+
+
+class _Job(msgspec.Struct):
+    """One erasure in the nodes' terms."""
+
+    #: Sends the job. Returns the request that polls it, or None if there is nothing to poll.
+    send: Callable[["_Job"], ErasureStatusRequest | None]
+    #: None for the set of documents.
+    order: OrderTarget | None = None
+    poll: ErasureStatusRequest | None = None
+    nodes: list[NodeErasureReceipt] = []
+    resend_count: int = 0
+
+
+class Erasure:
+    """One run of an erasure. The constructor raises ClusterUnreachable."""
+
+    def __init__(self, nodes: Sequence[NodeSettings]) -> None:
+        self._client, info = format5.connect(nodes)
+        self.receipt = Receipt(
+            cluster=info.cluster_id[:CLUSTER_ID_DIGITS],
+            secret_id=info.secret_id,
+            requested_by=getpass.getuser(),
+        )
+        #: Whether the targets come from receipts, and so have their cutoffs already.
+        self.is_replay = False
+        #: The key of each document that was named by its key, by tenant and id. With the key, a
+        #: node can report another tenant that has it.
+        self.keys: dict[tuple[str, str], str] = {}
+        self._started_at_ms = info.now_ms
+        self._jobs: list[_Job] = []
+        self._page_count = 0
+        self._report: ProgressReporter = lambda _step, _fraction: None
+        #: When each node was last reachable, on the monotonic clock.
+        self._last_seen_s: dict[str, float] = {}
+
+    def require_format_6(self) -> None:
+        """Raise CommandError if the cluster can erase only single documents."""
+        if isinstance(self._client, format5.Format5Client):
+            raise CommandError(
+                "nothing was erased, because this cluster can erase only one id or key at a time. "
+                "Upgrade all nodes, and run `stele upgrade finalize`."
+            )
+
+    def run(self, timeout_s: float, report: ProgressReporter) -> CommandError | None:
+        """Erase the receipt's targets, and return the error that stopped the run, if any.
+
+        Args:
+            timeout_s: How long to wait for the nodes once everything has been sent.
+        """
+        receipt, self._report = self.receipt, report
+        if len(receipt.documents) > _DOCUMENTS_MAX:
+            raise UsageError(
+                f"one erasure is limited to {_DOCUMENTS_MAX:,} documents, but there are "
+                f"{len(receipt.documents):,}. Split the list."
+            )
+        self._jobs = [_Job(self._send_documents)] if receipt.documents else []
+        for order in receipt.orders:
+            self._jobs.append(_Job(partial(self._send_order, order), order))
+        try:
+            self._pin_generations()
+            for job in self._jobs:
+                job.poll = job.send(job)
+            self._wait(timeout_s)
+        except KeyboardInterrupt:
+            receipt.error = "the command was interrupted"
+            return Interrupted("the nodes continue with the erasures that they have received")
+        except CommandError as error:
+            receipt.error = str(error).rstrip(".")
+            return error
+        finally:
+            for target in receipt.targets:
+                target.created_until_ms = target.created_until_ms or self._started_at_ms
+        return None
+
+    # Sending --------------------------------------------------------------------------------------
+
+    def _pin_generations(self) -> None:
+        if self.receipt.dry_run or self.is_replay:
+            return
+        unpinned = [
+            document
+            for document in self.receipt.documents
+            if document.has_key and document.generation is None
+        ]
+        for document, found, _ in self._send_pages(unpinned, _new_erasure_id(), dry_run=True):
+            document.generation, document.error = found.generation, found.error
+
+    def _send_documents(self, _: _Job) -> ErasureStatusRequest | None:
+        receipt, erasure_id = self.receipt, _new_erasure_id()
+        documents = [
+            document
+            for document in receipt.documents
+            if not (document.is_left_alone or (document.error and not document.result))
+        ]
+        for document, found, at_ms in self._send_pages(documents, erasure_id, receipt.dry_run):
+            document.add_result(found.result)
+            document.created_until_ms = document.created_until_ms or at_ms
+            if document.generation is None:
+                document.generation = found.generation
+            document.recovered_copies = list(
+                dict.fromkeys((*document.recovered_copies, *found.recovered_copies))
+            )
+            document.unchecked_nodes = found.unchecked_nodes
+            document.other_tenants, document.error = found.other_tenants, found.error
+            if found.result and not (receipt.dry_run or document.is_left_alone):
+                receipt.erased_at_ms = receipt.erased_at_ms or at_ms
+        if not any(document.result and not document.is_left_alone for document in documents):
+            return None
+        return None if receipt.dry_run else ErasureStatusRequest(erasure_id, self._page_count)
+
+    def _send_pages(
+        self, documents: Sequence[DocumentTarget], erasure_id: str, dry_run: bool
+    ) -> Iterator[tuple[DocumentTarget, ErasedDocument, int]]:
+        """Send documents in pages. Yield each with the node's response for it, and the time."""
+        pages = [
+            group[start : start + DOCUMENTS_PER_PAGE_MAX]
+            for missing_ok in (False, True)
+            for group in [[item for item in documents if _may_be_missing(item) == missing_ok]]
+            for start in range(0, len(group), DOCUMENTS_PER_PAGE_MAX)
+        ]
+        self._page_count = len(pages)
+        for number, page in enumerate(pages):
+            self._report("searching" if dry_run else "sending", number / len(pages))
+            request = EraseDocumentsRequest(
+                erasure_id,
+                number,
+                [self._select(document) for document in page],
+                requested_by=self.receipt.requested_by,
+                missing_ok=_may_be_missing(page[0]),
+                dry_run=dry_run,
+            )
+            response = self._client.erase_documents(request)
+            self.receipt.requested_by = response.requested_by
+            for document, found in zip(page, response.documents, strict=True):
+                yield document, found, response.erased_at_ms
+
+    def _select(self, document: DocumentTarget) -> DocumentToErase:
+        key = self.keys.get((document.tenant, document.id))
+        return DocumentToErase(
+            None if key else document.id,
+            key,
+            document.tenant,
+            document.generation,
+            document.created_until_ms if self.is_replay else None,
+        )
+
+    def _send_order(self, order: OrderTarget, job: _Job) -> ErasureStatusRequest | None:
+        receipt = self.receipt
+        build = (
+            partial(EraseSubjectRequest, order.subject)
+            if isinstance(order, SubjectTarget)
+            else EraseTenantRequest
+        )
+        status = self._client.order_erasure(
+            build(
+                tenant=order.tenant,
+                created_until_ms=order.created_until_ms,
+                requested_by=receipt.requested_by,
+                missing_ok=_may_be_missing(order),
+                dry_run=receipt.dry_run,
+            )
+        )
+        receipt.requested_by = status.requested_by or receipt.requested_by
+        order.created_until_ms = order.created_until_ms or status.created_until_ms
+        if status.erasure and not receipt.dry_run:
+            receipt.erased_at_ms = receipt.erased_at_ms or status.erased_at_ms
+        self._record(job, status)
+        return ErasureStatusRequest(status.erasure) if status.erasure else None
+
+    # Waiting --------------------------------------------------------------------------------------
+
+    def _wait(self, timeout_s: float) -> None:
+        started_s = time.monotonic()
+        jobs = [job for job in self._jobs if job.poll]
+        while jobs:
+            try:
+                for job in jobs:
+                    self._poll(job)
+            except fanout.ClusterUnreachable:
+                # The only node may be restarting.
+                last_seen_s = max((started_s, *self._last_seen_s.values()))
+                if time.monotonic() - last_seen_s > min(timeout_s, _RESTART_GRACE_PERIOD_S):
+                    raise
+            else:
+                self._report_progress()
+                jobs = [job for job in jobs if self._is_worth_polling(job, started_s)]
+                if time.monotonic() - started_s >= timeout_s:
+                    return
+            if jobs:
+                time.sleep(_POLL_INTERVAL_S)
+
+    def _poll(self, job: _Job) -> None:
+        if _needs_resending(job):
+            job.resend_count += 1
+            job.poll = job.send(job)
+            if job.poll:
+                # The new job may have found more documents, so no earlier state applies to it.
+                job.nodes = []
+        if job.poll:
+            self._record(job, self._client.poll(job.poll))
+
+    def _record(self, job: _Job, status: ErasureStatus) -> None:
+        """Update the receipt from a job's status."""
+        receipt, order = self.receipt, job.order
+        finished = {node.node: node for node in job.nodes if node.state in _FINISHED_STATES}
+        if status.erasure or receipt.dry_run or job.order is None:
+            job.nodes = [finished.get(node.node, node) for node in status.nodes]
+        for node in status.nodes:
+            if node.state != "unreachable":
+                self._last_seen_s[node.node] = time.monotonic()
+        receipt.nodes = combine_node_states([job.nodes for job in self._jobs])
+        receipt.unwiped_nodes, receipt.last_backup_at = status.unwiped_nodes, status.last_backup_at
+        if order is None:
+            return
+        is_searching = any(node.state == "running" and not node.is_dropped for node in status.nodes)
+        if status.result == "erased" or not is_searching:
+            order.add_result(status.result)
+        # The counts omit a node that has gone down since the last poll.
+        order.document_count = max(order.document_count, status.document_count)
+        if isinstance(order, SubjectTarget):
+            order.ids = status.ids or order.ids
+        else:
+            order.unattributed_count = max(order.unattributed_count, status.unattributed_count)
+
+    def _is_worth_polling(self, job: _Job, started_s: float) -> bool:
+        def may_return(node: str) -> bool:
+            if node in self._last_seen_s:
+                return time.monotonic() - self._last_seen_s[node] <= _RESTART_GRACE_PERIOD_S
+            return time.monotonic() - started_s <= _SLOW_NODE_GRACE_PERIOD_S
+
+        return job.poll is not None and (
+            _needs_resending(job)
+            or any(
+                node.state == "running" or (node.state == "unreachable" and may_return(node.node))
+                for node in job.nodes
+            )
+        )
+
+    def _report_progress(self) -> None:
+        running = [node for node in self.receipt.nodes if node.state == "running"]
+        if dropping := [node for node in running if not node.is_dropped]:
+            self._report("searching", min(node.progress for node in dropping))
+        elif running:
+            self._report("rewriting files", min(node.progress for node in running))
+
+
+def _new_erasure_id() -> str:
+    return secrets.token_hex(16)
+
+
+def _may_be_missing(target: Target) -> bool:
+    return target.missing_ok or target.is_found
+
+
+def _needs_resending(job: _Job) -> bool:
+    is_interrupted = any(node.state == "interrupted" for node in job.nodes)
+    return is_interrupted and job.resend_count < _RESENDS_MAX

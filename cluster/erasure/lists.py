@@ -1,0 +1,266 @@
+"""Reads lists of ids or keys: one per line, a column of a table, or JSON.
+
+Rules
+-----
+1. The user specifies whether a list has ids or keys. A key can look like an id.
+2. An id is recognisable, so quotes, spaces and comments around it are ignored.
+3. Any text can be a key. If a key looks as if its quotes, spaces or header row were not meant, the
+   list is rejected, unless the user has specified the format.
+4. Every line is either used, blank, a header or rejected. No entry is skipped.
+"""
+
+import csv
+import io
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from enum import StrEnum
+from typing import Final, Literal, NamedTuple
+
+from cluster.encodings import format_value
+from cluster.errors import UsageError
+from cluster.loading import formats, jsonfiles, tables
+from cluster.loading.documents import FilePosition, RejectedInput
+from cluster.loading.fields import Record
+from cluster.loading.files import InputFile, read_text
+from docservice.client.arguments import KEY_RULE, is_key
+from kvnode.config.encodings import UnreadableFileError
+from kvnode.security.identity import is_valid_name
+from kvnode.topology.ids import parse_document_id
+from kvnode.views.formatting import format_count, format_list, format_tenant
+
+EntryKind = Literal["id", "key"]
+
+#: The columns that are used without ``--column``.
+_DEFAULT_COLUMNS: Final[dict[EntryKind, tuple[str, ...]]] = {
+    "id": ("id", "ids", "document_id", "document_ids"),
+    "key": ("key", "keys", "idempotency_key", "idempotency_keys"),
+}
+_ID_PATTERN: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_CHARACTERS_AROUND_IDS: Final = " \t\u00a0\u200b\ufeff\"'\u201c\u201d\u2018\u2019{},;"
+#: Matches a line that is probably quoted, or part of a JSON text or a table.
+_DECORATED_KEY_PATTERN: Final = re.compile(r"""^["'\u201c\u2018\[]|^\{\s*(?:"|$)|[,;]$""")
+_JSON_START_PATTERN: Final = re.compile(r'\s*\x1e?(?:\[|\{\s*["}])')
+_SHOWN_PROBLEMS_MAX: Final = 10
+
+
+class ListFormat(StrEnum):
+    """The values of ``--format``."""
+
+    LINES = "lines"
+    #: A table with a header row, and any common separator.
+    CSV = "csv"
+    #: Strings or objects, in an array or one per line.
+    JSON = "json"
+
+
+class ListOptions(NamedTuple):
+    """How to read a list. Options that are None are detected from the file."""
+
+    kind: EntryKind
+    #: The value of ``--tenant``. An entry may name its tenant only if this is empty or the same.
+    tenant: str = ""
+    has_tenants: bool = False
+    file_format: ListFormat | None = None
+    column: str | None = None
+    encoding: str | None = None
+
+    @property
+    def columns(self) -> Sequence[str]:
+        """The normalised names that the column with the entries may have."""
+        if self.column is None:
+            return _DEFAULT_COLUMNS[self.kind]
+        return (tables.normalise_column_name(self.column),)
+
+
+class ListEntry(NamedTuple):
+    """A valid key, or a valid id in lower case."""
+
+    position: FilePosition
+    value: str
+    tenant: str
+
+
+def read_list(source: InputFile, options: ListOptions) -> list[ListEntry]:
+    """Return the entries of a list. Raises UsageError if any is invalid, or if there is none."""
+    items: list[ListEntry | RejectedInput] = []
+    try:
+        for record in _split(source.name, read_text(source, options.encoding), options):
+            items += _parse(record, options) if isinstance(record, Record) else [record]
+    except UnreadableFileError as error:
+        items.append(RejectedInput(FilePosition(source.name, error.line), str(error)))
+    if not items:
+        items.append(RejectedInput(FilePosition(source.name), f"the list has no {options.kind}s"))
+    if problems := [item for item in items if isinstance(item, RejectedInput)]:
+        lines = [f"{item.position}: {item.reason}" for item in problems[:_SHOWN_PROBLEMS_MAX]]
+        if more := len(problems) - len(lines):
+            lines.append(f"and {format_count(more, 'more problem')}")
+        raise UsageError("\n".join(["nothing was erased, because a list is invalid:", *lines]))
+    return [item for item in items if isinstance(item, ListEntry)]
+
+
+def _split(name: str, text: str, options: ListOptions) -> Iterable[Record | RejectedInput]:
+    """Split a list into records. Raises UnreadableFileError."""
+    lines = [line.rstrip("\r\n") for line in io.StringIO(text, newline="")]
+    match options.file_format or _detect_format(name, text, lines, options):
+        case ListFormat.JSON:
+            return jsonfiles.read_objects(name, [text.encode()], len(text), options.columns[0])
+        case ListFormat.CSV:
+            return _split_table(name, text, lines, options)
+        case ListFormat.LINES:
+            return _split_lines(name, lines, options)
+
+
+def _detect_format(name: str, text: str, lines: Sequence[str], options: ListOptions) -> ListFormat:
+    named = formats.format_by_extension(name)
+    is_named_json = named in (formats.InputFormat.JSON, formats.InputFormat.JSONL)
+    if options.kind == "key" and options.column is None:
+        return ListFormat.JSON if is_named_json else ListFormat.CSV if named else ListFormat.LINES
+    if is_named_json or _JSON_START_PATTERN.match(text):
+        return ListFormat.JSON
+    first = next((line for line in lines if _ID_PATTERN.search(line)), "")
+    is_table = options.column or _find_header(lines, options) or (first and not _as_id(first))
+    return ListFormat.CSV if is_table else ListFormat.LINES
+
+
+def _split_lines(
+    name: str, lines: Sequence[str], options: ListOptions
+) -> Iterator[Record | RejectedInput]:
+    is_literal = options.kind == "key" and options.file_format is not None
+    may_have_header = options.kind == "key" and not is_literal
+    if may_have_header and (header := _find_header(lines, options)):
+        raise UnreadableFileError(
+            f"{format_value(lines[header[0] - 1])} may be a header row or a key; pass --format csv "
+            "or --format lines",
+            header[0],
+        )
+    for number, line in enumerate(lines, 1):
+        position = FilePosition(name, number)
+        if options.kind == "id":
+            if line.strip(_CHARACTERS_AROUND_IDS) and not line.lstrip().startswith("#"):
+                yield Record(position, {options.columns[0]: line})
+        elif not is_literal and _DECORATED_KEY_PATTERN.search(line):
+            yield RejectedInput(
+                position,
+                f"{format_value(line)} may be quoted, or be part of JSON or a table; pass --format "
+                "json or --format csv, or --format lines if the whole line is the key",
+            )
+        elif line if is_literal else line.strip():
+            yield Record(position, {options.columns[0]: line}, is_unescaped=True)
+
+
+def _find_header(lines: Sequence[str], options: ListOptions) -> tuple[int, str] | None:
+    """Return the number of the first line that names the wanted column, and its separator."""
+    for number, line in enumerate(lines[: tables.HEADER_SEARCH_LINES_MAX], 1):
+        for separator in tables.CSV_DELIMITER_CANDIDATES:
+            if any(name in options.columns for name in tables.column_names(line, separator)):
+                return number, separator
+    return None
+
+
+def _split_table(
+    name: str, text: str, lines: Sequence[str], options: ListOptions
+) -> Iterator[Record | RejectedInput]:
+    header = _find_header(lines, options)
+    if header is None:
+        raise UnreadableFileError(
+            f"no header row has a column named {options.columns[0]}; add a header row, pass "
+            f"--column NAME, or pass --format lines if each line is one {options.kind}"
+        )
+    header_number, separator = header
+    for number, line in enumerate(lines[: header_number - 1], 1):
+        is_blank = not line.strip('\t ,;|"') or tables.parse_excel_separator_line(line)
+        if _ID_PATTERN.search(line) or (options.kind == "key" and not is_blank):
+            reason = f"{format_value(line)} is above the header row; move or remove the line"
+            yield RejectedInput(FilePosition(name, number), reason)
+    header_line = lines[header_number - 1]
+    names = tables.column_names(header_line, separator)
+    if repeated := [name for name in (*options.columns, "tenant") if names.count(name) > 1]:
+        raise UnreadableFileError(f"two columns are named {repeated[0]}; rename one", header_number)
+    rows = csv.reader(
+        io.StringIO(text, newline="").readlines()[header_number:],
+        delimiter=separator,
+        strict=True,
+        skipinitialspace=f"{separator} " in header_line,
+    )
+    position = FilePosition(name, header_number + 1)
+    try:
+        for cells in rows:
+            if not any(map(str.strip, cells)):
+                pass
+            elif (
+                options.file_format is None
+                and tuple(map(tables.normalise_column_name, cells)) == names
+            ):
+                reason = "the row repeats the header; remove it, or pass --format csv if it is data"
+                yield RejectedInput(position, reason)
+            elif any(cells[len(names) :]):
+                reason = "the row has more cells than the header; quote values with separators"
+                yield RejectedInput(position, reason)
+            else:
+                padded = (*cells, *[""] * len(names))
+                yield Record(position, dict(zip(names, padded, strict=False)), is_unescaped=True)
+            position = FilePosition(name, header_number + rows.line_num + 1)
+    except csv.Error:
+        raise UnreadableFileError(
+            "this row has an unclosed or misplaced quote; close it, or double each quote that is "
+            "inside a value",
+            position.line,
+        ) from None
+
+
+def _parse(record: Record, options: ListOptions) -> Iterator[ListEntry | RejectedInput]:
+    """Yield the entries of a record. A JSON field may hold an array of them."""
+    fields = [(tables.normalise_column_name(name), value) for name, value in record.fields.items()]
+    values = [value for name, value in fields if name in options.columns]
+    named = next((value for name, value in fields if name == "tenant"), None)
+    tenant = (named.strip() if isinstance(named, str) else named) or options.tenant
+    problem = ""
+    if len(values) != 1:
+        problem = (
+            f"expected one field with the {options.kind}, but the fields are "
+            f"{format_list([format_value(name) for name in record.fields]) or 'missing'}; "
+            "pass --column NAME"
+        )
+    elif not isinstance(tenant, str) or (tenant and not is_valid_name(tenant)):
+        problem = f"{format_value(tenant)} is not a tenant's name; correct it"
+    elif tenant and not options.has_tenants:
+        problem = "the entry names a tenant, but this cluster has none; check --cluster"
+    elif options.tenant and tenant != options.tenant:
+        problem = f"the entry is for {format_tenant(tenant)}; remove it, or omit --tenant"
+    if problem:
+        yield RejectedInput(record.position, problem)
+        return
+    for value in values[0] if isinstance(values[0], list) else values:
+        is_exact = not record.is_unescaped or options.file_format is not None
+        try:
+            parsed = _parse_id(value) if options.kind == "id" else _parse_key(value, is_exact)
+        except ValueError as error:
+            yield RejectedInput(record.position, str(error))
+        else:
+            yield ListEntry(record.position, parsed, str(tenant))
+
+
+def _as_id(text: str) -> str | None:
+    bare = text.strip(_CHARACTERS_AROUND_IDS).lower()
+    return bare if parse_document_id(bare) else None
+
+
+def _parse_id(value: object) -> str:
+    if document_id := _as_id(str(value)):
+        return document_id
+    raise ValueError(
+        f"{format_value(value)} is not a document id (a UUID); use --keys-from for keys, or "
+        "--column NAME for a table with a header row"
+    )
+
+
+def _parse_key(value: object, is_exact: bool) -> str:
+    key = str(value) if type(value) is int else value
+    if not isinstance(key, str) or not is_key(key):
+        raise ValueError(f"{format_value(value)} is not a key, which is a string of {KEY_RULE}")
+    if not is_exact and (key != key.strip() or not key.isprintable()):
+        raise ValueError(
+            f"{format_value(key)} has surrounding spaces or invisible characters; remove them, or "
+            "pass --format lines or --format csv if they are part of the key"
+        )
+    return key

@@ -1,0 +1,55 @@
+"""``stele erase`` with lists, subjects, backups and earlier receipts, on a real node."""
+
+import json
+from uuid import uuid4
+
+import pytest
+
+from scripts.stage.search import search, traces_of
+
+pytestmark = pytest.mark.cluster
+
+
+def put(cluster, *options):
+    """Store a unique document, and return its id and the traces that it leaves in files."""
+    content = f"secret {uuid4()}".encode()
+    return cluster.stele("put", *options, content=content).stdout.strip(), traces_of(content)
+
+
+def erase(cluster, *arguments, exit_code=0):
+    words = map(str, arguments)
+    return json.loads(cluster.stele("erase", *words, "-o", "json", exit_code=exit_code).stdout)
+
+
+def test_list_of_keys_is_erased_from_the_nodes_and_then_from_the_backup(single, tmp_path):
+    keys, backup, listed = [f"{uuid4()}, ö" for _ in range(2)], tmp_path / "b", tmp_path / "k.csv"
+    documents = dict(put(single, "--key", key) for key in keys)
+    listed.write_text("Key;note\r\n" + "".join(f"{key};\r\n" for key in keys * 2), "utf-16")
+    single.stele("backup", str(backup))
+    single.stele("erase", "--keys-from", str(listed), "--backup", f"{backup}-typo", exit_code=2)
+    receipt = erase(single, "--keys-from", listed)
+    assert [(item["id"], item["result"]) for item in receipt["documents"]] == [
+        (document, "erased") for document in documents
+    ]
+    assert (receipt["complete"], receipt["backup_state"]) == (True, "pending")
+    assert all(search(backup, traces) for traces in documents.values())
+    (tmp_path / "receipt.json").write_text(json.dumps(receipt))
+    again = erase(single, "--receipt", tmp_path / "receipt.json", "--backup", backup)
+    assert (again["complete"], again["backup_state"], again["pending"]) == (True, "clean", [])
+    for traces in documents.values():
+        assert search(backup, traces) == search(single.var.root, traces) == []
+
+
+def test_subject_is_erased_and_its_receipt_spares_a_later_document(single, tmp_path):
+    subject = ["--subject", f"user:{uuid4()}"]
+    for _ in range(2):
+        assert erase(single, *subject, exit_code=1)["subjects"][0]["result"] == "not_found"
+    document, traces = put(single, *subject)
+    assert document in single.stele("erase", *subject, "--dry-run").stdout
+    receipt = erase(single, *subject)
+    assert (receipt["subjects"][0]["document_count"], receipt["subjects"][0]["ids"]) == (1, [])
+    assert search(single.var.root, traces) == []
+    later, _ = put(single, *subject)
+    (tmp_path / "receipt.json").write_text(json.dumps(receipt))
+    assert erase(single, "--receipt", tmp_path)["subjects"][0]["result"] == "already_erased"
+    single.stele("get", later)

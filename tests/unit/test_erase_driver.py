@@ -1,0 +1,257 @@
+"""``stele erase`` against a scripted admin API: the receipt is true whatever goes wrong."""
+
+import json
+from types import SimpleNamespace
+from uuid import UUID
+
+import pytest
+from typer.testing import CliRunner
+
+from cluster.__main__ import build_app
+from cluster.admin import fanout
+from cluster.erasure import driver, format5
+from cluster.errors import CommandError, Interrupted, UsageError
+from cluster.planner import plan_cluster
+from kvnode.config.template import render_cluster_file
+from kvnode.topology.ids import format_document_id, id_from_idempotency_key
+from kvnode.views.erasure import (
+    ErasedDocument,
+    ErasedDocuments,
+    ErasureStatus,
+    NodeErasureReceipt,
+    UnwipedNode,
+)
+
+CLUSTER_ID = "ab" * 16
+NOW_MS = 1_800_000_000_000
+IDS = [str(UUID(int=number)) for number in range(1201)]
+
+
+def key_id(key):
+    return format_document_id(id_from_idempotency_key(bytes.fromhex(CLUSTER_ID), "", key))
+
+
+class FakeCluster:
+    """Has the documents in ``generations``. Node a2 goes through ``states``, one for each poll."""
+
+    def __init__(self, directory):
+        self.directory, self.secret_id, self.now_s = directory, "secret", 0.0
+        self.generations = dict.fromkeys(IDS) | {key_id("k"): 3}
+        self.erased, self.pages, self.orders, self.polls = set(), [], [], []
+        self.states, self.unwiped = ["confirmed"], []
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+
+    def erase_documents(self, request):
+        documents = []
+        for document in request.documents:
+            name = document.id or key_id(document.key)
+            found = "already_erased" if name in self.erased else "erased"
+            result = found if name in self.generations else "not_found"
+            documents.append(ErasedDocument(name, "", result, self.generations.get(name)))
+        if not request.dry_run:
+            self.pages.append(request)
+            self.erased |= {document.id for document in documents}
+        return ErasedDocuments("anna", NOW_MS, documents)
+
+    def order_erasure(self, request):
+        self.orders.append(request)
+        status = self.status("0" * 32, "running")
+        status.erased_at_ms = status.created_until_ms = NOW_MS + len(self.orders)
+        return status
+
+    def poll(self, request):
+        self.polls.append(request)
+        state = self.states.pop(0) if len(self.states) > 1 else self.states[0]
+        if isinstance(state, BaseException):
+            raise state
+        return self.status(request.erasure, state)
+
+    def status(self, erasure, state):
+        nodes = [NodeErasureReceipt("a1", "a", "confirmed"), NodeErasureReceipt("a2", "a", state)]
+        return ErasureStatus(CLUSTER_ID, erasure, nodes, self.unwiped, None, "erased", 7)
+
+    def run(self, *arguments, stdin=None):
+        words = ["erase", *map(str, arguments), "--var", str(self.directory)]
+        done = CliRunner().invoke(build_app("erase"), words, input=stdin)
+        if done.exception and not isinstance(done.exception, SystemExit | CommandError):
+            raise done.exception
+        return done
+
+    def receipt(self, *arguments, stdin=None):
+        done = self.run(*arguments, "-o", "json", stdin=stdin)
+        receipt = json.loads(done.stdout)
+        assert receipt["dry_run"] or (done.exit_code == 0) == receipt["complete"]
+        return receipt
+
+    def replay(self, *receipts):
+        return self.receipt("--receipt", "-", stdin="\n".join(map(json.dumps, receipts)))
+
+
+@pytest.fixture
+def fake(tmp_path, monkeypatch):
+    settings = plan_cluster(cluster_id=CLUSTER_ID, nodes=3, regions=1, port_base=8000, config=None)
+    (tmp_path / "cluster.toml").write_text(render_cluster_file(settings))
+    fake = FakeCluster(tmp_path)
+
+    def connect(_):
+        return fake, SimpleNamespace(cluster_id=CLUSTER_ID, secret_id=fake.secret_id, now_ms=NOW_MS)
+
+    monkeypatch.setattr(format5, "connect", connect)
+    clock = SimpleNamespace(sleep=fake.sleep, monotonic=lambda: fake.now_s)
+    monkeypatch.setattr(driver, "time", clock)
+    return fake
+
+
+def test_a_large_set_is_one_erasure_whose_text_is_short_and_names_the_missing_line(fake):
+    del fake.generations[IDS[700]]
+    done = fake.run("--ids-from", "-", stdin="\n".join([*IDS, IDS[0].upper()]))
+    assert done.exit_code == 1
+    assert "1,200 erased, 1 not found" in done.stdout
+    assert "standard input:701" in done.stdout
+    assert len(done.stdout.splitlines()) < 50
+    assert [(page.erasure, page.page) for page in fake.pages] == [
+        (fake.polls[0].erasure, number) for number in range(fake.polls[0].pages)
+    ]
+    receipt = fake.receipt("--ids-from", "-", "--missing-ok", stdin="\n".join(IDS))
+    assert receipt["complete"]
+    assert [document["id"] for document in receipt["documents"]] == IDS
+
+
+def test_nothing_is_sent_after_bad_input_or_in_a_dry_run(fake):
+    bad = fake.run("--ids-from", "-", stdin="\n".join([*IDS, "oops"]))
+    assert "standard input:1202" in str(bad.exception)
+    dry = fake.run(*IDS[:2], "--dry-run")
+    assert (dry.exit_code, "2 would be erased" in dry.stdout) == (0, True)
+    assert not fake.receipt(IDS[0], "--dry-run")["complete"]
+    assert (fake.pages, fake.polls) == ([], [])
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        [],
+        [IDS[0], "--key", "k"],
+        [*IDS[:2], "--generation", "1"],
+        [IDS[0], "--column", "id"],
+        ["--all", "--yes"],
+        ["--subject", ""],
+        ["--key", ""],
+        ["--subject", "s", "--tenant", "shop"],
+    ],
+    ids=" ".join,
+)
+def test_contradictory_arguments_are_rejected(fake, arguments):
+    assert isinstance(fake.run(*arguments).exception, UsageError)
+
+
+def test_interrupted_set_is_sent_again_with_its_generations_and_without_missing_documents(fake):
+    fake.states = ["running", *["unreachable"] * 30, "interrupted", "running", "confirmed"]
+    receipt = fake.receipt("--key", "k", "--key", "unknown")
+    assert [document["result"] for document in receipt["documents"]] == ["erased", "not_found"]
+    assert [node["state"] for node in receipt["nodes"]] == ["confirmed"] * 2
+    first, second = fake.pages
+    assert first.erasure != second.erasure == fake.polls[-1].erasure
+    assert (first.documents[0].generation, first.missing_ok) == (3, False)
+    assert ([item.generation for item in second.documents], second.missing_ok) == ([3], True)
+
+
+@pytest.mark.parametrize("state", ["interrupted", "unreachable", "running", "failed", "partial"])
+def test_any_node_that_does_not_confirm_leaves_the_receipt_incomplete(fake, state):
+    fake.states = [state]
+    receipt = fake.receipt(IDS[0], "--timeout-s", 30)
+    assert (receipt["complete"], receipt["nodes"][1]["state"]) == (False, state)
+    assert len(fake.pages) == (4 if state == "interrupted" else 1)
+
+
+def test_unwiped_node_leaves_the_receipt_incomplete(fake):
+    fake.unwiped = [UnwipedNode("a9", "a", "it was replaced")]
+    receipt = fake.receipt("--subject", "user:42")
+    assert not receipt["complete"]
+    assert "wiped a9" in receipt["pending"][0]
+
+
+def test_short_outage_of_all_nodes_is_survived(fake):
+    fake.states = ["running", *[fanout.ClusterUnreachable("down")] * 20, "confirmed"]
+    assert fake.receipt(IDS[0])["complete"]
+
+
+@pytest.mark.parametrize(
+    ("stop", "reported"),
+    [(KeyboardInterrupt(), Interrupted), (fanout.ClusterUnreachable(), fanout.ClusterUnreachable)],
+)
+def test_stopped_erasure_prints_what_is_known_and_its_receipt_finishes_it(fake, stop, reported):
+    fake.states = ["running", stop]
+    done = fake.run("--key", "k", "-o", "json")
+    receipt = json.loads(done.stdout)
+    assert isinstance(done.exception, reported)
+    assert (receipt["complete"], receipt["result"]) == (False, "erased")
+    assert [node["state"] for node in receipt["nodes"]] == ["confirmed", "running"]
+    fake.states, fake.generations[key_id("k")] = ["confirmed"], 4
+    assert fake.replay(receipt)["complete"]
+    [replayed] = fake.pages[-1].documents
+    assert (replayed.generation, replayed.created_until_ms) == (3, NOW_MS)
+
+
+def test_replay_accepts_a_missing_document_only_if_it_was_found_or_accepted_before(fake):
+    found, missing = fake.receipt(IDS[0]), fake.receipt("--key", "unknown")
+    accepted = fake.receipt("--key", "expired", "--missing-ok")
+    fake.generations.clear()
+    assert fake.replay(fake.replay(found, accepted))["complete"]
+    assert not fake.replay(found, missing)["complete"]
+    assert [(page.missing_ok, len(page.documents)) for page in fake.pages[-2:]] == [
+        (False, 1),
+        (True, 1),
+    ]
+
+
+def test_replay_does_not_take_a_keys_later_document_for_the_missing_one(fake):
+    missing = fake.receipt("--key", "later")
+    fake.generations[key_id("later")] = 0
+    fake.erased.add(key_id("later"))
+    replayed = fake.replay(fake.replay(missing))
+    assert (replayed["complete"], replayed["documents"][0]["result"]) == (False, "not_found")
+
+
+def test_receipt_of_release_0_2_is_replayed_but_is_no_evidence_of_its_document(fake):
+    old = {"cluster_id": CLUSTER_ID, "id": IDS[0], "tenant": "", "erased_at_ms": 5, "nodes": []}
+    assert fake.replay(old | {"complete": True})["complete"]
+    assert fake.pages[-1].documents[0].created_until_ms == 5
+    fake.generations.clear()
+    assert not fake.replay(old | {"complete": True})["complete"]
+
+
+def test_replay_of_a_subject_uses_its_latest_cutoff(fake):
+    receipts = [fake.receipt("--subject", "user:42") for _ in range(2)]
+    [subject] = fake.replay(*receipts, receipts[0])["subjects"]
+    assert [order.created_until_ms for order in fake.orders] == [None, None, NOW_MS + 2]
+    assert (subject["created_until_ms"], subject["document_count"]) == (NOW_MS + 2, 7)
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ({"cluster": "cd" * 6}, "is from cluster cdcd"),
+        ({"secret_id": "other"}, "another secret"),
+        ({"dry_run": True}, "dry run"),
+        ({"subjects": []}, "unedited"),
+        ({"subjects": [{"subject": "s", "tenant": ""}]}, "unedited"),
+        ({"subjects": 1}, "not a receipt"),
+    ],
+)
+def test_receipt_that_does_not_apply_is_rejected_before_any_is_replayed(fake, change, problem):
+    receipt = fake.receipt("--subject", "user:42")
+    receipt["subjects"][0]["tenant"] = "shop"
+    done = fake.run("--receipt", "-", stdin=json.dumps([receipt, receipt | change]))
+    assert problem in str(done.exception)
+    assert len(fake.orders) == 1
+
+
+def test_receipts_do_not_let_their_readers_compute_the_id_of_a_guessed_key(fake):
+    keys = ["--key", "k", "--key", "guessable"]
+    for arguments in (keys, [*keys, "-o", "json"], keys[2:]):
+        printed = fake.run(*arguments).stdout
+        assert key_id("guessable") in printed
+        assert "guessable" not in printed.replace(str(fake.directory), "")
+        assert CLUSTER_ID[:13] not in printed

@@ -1,0 +1,126 @@
+"""Lists of ids and keys are read as people save them, and an ambiguous list is rejected."""
+
+import csv
+import gzip
+import io
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.erasure.lists import ListFormat, ListOptions, read_list
+from cluster.errors import UsageError
+from cluster.loading.files import InputFile
+
+A, B = "019b76da-a800-7abc-9def-0123456789ab", "019b76da-a800-8abc-9def-0123456789ac"
+
+
+@pytest.fixture(scope="module")
+def read(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("lists")
+
+    def read(kind, content, name="list", with_tenants=False, **options):
+        path = directory / name
+        path.write_bytes(content if isinstance(content, bytes) else content.encode())
+        entries = read_list(InputFile(path, name), ListOptions(kind, has_tenants=True, **options))
+        return [(entry.value, entry.tenant) if with_tenants else entry.value for entry in entries]
+
+    return read
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        f"{A}\n{B}",
+        f"\ufeff{A.upper()}\r\n\r\n  {B} \r\n",
+        f"{A}\r{B}\r".encode("utf-16"),
+        gzip.compress(f"{A}\n{B}\n".encode(), mtime=0),
+        f"# to erase\n\"{A}\",\n'{B}'\n",
+        f"{{{A}}}\n{{{B}}}\n",
+        f"ID\n{A}\n{B}\n",
+        f'Report\nsep=;\nname;Document ID\n"a;\nb";{A}\n;\nc;{B}\n',
+        f"name\tid\nx\t{A}\ny\t{B}\n",
+        json.dumps([A, B], indent=2),
+        json.dumps({"ids": [A, B]}),
+        f'"{A}"\n"{B}"\n',
+        f'{{"id": "{A}", "user": "{B}"}}\n{{"id": "{B}"}}\n',
+    ],
+    ids=repr,
+)
+def test_ids_are_read_in_any_common_form(read, content):
+    assert read("id", content) == [A, B]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "content", "problem"),
+    [
+        ("id", "l", "", "l: the list has no ids"),
+        ("id", "l", f"{A[:-1]}\n{B}\n", "l:1: .* is not a document id"),
+        ("id", "l", f"{A}\ninvoice-17\n", "l:2: .* use --keys-from"),
+        ("id", "l", f"{A},{B}\n", "no header row"),
+        ("id", "l", f"{A}\nid\n{B}\n", "l:1: .* above the header"),
+        ("id", "l", f"id,document_id\n{A},{B}\n", "l:2: .* pass --column"),
+        ("id", "l", f"id,id\n{A},{B}\n", "l:1: two columns"),
+        ("id", "l", f"id,name\n{A},x\n,y\n", "l:3: .* is not a document id"),
+        ("id", "l", f'["{A}",\n"{B}"', "l:2: .* truncated"),
+        ("id", "l", f'{{"id": "{A}"}}\n{{"key": "k"}}', "l:2 .* pass --column"),
+        ("id", "l", f"id,tenant\n{A},?\n", "l:2: .* not a tenant"),
+        ("key", "l", "key\na\n", "l:1: .* may be a header row"),
+        ("key", "l", 'a\n"b"\n', "l:2: .* may be quoted"),
+        ("key", "l", '["a", "b"]', "l:1: .* --format json"),
+        ("key", "l", "a\nb \n", "l:2: .* surrounding spaces"),
+        ("key", "l", "a\n\ufeffb\n", "l:2: .* invisible"),
+        ("key", "l", b"a\n\xf6\n", "l:2: .* pass --encoding"),
+        ("key", "l", "k" * 256, "l:1: .* is not a key"),
+        ("key", "l.csv", "a\nb\n", "no header row"),
+        ("key", "l.csv", "a\nkey\nb\n", "l.csv:1: .* above the header"),
+        ("key", "l.csv", "key\na\nkey\nb\n", "l.csv:3: .* repeats the header"),
+        ("key", "l.csv", "key\na,b\n", "l.csv:2: .* more cells"),
+        ("key", "l.csv", 'key\na\n"b\n', "l.csv:3: .* unclosed"),
+        ("key", "l.json", "[1.5, null]", "is not a key"),
+    ],
+)
+def test_invalid_or_ambiguous_input_is_rejected_with_its_line(read, kind, name, content, problem):
+    with pytest.raises(UsageError, match=problem):
+        read(kind, content, name)
+
+
+def test_entries_may_name_their_tenants_but_not_contradict_the_option(read):
+    table = f"tenant,id\nshop,{A}\n,{B}\n"
+    assert read("id", table, with_tenants=True) == [(A, "shop"), (B, "")]
+    assert read("id", table, with_tenants=True, tenant="shop") == [(A, "shop"), (B, "shop")]
+    with pytest.raises(UsageError, match=r"list:2: .* tenant shop"):
+        read("id", table, tenant="bank")
+
+
+def test_column_option_selects_the_field(read):
+    assert read("id", f"id,Doc\n{A},{B}\n", column="doc") == [B]
+    assert read("key", '{"key": "a", "name": 42}', column="name") == ["42"]
+
+
+KEY_PIECES = ["a", "ö", "key", " ", '"', "'", ",", ";", "\t", "[", "{", "#", "\\", "\u2028", A]
+KEYS = st.lists(
+    st.lists(st.sampled_from(KEY_PIECES), min_size=1, max_size=4).map("".join).filter(str.strip),
+    min_size=1,
+    max_size=4,
+)
+
+
+@given(KEYS)
+def test_keys_are_read_exactly_or_rejected_and_a_format_makes_any_key_readable(read, keys):
+    table = io.StringIO()
+    csv.writer(table).writerows([["key"], *([key] for key in keys)])
+    files = {
+        ListFormat.LINES: ("keys.txt", "\n".join(keys)),
+        ListFormat.CSV: ("keys.csv", table.getvalue()),
+        ListFormat.JSON: ("keys.json", json.dumps(keys)),
+    }
+    for file_format, (name, content) in files.items():
+        assert read("key", content, name, file_format=file_format) == keys
+        try:
+            detected = read("key", content, name)
+        except UsageError:
+            assert file_format is not ListFormat.JSON
+        else:
+            assert detected == keys

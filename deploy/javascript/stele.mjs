@@ -13,7 +13,7 @@
 // It follows the rules of the Python client. A wrong type or an unknown option throws a TypeError,
 // and nothing is sent. Every other failure throws a SteleError. Retries are safe, because every
 // create has an idempotency key, and every delete is limited to one generation of its key. They
-// stop at the deadline. A take is retried only if nothing was taken.
+// stop at the deadline. A take or a subject's erasure is retried only if it was not applied.
 //
 // With a secure cluster, Node needs the cluster's CA certificate: NODE_EXTRA_CA_CERTS=ca.crt. A web
 // page from another origin needs the server setting http.cors_origins.
@@ -204,15 +204,16 @@ export class Stele {
   /**
    * Erase all documents that were created with a subject, in every region. In the result,
    * `unreadable` reports whether every node has dropped them, and `complete` whether they have
-   * left the nodes' files too. An unknown subject throws "not-found".
+   * left the nodes' files too. An unknown subject throws "not-found". Repeat the call after an
+   * error whose `outcome` is "unknown".
    */
   async eraseSubject(subject, options = {}) {
     const call = this.#newCall(checkFields(options, "options", ["signal"]));
-    // An abandoned attempt could run after the call has returned, and erase later documents.
+    // A stalled attempt could run after a retry has succeeded, and erase later documents.
     call.tryTimeoutMs = TIMER_MS_MAX;
     const body = { subject: checkText(subject, "subject") };
     const request = { method: "POST", path: "/subjects/erase", body, accepts: isErasure };
-    return (await this.#request(call, request)).value;
+    return (await this.#request(call, { ...request, isSentOnce: true })).value;
   }
 
   /** Return the current state of an erasure, given the `id` that `eraseSubject` returned. */
@@ -337,6 +338,7 @@ export class Stele {
       } catch (failure) {
         if (!(failure instanceof SteleError)) throw failure;
         if (request.isTake && mayHaveTaken(failure)) throw takeOutcomeUnknown(failure);
+        if (request.isSentOnce && failure.outcome !== "not_applied") throw failure;
         maybeApplied ||= failure.outcome === "unknown";
         if (failure.code === "untrusted") untrusted.add(server);
         const isFinal = !isTransient(failure) || untrusted.size === this.#servers.length;

@@ -311,7 +311,8 @@ class ClientCore(ABC):
 
         Raises:
             NotFound: No node has a document or an earlier erasure of this subject.
-            SteleError: Any other error. It is safe to repeat the call.
+            SteleError: Any other error. If its ``outcome`` is "unknown", repeat the call. The
+                failed attempt may still run, and then erases the subject's later documents too.
         """
         return wire.erasure_in(await self._send_single(wire.erase_subject_request(subject)))
 
@@ -528,7 +529,9 @@ class ClientCore(ABC):
                 return replace(response, maybe_applied=True) if maybe_applied else response
             except SteleError as failure:
                 if not request.is_idempotent and failure.outcome != "not_applied":
-                    raise TakeOutcomeUnknown(failure) from failure
+                    if request.is_take:
+                        raise TakeOutcomeUnknown(failure) from failure
+                    raise
                 maybe_applied = maybe_applied or failure.outcome == "unknown"
                 untrusted += isinstance(failure, Untrusted)
                 if not failure.is_transient or untrusted == len(self._endpoints):
@@ -627,9 +630,9 @@ class ClientCore(ABC):
         started_s = self._now()
         left_s = min(deadline_s - started_s, _ATTEMPT_TIMEOUT_S_MAX)
         connect_s = max(min(self._retrying.try_timeout_s, left_s), 0.001)
-        timeout_s = connect_s
-        if request.waits_until_deadline:
-            timeout_s = max(left_s, 0.001)
+        # An attempt that cannot be repeated gets all the remaining time.
+        timeout_s = connect_s if request.is_idempotent else max(left_s, 0.001)
+        if not request.is_idempotent:
             request = replace(request, connect_timeout_s=connect_s)
         if self._region is not None:
             headers["Stele-Region"] = endpoint.region

@@ -119,10 +119,9 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     #: The id or the key of a single request's document, by which the request is routed.
     document_id: str | None = None
     key: str | None = None
-    #: False for a take, which must not be sent again once it may have taken effect.
+    #: False for a take or a subject's erasure, which is not sent again if it may take effect.
     is_idempotent: bool = True
-    #: Whether an attempt gets all the time until the deadline, instead of ``try_timeout_s``.
-    waits_until_deadline: bool = False
+    is_take: bool = False
     #: The connect timeout, if it is shorter than the timeout of the attempt.
     connect_timeout_s: float | None = None
 
@@ -442,8 +441,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
         document_id=document_id,
         key=key,
         is_idempotent=name != "take",
-        # Giving up on a take that was sent loses the document.
-        waits_until_deadline=name == "take",
+        is_take=name == "take",
     )
     return (
         for_generation(request, operation["generation"]) if "generation" in operation else request
@@ -484,8 +482,8 @@ def erase_subject_request(subject: object) -> Request:
         target="/subjects/erase",
         body=msgspec.json.encode({"subject": arguments.text(subject, "subject")}),
         headers=_JSON_HEADERS,
-        # An abandoned attempt could run after the call has returned, and erase later documents.
-        waits_until_deadline=True,
+        # A stalled attempt could run after a retry has succeeded, and erase later documents.
+        is_idempotent=False,
     )
 
 

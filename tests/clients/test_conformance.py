@@ -707,12 +707,16 @@ def test_invalid_subject_or_erasure_id_sends_no_request(client, proxy):
     assert client.get_erasure("0" * 32).code == "no-such-erasure"
 
 
-def test_erasure_is_retried_after_a_lost_response_but_never_abandoned(driver, proxy, key):
+def test_erasure_is_neither_abandoned_nor_retried_while_it_may_still_run(driver, proxy, key):
+    """Regression: a paused node ran the first attempt, and erased a later document."""
     driver.connect(proxy.url, try_timeout_s=5)
     driver.create("text", subjects=[key])
-    proxy.script.append(faults.cut_body)
+    for fault, code in ((faults.cut_body, "no-response"), (problem("node-lost"), "node-lost")):
+        proxy.script.append(fault)
+        assert failure(driver.erase_subject(key)) == (code, "unknown")
+    proxy.script.append(problem("unavailable"))
     assert driver.erase_subject(key)["documents"] == 1
-    assert [int(ms) > 5000 for ms in proxy.header_values("stele-timeout-ms")[-2:]] == [True] * 2
+    assert [int(ms) > 5000 for ms in proxy.header_values("stele-timeout-ms")[1:]] == [True] * 4
 
 
 def test_another_servers_success_is_not_an_erasure(client, proxy):

@@ -109,7 +109,8 @@ def step_progress_bar(console: "Console") -> Iterator[Callable[[str, float], Non
     """Yield a function that shows a step's name and its progress, from 0 to 1, on a terminal."""
     from rich.progress import Progress
 
-    with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
+    hidden = not console.is_terminal or console.is_dumb_terminal
+    with Progress(console=console, transient=True, disable=hidden) as progress:
         task, current = progress.add_task("", total=1), ""
 
         def report(step: str, fraction: float) -> None:

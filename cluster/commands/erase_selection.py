@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster.commands.options import Invocation
-from cluster.commands.selection import check_id_or_key, decode_as_utf_8, selected_id
+from cluster.commands.selection import check_id_or_key, decode_as_utf_8
 from cluster.erasure.driver import Erasure
 from cluster.erasure.lists import ListFormat, ListOptions, read_list
 from cluster.erasure.receipt import DocumentTarget, SubjectTarget, TenantTarget
@@ -15,6 +15,7 @@ from cluster.errors import UsageError
 from cluster.loading.files import find_input_files
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.subjects import SUBJECT_BYTES_MAX
+from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 
 
 class Selection(NamedTuple):
@@ -65,17 +66,18 @@ class Selection(NamedTuple):
             return read_receipts(call.settings, self.receipts, self.encoding)
         documents: dict[tuple[str, str], DocumentTarget] = {}
         keys: dict[tuple[str, str], str] = {}
+        cluster_id = bytes.fromhex(call.settings.cluster_id)
         for source, name, tenant in self._read_names(call):
-            key = name if self.keys or self.key_lists else None
-            document_id = selected_id(call, None if key else name, key, tenant)
+            document_id = name.lower()
+            if self.keys or self.key_lists:
+                document_id = format_document_id(id_from_idempotency_key(cluster_id, tenant, name))
+                keys[tenant, document_id] = name
             documents.setdefault(
                 (tenant, document_id),
                 DocumentTarget(
                     id=document_id, tenant=tenant, source=source, generation=self.generation
                 ),
             )
-            if key:
-                keys[tenant, document_id] = key
         subjects = dict.fromkeys(map(_parse_subject, self.subjects))
         erasure = Erasure(call.settings.node)
         if not self.is_single_document:

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 from cluster.__main__ import build_app
 from cluster.admin import fanout
+from cluster.directory import ClusterDirectory
 from cluster.erasure import driver, format5
 from cluster.errors import CommandError, Interrupted, UsageError
 from cluster.planner import plan_cluster
@@ -117,6 +118,13 @@ def test_a_large_set_is_one_erasure_whose_text_is_short_and_names_the_missing_li
     receipt = fake.receipt("--ids-from", "-", "--missing-ok", stdin="\n".join(IDS))
     assert receipt["complete"]
     assert [document["id"] for document in receipt["documents"]] == IDS
+
+
+def test_cluster_file_is_not_read_again_for_each_key(fake, monkeypatch):
+    settings, reads = ClusterDirectory(fake.directory).settings(), []
+    monkeypatch.setattr(ClusterDirectory, "settings", lambda _: reads.append(1) or settings)
+    fake.receipt("--keys-from", "-", stdin="\n".join(IDS[:100]))
+    assert len(reads) < 20
 
 
 def test_nothing_is_sent_after_bad_input_or_in_a_dry_run(fake):

@@ -89,6 +89,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         ),
         "leave": "layout.leave",
         "forget": "layout.forget",
+        "wiped": "wiped.wiped",
         "upgrade": _CommandGroup(
             help="Show the progress of a rolling upgrade, or finalize it.",
             commands={"status": "upgrade.status", "finalize": "upgrade.finalize"},

@@ -59,6 +59,7 @@ from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChangeService
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.membership.clocks import ClockSkewMonitor
+from kvnode.services.membership.former_disks import FormerDisks
 from kvnode.services.membership.gossip import Gossip
 from kvnode.services.membership.lease_manager import (
     LEASE_FRACTION_OF_RETENTION,
@@ -94,6 +95,7 @@ from kvnode.topology.rings import LayoutVersion, Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.tracing import Tracer
 from kvnode.views.erasure import UnwipedNode
+from kvnode.views.former_disks import unwiped_nodes
 
 #: How long a starting node waits for its peers before it reports ready without them. Without this
 #: wait, a cluster that has just started would fail requests that need all replicas.
@@ -197,7 +199,7 @@ class Node:
 
     def unwiped_nodes(self) -> list[UnwipedNode]:
         """Return the former nodes whose disks may still have content."""
-        return []
+        return unwiped_nodes(self.access.former_disks.values())
 
     def all_peers(self) -> list[NodeId]:
         """Return the other nodes of all regions."""
@@ -226,9 +228,12 @@ class Node:
             self.log.warning("trees.rebuilt", reason="they don't match their stored total")
             await self.replica.rebuild_merkle_trees()
         self.background.ledger.layout_changed()
-        self.state.incarnations.detect_copied_disk(
+        if self.state.incarnations.detect_copied_disk(
             self.disk.database_file_identity(), self.clock.wall_ms(), identity.incarnation
-        )
+        ):
+            self.former_disks.own_files_were_copied(identity.incarnation)
+        # An earlier release may have declared a region gone.
+        self.former_disks.region_states_changed()
         gone = self.state.region_states.gone_regions
         self.replica.outbox.load_from_disk(is_new=identity.incarnation == 1, gone=gone)
         await self._fence_if_database_replaced()
@@ -315,6 +320,9 @@ class Node:
         replaced = pop_replaced_database_marker(self._engine)
         if replaced is None:
             return
+        self.former_disks.has_set_old_database_aside = bool(
+            replaced.old_database_directory or self._engine.old_database_directories()
+        )
         self.background.ledger.fence_all()
         self.replica.outbox.schedule_full_repair()
         await self.replica.wait_until_durable()
@@ -385,10 +393,14 @@ class Node:
         )
         self.access_sync = AccessRegistrySync(context, self.access)
         self.access.change_callbacks.append(self._apply_address_overrides)
+        #: Records the disks that have left the cluster, and may still hold content.
+        self.former_disks = FormerDisks(context, self.access, self.access_sync)
         self.upgrade = RollingUpgrade(context)
         ledger = RepairLedger(context)
         #: Blocks communication with regions that an operator has declared permanently lost.
-        self.gone_region_tracker = GoneRegionTracker(context, fence_all=ledger.fence_all)
+        self.gone_region_tracker = GoneRegionTracker(
+            context, fence_all=ledger.fence_all, on_change=self.former_disks.region_states_changed
+        )
         #: Stops this node if another host has replaced it, or if its peers reject its id.
         self.replaced_node_shutdown = ReplacedNodeShutdown(
             context, self.access, self.certificates, fence_all=ledger.fence_all
@@ -399,6 +411,7 @@ class Node:
             increase_incarnation=increase_incarnation,
             lease_s=LEASE_FRACTION_OF_RETENTION * self.settings.lifecycle.tombstone_retention_s,
             grace_s=PEER_CONNECT_GRACE_S,
+            on_stale_disk=self.former_disks.own_disk_was_replaced,
         )
         #: Exchanges layouts with peers, and advances a layout change through its phases.
         self.layouts = LayoutPhaseService(
@@ -417,6 +430,7 @@ class Node:
             lease_manager=self.lease_manager,
             gone_region_tracker=self.gone_region_tracker,
             layouts=self.layouts,
+            former_disks=self.former_disks,
         )
         #: Erases sets of documents, subjects and tenants on all nodes.
         self.erasures = ErasureCoordinator(
@@ -604,13 +618,15 @@ class Node:
     def _is_partition_transfer_done(self) -> bool:
         # The layout protocol and the transfer wait for each other, and the transfer is built later.
         has_votes = self.vote_settler.has_old_votes_in_moving_partitions()
-        return self.background.transfer.is_done() and not has_votes
+        must_erase = self.background.departure.is_pending
+        return self.background.transfer.is_done() and not has_votes and not must_erase
 
     def _on_layout_adopted(self, before: Layout, layout: Layout) -> None:
         self.transport.add_addresses(self._rpc_addresses())
         self.gossip.layout_changed()
         if layout.region == self.region:
             self._on_own_region_layout_adopted(before, layout)
+            self.former_disks.layout_adopted(before)
         self.watermarks.refresh_tracked_nodes()
         self.reachability.layout_changed(self.clock.wall_ms())
         self.background.layout_changed()

@@ -4,9 +4,11 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote
 
-from cluster.admin.api import Request, get, post
+from cluster.admin.api import NoResponse, Request, get, post
+from cluster.admin.fanout import Responses
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.backup import AccessEntry
+from kvnode.views.former_disks import FormerDisk, FormerDisksView
 from kvnode.views.layout import LayoutView
 from kvnode.views.nodes import (
     DocumentReplicasView,
@@ -50,6 +52,20 @@ def fetch_node_settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[
     """
     request = get("/admin/settings", dict[str, dict[str, dict[str, Any]]])
     return request(node, timeout_s)["tables"]
+
+
+def fetch_former_disks(nodes: Sequence[NodeSettings]) -> dict[str, list[FormerDisk]]:
+    """Fetch the former disks that each responding node knows. Raises ClusterUnreachable."""
+
+    def fetch(node: NodeSettings, timeout_s: float) -> list[FormerDisk]:
+        try:
+            return get("/admin/former-disks", FormerDisksView)(node, timeout_s).disks
+        except NoResponse:
+            # Release 0.2 lacks the route, and records no disks. This fails if the node is down.
+            readiness_request(node, timeout_s)
+            return []
+
+    return Responses(nodes, fetch).received
 
 
 def traces_request(query: str) -> Request[TracesView]:

@@ -29,6 +29,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NODE_WEIGHT_MAX, ClusterSettings, NodeSettings
 from kvnode.views.doctor import LAYOUT_STUCK_AFTER_S
 from kvnode.views.formatting import format_count, format_duration, format_list
+from kvnode.views.former_disks import last_departure
 from kvnode.views.layout import (
     LayoutPlanView,
     LayoutView,
@@ -229,7 +230,8 @@ def revert(call: Invocation, region: RegionOption = None) -> None:
 def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None:
     """Decommission a node: move its data to the other nodes of its region.
 
-    The node can be stopped afterwards. If the command is interrupted, run it again to resume.
+    The node then erases its files, and can be stopped. If the command is interrupted, run it again
+    to resume.
     """
     leaving, settings = single_node_by_name(call.var, node), call.settings
     node, region = leaving.id, leaving.region
@@ -257,9 +259,25 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
             call.report(f"{node} is leaving region {region}: moving {moves}")
         _follow_layout_change(call, region, view.own_region_layout.epoch, wait=wait)
     if wait or found_member is None:
-        call.report(
-            f"{node} holds no more data; run `stele stop {node}`, then `stele forget {node}`"
+        call.report(_describe_departure(settings, node))
+
+
+def _describe_departure(settings: ClusterSettings, node: str) -> str:
+    """Describe what is on the disk of a node that is no longer a member, and what to do next."""
+    known = routes.fetch_former_disks(settings.node).values()
+    disk = last_departure((disk for listed in known for disk in listed), node)
+    next_steps = f"run `stele stop {node}`, then `stele forget {node}`"
+    if disk is None:
+        return (
+            f"{node} is not a member, but no node knows that it has erased its files; "
+            f"{next_steps}, and wipe its disk"
         )
+    if disk.wiped_at_s:
+        return f"{node} holds no more data; {next_steps}"
+    return (
+        f"{node} may still hold documents, because {disk.reason}; {next_steps}; wipe its disk, "
+        f"and confirm that with `stele wiped {node}`"
+    )
 
 
 def forget(call: Invocation, nodes: NodesArgument) -> None:

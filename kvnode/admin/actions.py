@@ -23,6 +23,7 @@ from kvnode.views.erasure import (
     ErasureStatusRequest,
     LookupRequest,
 )
+from kvnode.views.former_disks import FormerDisksView
 from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
     RegionsView,
@@ -54,6 +55,7 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
         report_route("lifecycle", reports.report_expiry_purge_and_repair),
         report_route("quarantine", reports.report_quarantine),
         report_route("conflicts", reports.report_key_conflicts),
+        Route("GET", "former-disks", lambda: FormerDisksView(node.former_disks.all())),
         report_route("backup", reports.report_backup_info),
         Route("GET", "settings", lambda: {"tables": from_cluster_file.values_by_section}),
         Route("GET", "owners/{document_id}", partial(reports.report_document_replicas, node, "")),
@@ -97,6 +99,7 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
         Route("DELETE", "nodes/{node}/drain", partial(drain_or_resume_node, node, back=True)),
         Route("POST", "nodes/{node}/leave", changes.start_node_removal),
         Route("POST", "nodes/{node}/replace", changes.rebuild_node),
+        Route("POST", "nodes/{node}/wiped", partial(confirm_wiped, node), None, True),
         Route("POST", "layout/stage", changes.stage, StagedChanges),
         Route("POST", "layout/plan", changes.preview_staged_change),
         Route("POST", "layout/commit", changes.commit, LayoutCommitRequest),
@@ -129,6 +132,19 @@ def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | 
         f"the request for node {name} was sent to node {node.own_settings.id}; "
         f"send the request to {url}/admin/nodes/{name}/drain"
     )
+
+
+async def confirm_wiped(node: Node, name: str, operator: str) -> FormerDisksView:
+    """Record that the former disks of the node ``name`` are wiped, and return their records.
+
+    Raises AdminRequestRefused if there is no such disk, or if this node's disk is full.
+    """
+    if node.replica.out_of_space:
+        raise AdminRequestRefused(f"the disk of {node.own_settings.id} is full: free space first")
+    disks = node.former_disks.confirm_wiped(name)
+    await node.replica.wait_until_durable()
+    node.log.info("disk.wiped", of=name, by=operator)
+    return FormerDisksView(disks)
 
 
 async def declare_region_gone_or_back(node: Node, region: str, *, gone: bool) -> RegionsView:

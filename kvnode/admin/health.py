@@ -63,6 +63,7 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "any-host",
         "probation",
         "erasure",
+        "unwiped",
     }
 )
 _UNREADY_REASON_BY_DRAIN_STATE: Final = {
@@ -217,6 +218,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "comparisons": list(_antientropy_findings(node)),
         "probation": list(_probation_findings(node)),
         "erasure": list(_erasure_findings(node)),
+        "unwiped": list(_unwiped_disk_findings(node)),
     }
 
 
@@ -392,6 +394,15 @@ def _erasure_findings(node: Node) -> Iterator[Finding]:
         yield make_finding("erasure-overdue", own, for_s=overdue_s)
     if late := background.undelivered_erasures.overdue_s:
         yield make_finding("erasure-undelivered", own, others=[*late], for_s=max(late.values()))
+
+
+def _unwiped_disk_findings(node: Node) -> Iterator[Finding]:
+    """Report the former disks that may hold content, with one finding for each reason."""
+    names_by_reason: dict[str, list[str]] = {}
+    for unwiped in node.unwiped_nodes():
+        names_by_reason.setdefault(unwiped.reason, []).append(unwiped.node)
+    for reason, names in names_by_reason.items():
+        yield make_finding("unwiped", *names, why=reason, names=names)
 
 
 def _blocked_purge_findings(node: Node) -> Iterator[Finding]:

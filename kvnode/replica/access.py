@@ -1,8 +1,8 @@
 """``AccessRegistry`` replicates the tokens, quotas and node addresses that operators manage.
 
 The registry contains the issued and revoked tokens, tenant quotas, the addresses of nodes that have
-moved, and the time of the latest backup. Operators can change it on any node. Nodes gossip it
-(``kvnode.services.access``), and document services poll it.
+moved, the disks that have left the cluster, and the time of the latest backup. Operators can change
+it on any node. Nodes gossip it (``kvnode.services.access``), and document services poll it.
 
 Rules
 -----
@@ -15,7 +15,7 @@ Rules
    a cutoff time. The cutoff is the current time plus the allowed clock skew, because a node with a
    fast clock may just have issued a token. Tokens that are issued after the cutoff are valid
    (``next_token_issue_time_s``).
-4. Active quotas and addresses are kept forever. The other entries expire:
+4. Active quotas, addresses and former disks are kept forever. The other entries expire:
    - A revocation expires after TOKEN_LIFETIME_MAX_S, which is why no token may live longer.
    - The entries for a removed quota and for the backup time expire after the same period.
    - The entry that describes a name's issued tokens expires with the last of those tokens.
@@ -27,6 +27,7 @@ Rules
 """
 
 import hashlib
+import re
 from collections.abc import Callable, Iterable, Sequence
 from math import copysign, inf, isfinite
 from typing import Final
@@ -42,6 +43,7 @@ from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.backup import LAST_BACKUP_TIME_KEY, RESTORE_TOKEN_QUOTA_ENTRIES_MAX
+from kvnode.views.former_disks import FormerDisk
 from kvnode.views.nodes import HOST_LENGTH_MAX, NodeAddress, Quota
 
 #: The limit on a token or tenant name, in UTF-8 bytes.
@@ -60,6 +62,7 @@ _REVOCATION_KEY_PREFIX: Final = b"t"
 _QUOTA_KEY_PREFIX: Final = b"q"
 _NODE_ADDRESS_KEY_PREFIX: Final = b"n"
 _ISSUED_TOKENS_KEY_PREFIX: Final = b"i"
+_FORMER_DISK_KEY_PREFIX: Final = b"w"
 #: The revocation cutoff: tokens with the entry's name that were issued up to this time are revoked.
 _REVOCATION_ROW: Final = FixedSizeRowStruct(">Q")
 #: The timestamp, requests per second and bytes per second. Positive floats sort by their bytes in
@@ -72,13 +75,19 @@ _NODE_ADDRESS_ROW: Final = FixedSizeRowStruct(">QHHH")
 _ISSUED_TOKENS_ROW: Final = FixedSizeRowStruct(">QQB")
 #: The time up to which the latest complete backup covers all writes.
 _LAST_BACKUP_TIME_ROW: Final = FixedSizeRowStruct(">Q")
+#: When the disk was wiped, or 0. What remains on it follows as text.
+_FORMER_DISK_ROW: Final = FixedSizeRowStruct(">Q")
+#: A former disk's key: its node, region, cause and number.
+_FORMER_DISK_KEY_PATTERN: Final = re.compile(rb"w([a-z0-9-]+)/([a-z0-9-]+)/([a-z]+)/([0-9]+)")
 _ROW_FORMAT_BY_KEY_PREFIX: Final = {
+    _FORMER_DISK_KEY_PREFIX: _FORMER_DISK_ROW,
     _REVOCATION_KEY_PREFIX: _REVOCATION_ROW,
     _QUOTA_KEY_PREFIX: _QUOTA_ROW,
     _NODE_ADDRESS_KEY_PREFIX: _NODE_ADDRESS_ROW,
     _ISSUED_TOKENS_KEY_PREFIX: _ISSUED_TOKENS_ROW,
     LAST_BACKUP_TIME_KEY: _LAST_BACKUP_TIME_ROW,
 }
+_KINDS_THAT_NO_CACHE_DEPENDS_ON: Final = _ISSUED_TOKENS_KEY_PREFIX, _FORMER_DISK_KEY_PREFIX
 #: The scopes in the order of their bits. Add new ones only at the end.
 _SCOPES_IN_BIT_ORDER: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS)
 #: No real clock is this far ahead. An entry with a later timestamp could never be overwritten.
@@ -112,6 +121,8 @@ class AccessRegistry:
         self.issued_grants: dict[tuple[str, str], Grant] = {}
         #: By node id, the addresses that override those in the cluster file.
         self.addresses: dict[str, NodeAddress] = {}
+        #: The disks that have left the cluster, by the key of their entry.
+        self.former_disks: dict[bytes, FormerDisk] = {}
         #: The time up to which the latest complete backup covers all writes; 0 if unknown.
         self.backup_complete_until_s = 0
         #: Callbacks that run after each change, so that caches can be invalidated.
@@ -220,6 +231,14 @@ class AccessRegistry:
         )
         return self.merge([(key, row)], now_s)
 
+    def set_former_disk(self, disk: FormerDisk, now_s: int) -> list[RegistryEntry]:
+        """Record a former disk, unless it is known to be wiped. Returns the entries to send."""
+        name = f"{disk.node}/{disk.region}/{disk.cause}/{disk.number}"
+        # The cut may fall within a character.
+        remains = disk.remains.encode(errors="replace")[:HOST_LENGTH_MAX].decode(errors="ignore")
+        row = _FORMER_DISK_ROW.pack(disk.wiped_at_s) + remains.encode()
+        return self.merge([(_FORMER_DISK_KEY_PREFIX + name.encode(), row)], now_s)
+
     def _make_entry_key_within_limits(
         self, kind: bytes, name: str, now_s: int, limit: int, plural_noun: str
     ) -> bytes:
@@ -259,7 +278,7 @@ class AccessRegistry:
             self._set_entry(key, value)
             if self._engine is not None:
                 self._engine.put(ACCESS_CONTROL_PREFIX + key, value)
-        if any(key[:1] != _ISSUED_TOKENS_KEY_PREFIX for key, _ in merged):
+        if any(key[:1] not in _KINDS_THAT_NO_CACHE_DEPENDS_ON for key, _ in merged):
             for call in self.change_callbacks:
                 call()
         return merged
@@ -271,7 +290,11 @@ class AccessRegistry:
 
     def token_and_quota_entries(self) -> list[RegistryEntry]:
         """Return the token and quota entries, which stay valid after a restore from backup."""
-        cluster_specific_kinds = _NODE_ADDRESS_KEY_PREFIX, LAST_BACKUP_TIME_KEY
+        cluster_specific_kinds = (
+            _NODE_ADDRESS_KEY_PREFIX,
+            _FORMER_DISK_KEY_PREFIX,
+            LAST_BACKUP_TIME_KEY,
+        )
         return [
             entry
             for entry in sorted(self._entries.items())
@@ -334,6 +357,10 @@ class AccessRegistry:
             self.revocation_cutoffs_s[name] = time_s
         elif kind == LAST_BACKUP_TIME_KEY:
             self.backup_complete_until_s = time_s
+        elif kind == _FORMER_DISK_KEY_PREFIX:
+            node, region, cause, number = name.split("/")
+            remains = value[_FORMER_DISK_ROW.size :].decode()
+            self.former_disks[key] = FormerDisk(node, region, cause, int(number), remains, time_s)
         elif kind == _NODE_ADDRESS_KEY_PREFIX:
             self.addresses[name] = NodeAddress(value[_NODE_ADDRESS_ROW.size :].decode(), *numbers)
         elif kind == _ISSUED_TOKENS_KEY_PREFIX:
@@ -352,6 +379,10 @@ class AccessRegistry:
 _NO_QUOTA: Final = Quota()
 
 
+def is_former_disk_entry(entry: RegistryEntry) -> bool:
+    return entry[0].startswith(_FORMER_DISK_KEY_PREFIX)
+
+
 def _split_name_and_tenant(text: str) -> tuple[str, str]:
     name, _, tenant = text.partition("/")
     return name, tenant
@@ -361,7 +392,9 @@ def _entry_expiry_time_s(key: bytes, value: bytes) -> float:
     time_s, *numbers = _ROW_FORMAT_BY_KEY_PREFIX[key[:1]].unpack_from(value)
     if key[:1] == _ISSUED_TOKENS_KEY_PREFIX:
         return float(numbers[0])
-    return inf if any(numbers) else time_s + TOKEN_LIFETIME_MAX_S
+    return (
+        inf if any(numbers) or key[:1] == _FORMER_DISK_KEY_PREFIX else time_s + TOKEN_LIFETIME_MAX_S
+    )
 
 
 def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
@@ -377,13 +410,15 @@ def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
     row = _ROW_FORMAT_BY_KEY_PREFIX.get(key[:1])
     if row is None:
         return key, value
-    text_max = HOST_LENGTH_MAX if row is _NODE_ADDRESS_ROW else 0
+    text_max = HOST_LENGTH_MAX if row in (_NODE_ADDRESS_ROW, _FORMER_DISK_ROW) else 0
     names = 2 if row is _ISSUED_TOKENS_ROW else 1
     if len(key) > 1 + names * NAME_BYTES_MAX or not row.size <= len(value) <= row.size + text_max:
         raise ValueError(
             "invalid token, quota or node address entry (access registry): "
             f"its key ({len(key)} bytes) or its value ({len(value)} bytes) has the wrong size"
         )
+    if row is _FORMER_DISK_ROW and not _FORMER_DISK_KEY_PATTERN.fullmatch(key):
+        raise ValueError(f"invalid key of a former disk (access registry): {key!r}")
     key[1:].decode()
     value[row.size :].decode()
     time_s, *numbers = row.unpack_from(value)

@@ -114,11 +114,11 @@ class Incarnations:
         #: knew the files before they were copied.
         self._incarnation_at_copy_detection = 0
 
-    def detect_copied_disk(self, file_identity: bytes, now_ms: int, incarnation: int) -> None:
+    def detect_copied_disk(self, file_identity: bytes, now_ms: int, incarnation: int) -> bool:
         """Mark this disk as possibly stale if its files were copied since the last start.
 
         ``file_identity`` is a value that changes when the files are copied (see
-        ``kvnode.storage.disk``). Call this once, at start-up.
+        ``kvnode.storage.disk``). Call this once, at start-up. Returns whether they were copied.
         """
         row = self._engine.get_including_uncommitted(FILE_IDENTITY_KEY)
         if row is not None:
@@ -126,17 +126,18 @@ class Incarnations:
                 _COPIED_DISK_STATE_ROW.unpack_from(row)
             )
             if row[_COPIED_DISK_STATE_ROW.size :] == file_identity:
-                return
+                return False
             if not self.copy_detected_ms:
                 self._incarnation_at_copy_detection = incarnation
             self.copy_detected_ms = now_ms
         elif not file_identity:
-            return
+            return False
         self._engine.put(
             FILE_IDENTITY_KEY,
             _COPIED_DISK_STATE_ROW.pack(self.copy_detected_ms, self._incarnation_at_copy_detection)
             + file_identity,
         )
+        return row is not None
 
     def verify_disk_against_peer(self, stored_starts: Sequence[Incarnation]) -> None:
         """Clear the "possibly stale" flag of this disk, if a peer's report settles the question.

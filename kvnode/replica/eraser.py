@@ -5,7 +5,8 @@ Erasure takes two steps. Dropping content from a row marks the row's key range i
 that the services in ``kvnode.services.removal`` choose.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from kvnode.codec import encode, lifetime_of
 from kvnode.errors import CorruptRecord
@@ -81,8 +82,12 @@ class Eraser:
         replica.erasure_marks.mark_ranges_rewritten(slots)
         return size_bytes
 
-    def key_range_size_bytes(self, start: bytes, stop: bytes) -> int:
-        return self._engine.size_bytes(start, stop)
+    async def plan_with_sizes(self, plan: Callable[[Callable[[bytes, bytes], int]], int]) -> int:
+        """Call ``plan`` with a function that returns the size of a key range.
+
+        That function visits every table, so ``plan`` runs outside the event loop.
+        """
+        return await self._engine.run_in_background(partial(plan, self._engine.size_bytes))
 
     def old_database_directories(self) -> list[str]:
         """Return the directories that hold this node's earlier databases. Raises OSError."""

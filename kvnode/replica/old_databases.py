@@ -21,6 +21,7 @@ Rules
    - The layout or the region's state has changed.
    - The node no longer owns it (``kvnode.services.layout.transfer``, rule 5).
 5. Other regions may lack the recovered writes, so a full repair is scheduled with each.
+6. The erasure orders of both databases apply to everything that is merged.
 """
 
 import asyncio
@@ -37,9 +38,11 @@ from kvnode.codec import verify
 from kvnode.errors import CannotStart, CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.ports import Clock
 from kvnode.replica.cluster_state import load_layouts_from_disk
-from kvnode.replica.hints import Hints, decode_hint
+from kvnode.replica.erasure_orders import ErasureOrders
+from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.replica.lifecycle import PurgeState, decode_purge_state
 from kvnode.replica.node_state import NodeState
+from kvnode.replica.quarantine import decode_quarantine_row
 from kvnode.replica.replica import Replica
 from kvnode.storage.commit import Engine
 from kvnode.storage.database import error_message_of
@@ -184,6 +187,10 @@ async def merge_databases(
     node_state.load_from_disk()
     if not replica.load_from_disk():
         await replica.rebuild_merkle_trees()
+    old_orders = ErasureOrders(old, clock, replica.lifecycle.clock_skew_max_ms)
+    old_orders.load_from_disk()
+    for order_state in old_orders.states.values():
+        replica.erasure_orders.add(order_state.order)
     is_empty, owned = (
         new.get(REPLACED_DATABASE_MARKER_KEY) is not None,
         rings.partitions_of(own.node_id),
@@ -254,7 +261,9 @@ async def _merge_records(
 def _merge_non_record_rows(old: Engine, new: Engine, hints: Hints) -> None:
     for key, row in scan_prefix(old, HINT_PREFIX):
         if new.get_including_uncommitted(key) is None:
-            new.put(key, row)
+            stored_at_ms, encoded = decode_hint(row)
+            if (filtered := _filter_erased(hints, key, encoded)) is not None:
+                new.put(key, encode_hint(stored_at_ms, filtered))
         else:
             hint = hint_target_of(key), document_id_of(key), decode_hint(row)[1]
             # A corrupt hint is skipped.
@@ -262,4 +271,16 @@ def _merge_non_record_rows(old: Engine, new: Engine, hints: Hints) -> None:
                 hints.store_hint(*hint, lambda _: None, capped=False)
     for prefix, resolve in _ROW_CONFLICT_RESOLVERS.items():
         for key, row in scan_prefix(old, prefix):
+            if prefix == QUARANTINE_PREFIX:
+                encoded = decode_quarantine_row(row)[2]
+                if _filter_erased(hints, key, encoded) != encoded:
+                    continue
             new.put(key, resolve(new.get_including_uncommitted(key) or row, row))
+
+
+def _filter_erased(hints: Hints, key: bytes, encoded: bytes) -> bytes | None:
+    """Return what the erasure orders leave of a copy. An unreadable copy stays as it is."""
+    try:
+        return hints.filter_erased(document_id_of(key), encoded)
+    except StoreError:
+        return encoded

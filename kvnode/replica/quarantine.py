@@ -80,7 +80,10 @@ class Quarantine:
         found, _ = self._engine.scan_skipping_corruption(
             start, prefix_end_key(QUARANTINE_PREFIX), limit, SCAN_PAGE_BYTES
         )
-        return [QuarantinedCopy(document_id_of(key), *_decode_copy(value)) for key, value in found]
+        return [
+            QuarantinedCopy(document_id_of(key), *decode_quarantine_row(value))
+            for key, value in found
+        ]
 
     def state_of(self, document_id: bytes) -> Literal["asked", "orphan"] | None:
         """Return the state of a document's quarantined copy, or None if none can be read."""
@@ -88,7 +91,7 @@ class Quarantine:
         found, _ = self._engine.scan_skipping_corruption(key, key + b"\x00", 1)
         if not found:
             return None
-        _, state, _ = _decode_copy(found[0][1])
+        _, state, _ = decode_quarantine_row(found[0][1])
         return state.label
 
     def mark_orphan(self, copy: QuarantinedCopy) -> None:
@@ -107,7 +110,7 @@ class Quarantine:
         value = self._engine.get_including_uncommitted(key)
         if value is None:
             return False
-        _, state, _ = _decode_copy(value)
+        _, state, _ = decode_quarantine_row(value)
         self._engine.delete(key)
         self._erasure_marks.mark_range_for_rewrite(QUARANTINE_PREFIX)
         self.counts[state] -= 1
@@ -122,7 +125,7 @@ class Quarantine:
         )
 
 
-def _decode_copy(value: bytes) -> tuple[int, QuarantineState, bytes]:
+def decode_quarantine_row(value: bytes) -> tuple[int, QuarantineState, bytes]:
     """Split a stored row into the time of quarantine, the state and the encoded record.
 
     Raises CorruptBlock.

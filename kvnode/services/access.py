@@ -12,7 +12,7 @@ Rules
    (*synced*). A node becomes synced in either of two ways. (a) It receives the registry of a synced
    peer. (b) It receives the registries of all its peers. The second way is needed when all nodes
    start at the same time, because none of them is synced yet.
-3. Entries are sent only over TLS, because a cluster without TLS uses no tokens.
+3. A cluster without TLS uses no tokens, so its nodes send only the entries for former disks.
 4. An operator can move a node to a new host. If the old host comes back, each node that it contacts
    sends it the entry with the new address. The old host stores that entry, so even after a restart
    it knows that it was replaced (``kvnode.services.membership.replaced_node_shutdown``).
@@ -23,7 +23,12 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from kvnode.replica.access import ENTRIES_PER_PAGE, AccessRegistry, RegistryEntry
+from kvnode.replica.access import (
+    ENTRIES_PER_PAGE,
+    AccessRegistry,
+    RegistryEntry,
+    is_former_disk_entry,
+)
 from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Fields, Op
@@ -31,6 +36,7 @@ from kvnode.security.identity import peer_host_identity
 from kvnode.security.tokens import Grant
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
+from kvnode.views.former_disks import FormerDisk
 from kvnode.views.nodes import NodeAddress, Quota
 from kvnode.views.rejections import HOST_REPLACED_REASON_SUFFIX
 
@@ -74,6 +80,10 @@ class AccessRegistrySync(ServiceBase):
 
     def set_node_address(self, node: str, address: NodeAddress) -> None:
         self._broadcast_access_entries(self._access_registry.set_address(node, address, self.now_s))
+
+    def set_former_disk(self, disk: FormerDisk) -> None:
+        if entries := self._access_registry.set_former_disk(disk, self.now_s):
+            self._broadcast_access_entries(entries)
 
     def import_entries(self, entries: Sequence[RegistryEntry]) -> int:
         """Merge revocations, quotas and addresses from a backup. Return how many were new.
@@ -196,7 +206,9 @@ class AccessRegistrySync(ServiceBase):
     def _broadcast_access_entries(
         self, entries: Sequence[RegistryEntry], only: NodeId | None = None
     ) -> None:
-        if self._transport.is_secure:
+        if not self._transport.is_secure:
+            entries = list(filter(is_former_disk_entry, entries))
+        if entries or self._transport.is_secure:
             fields = [entries, self._synced_event.is_set()]
             size_bytes = _entries_size_bytes(entries)
             self._transport.broadcast(

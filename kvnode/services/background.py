@@ -19,9 +19,11 @@ from kvnode.services.backup.restoring import Restorer
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.drain import NodeDrain
 from kvnode.services.id_filter_builder import IdFilterBuilder
+from kvnode.services.layout.departure import Departure
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.membership.clocks import ClockSkewMonitor
+from kvnode.services.membership.former_disks import FormerDisks
 from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.neighbours import NeighbourMonitor
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
@@ -71,6 +73,7 @@ class BackgroundServices(ServiceBase):
         lease_manager: LeaseManager,
         gone_region_tracker: GoneRegionTracker,
         layouts: LayoutPhaseService,
+        former_disks: FormerDisks,
     ) -> None:
         super().__init__(context)
         # Removal of expired records and old tombstones.
@@ -95,6 +98,12 @@ class BackgroundServices(ServiceBase):
             self.ledger,
             self.sweep.add_to_removed_record_count,
             all_finished_earlier_requests=layouts.is_previous_phase_drained,
+        )
+        self.departure = Departure(
+            context,
+            has_handed_over=self.transfer.has_handed_over_everything,
+            wait_until_erased=self.local_erasure.rewriter.wait_until_erased,
+            report=former_disks.record_own_departure,
         )
         self.antientropy = AntiEntropy(
             context, self.ledger, lambda: self.transfer.peers_to_repair_with
@@ -167,7 +176,7 @@ class BackgroundServices(ServiceBase):
 
     def layout_changed(self) -> None:
         """Update the services whose state depends on which nodes own which partitions."""
-        for service in (self.handoff, self.transfer, self.antientropy, self.ledger):
+        for service in (self.handoff, self.transfer, self.antientropy, self.ledger, self.departure):
             service.layout_changed()
 
     def services(self) -> list[Service]:
@@ -196,6 +205,7 @@ class BackgroundServices(ServiceBase):
             self.undelivered_erasures,
             self.erasure,
             *self.local_erasure.services(),
+            self.departure,
         ]
         return [*local, *(cross_region if self.shipping_by_region else ()), *erasing]
 

@@ -9,6 +9,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     rates.py        request rates and latency percentiles
     backup.py       the messages of backups and restores
     erasure.py      the request and the receipt of an erasure
+    former_disks.py the disks that have left the cluster
 
     cluster.py      node states and replication lag, derived from all responses
     poller.py       the state of repeated polling, for the console and live commands

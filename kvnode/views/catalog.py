@@ -36,7 +36,7 @@ FindingCode = Literal[
     "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
-    "erasure-undelivered",
+    "erasure-undelivered", "unwiped",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -488,6 +488,15 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "an outbox or a pending repair."
             ),
             degrades_cluster=False,
+        ),
+        "unwiped": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: f"had a disk that erasure cannot reach ({format_values(v['why'])})",
+            advice=lambda v: (
+                "wipe or destroy that former disk, then confirm it with `stele wiped "
+                f"{format_command_arguments(v['names'])}`; until then, receipts are incomplete"
+            ),
+            cause="A disk has left the cluster, and may still hold documents.",
         ),
         "warning": FindingType(
             Severity.WARNING,

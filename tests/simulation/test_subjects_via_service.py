@@ -1,6 +1,5 @@
 """A standalone document service passes a subject's erasure to a node."""
 
-
 import pytest
 
 from kvnode.errors import WriteTimeout

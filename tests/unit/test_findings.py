@@ -51,6 +51,7 @@ def node():
         ),
         capacity=Fake(shortage_warnings={}),
         certificates=None,
+        unwiped_nodes=list,
         transport=Fake(connected=lambda peer: peer != "a3"),
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
         state=Fake(

@@ -23,6 +23,7 @@ from cluster.hosts.plan import HostSpec
 from cluster.local import launch
 from cluster.local.startup import StartingProcess
 from cluster.planner import plan_cluster
+from kvnode.views.former_disks import LEFT, FormerDisk
 from kvnode.views.layout import MemberPartitionCounts, RegionLayout, StagedChanges
 from kvnode.views.nodes import AdminJobProgress
 
@@ -207,9 +208,30 @@ def test_interrupted_leave_command_resumes_when_run_again(var, monkeypatch, caps
     monkeypatch.setattr(
         layout, "_follow_layout_change", lambda _, __, epoch, **___: followed.append(epoch)
     )
+    erased = FormerDisk("a2", "a", LEFT, 4, "", 1)
+    monkeypatch.setattr(layout.routes, "fetch_former_disks", lambda _: {"a1": [erased]})
     layout.leave(Invocation(var.root), "a2")
     assert says in capsys.readouterr().out
     assert followed == ([5] if "leaving" in says else [])
+
+
+@pytest.mark.parametrize(
+    ("disks", "says"),
+    [
+        ([], "no node knows that it has erased its files"),
+        ([FormerDisk("a2", "a", LEFT, 4, "an old database is in /d")], "is in /d"),
+    ],
+)
+def test_leave_does_not_claim_an_erasure_that_no_node_knows(var, monkeypatch, capsys, disks, says):
+    own = RegionLayout("a", 5, "stable", "", 0, [])
+    monkeypatch.setattr(
+        layout.jobs, "fetch_current_layout", lambda *_: SimpleNamespace(own_region_layout=own)
+    )
+    monkeypatch.setattr(layout.routes, "fetch_former_disks", lambda _: {"a1": disks})
+    layout.leave(Invocation(var.root), "a2")
+    printed = " ".join(capsys.readouterr().out.split())
+    assert says in printed
+    assert "no more data" not in printed
 
 
 @pytest.fixture

@@ -8,7 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.codec import decode, encode, lifetime_of
+from kvnode.erasure_order import ErasureOrder
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import Incarnation
@@ -227,3 +229,28 @@ def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_d
         assert decode(DOCUMENT, decode_hint(hints[1])[1]) == merge(CREATED, DELETED)
 
     merged_databases(partial(told, b"old", "before"), partial(told, b"new", "since"), check)
+
+
+@pytest.mark.parametrize("order_is_old", [False, True])
+def test_recovery_brings_back_no_content_that_an_erasure_order_covers(order_is_old):
+    attributes = encode_attributes(StoredAttributes(tenant="shop"))
+    covered = Record(replace(CREATED.create, attributes=attributes))
+    order = ErasureOrder(bytes(16), "shop", 60_000, 60_000)
+
+    def before(replica):
+        holding({DOCUMENT: covered}, replica)
+        replica.hints.store_hint(TARGET, DOCUMENT, encode(DOCUMENT, covered), lambda _: None)
+        replica.quarantine.add(DOCUMENT, encode(DOCUMENT, covered))
+        if order_is_old:
+            replica.erasure_orders.add(order)
+
+    def since(replica):
+        if not order_is_old:
+            replica.erasure_orders.add(order)
+
+    def check(replica):
+        assert order.id in replica.erasure_orders.states
+        rows = replica._engine.scan(b"", b"\xff", 1000)
+        assert [key[:1] for key, value in rows if CREATED.create.content in value] == []
+
+    merged_databases(before, since, check)

@@ -268,6 +268,8 @@ class LayoutChangeService(ServiceBase):
                 own.epoch,
                 self._transfer.transfer_progress(),
                 self._transfer.describe_pending_handover(),
+                # A leaving node erases its files last.
+                self._node in own.leaving and self._replica.erasure_marks.ranges_to_rewrite(),
             )
             if progress != self._last_progress_snapshot:
                 self._last_progress_snapshot, self._last_progress_at_s = (

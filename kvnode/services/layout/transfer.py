@@ -19,7 +19,8 @@ Rules for data that repair can't move
 4. The node's quarantine holds *stale copies*: records of documents that may have been deleted and
    purged. The node sends these copies to the new replicas as hints. A node that leaves the region
    must also deliver its hints and its writes for other regions. A leaving node coordinates no
-   writes by then, so these queues no longer grow.
+   writes by then, so these queues no longer grow. It also sends the stale copies that wait for an
+   operator's decision, and the new replicas quarantine them in turn.
 5. Repair can't hand over two kinds of partition. (a) The partition was fenced when the node gave it
    up. (b) The node no longer owns the partition, but has it on a disk that was restored from an old
    copy. The node sends the records of these partitions to a current replica as hints. The receiver
@@ -150,6 +151,11 @@ class PartitionTransfer(ServiceBase):
         is_last = self._layout.phase is RebalancePhase.RETIRE
         return done == total and not (is_last and self.describe_pending_handover())
 
+    def has_handed_over_everything(self) -> bool:
+        """Return whether this node has done its part, and no earlier request can add to it."""
+        is_searched = self._unowned_partitions_with_records == []
+        return is_searched and self._all_finished_earlier_requests() and self.is_done()
+
     def describe_pending_handover(self) -> list[str]:
         """List the hints, queued writes and quarantined copies that this node must hand over.
 
@@ -171,13 +177,15 @@ class PartitionTransfer(ServiceBase):
     def _quarantined_copies_to_hand_over(self) -> list[QuarantinedCopy]:
         """Return a batch of quarantined records from partitions that this node no longer owns.
 
-        Records that are already waiting for an operator's decision are excluded.
+        Records that wait for an operator's decision are excluded, unless this node is leaving.
         """
         quarantine, partitions = self._replica.quarantine, self._rings.partitions
+        is_leaving = self._node in self._layout.leaving
+        states = [*QuarantineState] if is_leaving else [QuarantineState.AWAITING_CHECK]
         found: list[QuarantinedCopy] = []
         after, size_bytes = b"", 0
         while (
-            quarantine.counts[QuarantineState.AWAITING_CHECK]
+            any(quarantine.counts[state] for state in states)
             and len(found) < _HANDOVER_RECORDS_PER_RUN
             and size_bytes < SCAN_PAGE_BYTES
         ):
@@ -188,7 +196,7 @@ class PartitionTransfer(ServiceBase):
             found += [
                 copy
                 for copy in copies
-                if copy.state is QuarantineState.AWAITING_CHECK
+                if copy.state in states
                 and not self._replica.owns(partition_of(copy.document_id, partitions))
             ]
             size_bytes = sum(len(copy.encoded_record) for copy in found)

@@ -7,6 +7,7 @@
                                 time
     lease_manager.py            obtains and grants leases, which confirm that a disk is current
     replaced_node_shutdown.py   stops a node whose id now belongs to another host
+    former_disks.py             records the disks that have left the cluster, until they are wiped
     upgrade.py                  raises the cluster's format number after a rolling upgrade, and
                                 distributes it
 

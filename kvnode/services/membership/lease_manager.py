@@ -101,6 +101,7 @@ class LeaseManager(ServiceBase):
         increase_incarnation: Stores a higher incarnation number (start count) for this node.
         lease_s: The length of a lease.
         grace_s: How long after the start to wait for replicas that have not connected yet.
+        on_stale_disk: Called with the number of an incarnation that this disk lacks.
     """
 
     name = "check-in"
@@ -113,10 +114,12 @@ class LeaseManager(ServiceBase):
         increase_incarnation: Callable[[int], None],
         lease_s: float,
         grace_s: float,
+        on_stale_disk: Callable[[int], None] = lambda _: None,
     ) -> None:
         super().__init__(context)
         self._incarnation = context.incarnation
         self._store_incarnation_number = increase_incarnation
+        self._on_stale_disk = on_stale_disk
         self._lease_duration_s = lease_s
         self._renewal_interval_s = min(
             RENEW_AFTER_LEASE_FRACTION * lease_s, LEASE_RENEWAL_INTERVAL_MAX_S
@@ -372,6 +375,7 @@ class LeaseManager(ServiceBase):
         for partition in self._same_region_replicas:
             self._replica.set_fenced(partition, True)
         self._replica.outbox.schedule_full_repair()
+        self._on_stale_disk(number)
 
 
 def lease_expiry_s(checkin_times_s: Iterable[float | None], lease_s: float) -> float:

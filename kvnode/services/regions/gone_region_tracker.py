@@ -48,8 +48,15 @@ _REGION_NAME_LENGTH_MAX: Final = 32
 class GoneRegionTracker(ServiceBase):
     """Propagates which regions are declared gone, and blocks communication with them."""
 
-    def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        context: ServiceContext,
+        *,
+        fence_all: Callable[[], None],
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
         super().__init__(context)
+        self._on_change = on_change
         self._fence_all_partitions = fence_all
         self._region_states = context.node_state.region_states
         self._outbox = context.replica.outbox
@@ -173,6 +180,7 @@ class GoneRegionTracker(ServiceBase):
             self._log.warning(event, region=region, word=state, source=source or "an operator")
         if changed:
             self._send_region_states()
+            self._on_change()
             self._transport.idle_peers.reconnect_all()
 
     def _send_region_states(self, only: NodeId | None = None) -> None:

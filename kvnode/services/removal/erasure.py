@@ -25,6 +25,7 @@ Rules
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -184,7 +185,9 @@ class DiskErasureService(ServiceBase):
         bytes written.
         """
         async with self._rewrite_lock:
-            length = count_ranges_to_rewrite_together(ranges, self._eraser.key_range_size_bytes)
+            length = await self._eraser.plan_with_sizes(
+                partial(count_ranges_to_rewrite_together, ranges)
+            )
             slots = [start for start, _ in ranges[:length]]
             size_bytes = await self._eraser.rewrite_files_to_erase_content(
                 slots, ranges[length - 1][1]

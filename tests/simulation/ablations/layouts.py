@@ -6,13 +6,15 @@ import msgspec
 
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.replica.replica import Replica
+from kvnode.services.layout.departure import Departure
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
+from kvnode.services.membership.former_disks import FormerDisks
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.ring import Ring
-from tests.simulation import test_rebalancing, test_rebalancing_safety
+from tests.simulation import test_former_disks, test_rebalancing, test_rebalancing_safety
 from tests.simulation.ablations import ablation, first_failing, instead, trusting_replicas
 
 _KNOWN = partial(
@@ -111,6 +113,25 @@ def new_replicas_not_fenced(self, original, partitions):
     """A new replica serves partitions whose data it has not received yet."""
     gained = self._rings.layouts[self._rings.region_of[self._node]].partitions_gained_by(self._node)
     original(self, [one for one in partitions if one not in gained])
+
+
+@ablation(
+    "still has content",
+    first_failing(test_former_disks.test_a_node_has_erased_its_files_when_it_has_left),
+)
+def node_leaves_without_erasing(patch):
+    """A layout change does not wait for the leaving node to erase its files."""
+    patch.setattr(Departure, "is_pending", False)
+
+
+@instead(
+    FormerDisks,
+    "own_disk_was_replaced",
+    "as unwiped",
+    first_failing(test_former_disks.test_a_replaced_disk_is_named_until_it_is_confirmed_as_wiped),
+)
+def replaced_disk_is_not_recorded(self, incarnation):
+    """A node that finds its disk empty does not record the disk that it had before."""
 
 
 def _without_work(patch, phase):

@@ -1,0 +1,44 @@
+"""``stele wiped``: confirms that nodes' former disks no longer hold documents."""
+
+from typing import Annotated
+
+import typer
+
+from cluster.admin import api, routes
+from cluster.admin.fanout import Responses
+from cluster.commands.options import Invocation
+from cluster.errors import UsageError
+from kvnode.views.formatting import format_list
+from kvnode.views.former_disks import FormerDisksView
+
+
+def wiped(
+    call: Invocation,
+    nodes: Annotated[
+        list[str],
+        typer.Argument(metavar="NODE...", help="Nodes that `stele doctor` or a receipt names."),
+    ],
+) -> None:
+    """Confirm that the former disks of nodes have been wiped or destroyed.
+
+    Erasure cannot reach a disk that was replaced, or whose node was lost. Receipts name such a node
+    and stay incomplete until you run this command. Stele cannot check the disk, so the confirmation
+    is your statement. It does not concern a disk that the node uses now.
+    """
+    settings = call.settings
+    known = routes.fetch_former_disks(settings.node)
+    disks = [disk for listed in known.values() for disk in listed]
+    if unknown := [name for name in nodes if all(disk.node != name for disk in disks)]:
+        unwiped = sorted({disk.node for disk in disks if not disk.wiped_at_s})
+        advice = f"Choose from {format_list(unwiped)}" if unwiped else "No disk needs to be wiped"
+        raise UsageError(f"no former disk of {format_list(unknown)} is known. {advice}.")
+    for name in dict.fromkeys(nodes):
+        # Nodes that are cut off from each other may know different disks.
+        knowing = [
+            node
+            for node in settings.node
+            if any(disk.node == name for disk in known.get(node.id, ()))
+        ]
+        Responses(knowing, api.post(f"/admin/nodes/{name}/wiped", FormerDisksView))
+        call.report(f"recorded that the former disks of {name} are wiped")
+    call.print_final_result({"wiped": list(dict.fromkeys(nodes))})

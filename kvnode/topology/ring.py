@@ -87,6 +87,8 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
 
         This omits new replicas that are still copying the partition's data.
         """
+        if partition not in self.moving_partitions:
+            return self.owners[partition]
         filling = self.replicas_still_copying(partition)
         return tuple(node for node in self.owners[partition] if node not in filling)
 

@@ -172,6 +172,9 @@ class LeaseManager(ServiceBase):
     def partitions_without_lease(self) -> list[PartitionId]:
         """The partitions that this node may not serve, because it has no valid lease for them."""
         now_s, leased_until_s = self._clock.monotonic_with_suspend_s(), self._replica.leased_until_s
+        # This is polled, and usually no lease has expired.
+        if min(leased_until_s) > now_s:
+            return []
         return [
             partition
             for partition in self._same_region_replicas

@@ -19,6 +19,7 @@ Rules
 """
 
 from collections.abc import Iterable
+from itertools import chain
 from typing import Final
 
 from kvnode.replica.freshness import RECONNECT_WINDOW_S
@@ -80,21 +81,20 @@ class CatchUp(ServiceBase):
         return [replica for replica in replicas if replica != self._node]
 
     def _await_repairs(self, partitions: Iterable[PartitionId]) -> None:
+        since = self._ledger.latest_attempt_number
         for partition in partitions:
             for peer in self._peers_of(partition):
-                self._awaited.setdefault(peer, {})[partition] = self._ledger.latest_attempt_number
+                self._awaited.setdefault(peer, {})[partition] = since
         self._update_behind()
 
     def _update_behind(self) -> None:
         is_reconnecting = self._freshness.is_reconnecting()
-        self._freshness.set_behind(
-            frozenset(
-                partition
-                for peer, partitions in self._awaited.items()
-                if is_reconnecting or self._transport.connected(peer)
-                for partition in partitions
-            )
+        by_peer = (
+            partitions
+            for peer, partitions in self._awaited.items()
+            if is_reconnecting or self._transport.connected(peer)
         )
+        self._freshness.set_behind(frozenset(chain.from_iterable(by_peer)))
 
     async def run_once(self) -> RunOutcome:
         self._freshness.check_for_pause()
@@ -108,9 +108,10 @@ class CatchUp(ServiceBase):
 
     def _request_missing_repairs(self, peer: NodeId) -> None:
         """Stop waiting for the repairs with a peer that are done, and request the others."""
-        awaited = self._awaited[peer]
+        awaited, ring = self._awaited[peer], self._rings.by_region[self._region]
         for partition, since in list(awaited.items()):
-            is_shared = self._replica.owns(partition) and peer in self._peers_of(partition)
+            replicas = ring.replicas_counted_in_quorum(partition)
+            is_shared = peer in replicas and self._replica.owns(partition)
             if is_shared and not self._ledger.was_repaired_since(partition, peer, since):
                 self._ledger.request_repair(partition, peer)
             else:

@@ -83,7 +83,7 @@ class TenantStore:
         if self._metrics is not None:
             count, seconds = self._latency_histogram("create", options), self._now_s() - started_s
             if isinstance(results, UniformWriteResults):
-                count.add_all([seconds] * len(results))
+                count.add_all([seconds] * len(records))
             else:
                 for result in results:
                     _record_call_duration(count, seconds, result)

@@ -181,9 +181,7 @@ class DocumentApplication:
     ) -> None:
         """Add a response to the metrics, and record a trace span if it was slow or a 5xx error."""
         seconds, status = self._now_s() - started_s, response.status
-        method = OTHER_METHOD_LABEL
-        if request is not None and request.method in METHODS:
-            method = request.method
+        method = request.method if request and request.method in METHODS else OTHER_METHOD_LABEL
         self._metrics.observe(method, response.route, status, seconds, response.used_native_core)
         if (seconds >= self._traces.slow_threshold_s or status >= 500) and request:
             self._traces.record_slow_or_failed_request(request, response, started_s, seconds)

@@ -147,13 +147,15 @@ class Capacity:
         if size <= UNCOUNTED_RECORD_BYTES_MAX:
             return None
         memory = MemoryReservation(self)
-        memory.force(size)
+        memory.size = size
+        self.count_memory(size)
         return memory
 
     def count_memory(self, size: int) -> None:
         self.reserved_bytes += size
         self._reserved_since_measurement_bytes += size
-        self.reserved_bytes_peak = max(self.reserved_bytes_peak, self.reserved_bytes)
+        if self.reserved_bytes > self.reserved_bytes_peak:  # noqa: PLR1730 (half the time of a call)
+            self.reserved_bytes_peak = self.reserved_bytes
 
     def release_memory(self, size: int) -> None:
         self.reserved_bytes -= size

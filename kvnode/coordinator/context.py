@@ -20,7 +20,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.merges import MergeBatcher, MergeDiscrepancies, MergeResponseHandler
 from kvnode.rpc.requests import attempt_deadline_s
-from kvnode.rpc.timers import DeadlineTracker
+from kvnode.rpc.timers import DeadlineEntry, DeadlineTracker
 from kvnode.rpc.transport import Transport
 from kvnode.store import CoordinatorCounts
 from kvnode.topology.ids import NodeId
@@ -74,9 +74,13 @@ class CoordinatorContext:
         self.capacity = capacity
         self.copies = copies
         #: Expires writes and elections at their deadlines.
-        self.write_timers = DeadlineTracker(self.loop, clock, _WRITE_TIMER_RESOLUTION_S)
+        self.write_timers: DeadlineTracker[DeadlineEntry] = DeadlineTracker(
+            self.loop, clock, _WRITE_TIMER_RESOLUTION_S
+        )
         #: Wakes reads when it is time to query one more replica.
-        self.hedge_timers = DeadlineTracker(self.loop, clock, _HEDGE_TIMER_RESOLUTION_S)
+        self.hedge_timers: DeadlineTracker[DeadlineEntry] = DeadlineTracker(
+            self.loop, clock, _HEDGE_TIMER_RESOLUTION_S
+        )
         #: Sends records to other replicas, in one batch per peer.
         self.merges = MergeBatcher(self.loop, transport)
         #: The RPC connections to other nodes.

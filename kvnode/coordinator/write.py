@@ -252,7 +252,10 @@ class Write:
                     target, {0: discrepancies[position]} if position in discrepancies else {}
                 )
         self._tally.acknowledge(target.node, hint=False)
-        self._complete_batch_if_acknowledged()
+        if self._is_quorum_reached:
+            self.clean_up_if_all_responded()
+        else:
+            self._complete_batch_if_acknowledged()
 
     def _complete_acknowledged_writes(self) -> None:
         for write in self._document_writes.values():

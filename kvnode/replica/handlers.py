@@ -134,6 +134,9 @@ def _reply_with_merge_result(
     discrepancies: LocalMergeDiscrepancies,
 ) -> None:
     """Respond to a merge. The records' memory is released together with this callback."""
+    if not discrepancies:
+        connection.reply(request_id, [None], 0)
+        return
     rows: list[Fields] = [
         [index, result, None, None]
         if isinstance(result, bytes)

@@ -9,7 +9,7 @@ a batch does not shrink enough, the next few batches are sent uncompressed.
 
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Final, cast
+from typing import Any, Final
 
 import msgpack
 
@@ -78,7 +78,7 @@ def unpack_batch(codec: object, batch: object) -> list[object]:
     return flat
 
 
-def parse_record_pairs(flat: Sequence[object], records_max: int) -> list[tuple[bytes, bytes]]:
+def parse_record_pairs(flat: Sequence[Any], records_max: int) -> list[tuple[bytes, bytes]]:
     """Validate a list of alternating document ids and encoded records, and return it as pairs.
 
     Raises:
@@ -90,11 +90,10 @@ def parse_record_pairs(flat: Sequence[object], records_max: int) -> list[tuple[b
         raise TypeError("the message ends with a document id that has no record")
     if not {*map(type, flat)} <= {bytes}:
         raise TypeError("all document ids and records in a message must be bytes")
-    checked = cast("Sequence[bytes]", flat)
-    ids = checked[::2]
+    ids = flat[::2]
     if not {*map(len, ids)} <= {DOCUMENT_ID_BYTES}:
         raise TypeError("a document id in a message must be 16 bytes")
-    return list(zip(ids, checked[1::2], strict=True))
+    return list(zip(ids, flat[1::2], strict=True))
 
 
 def check_partition(partition: object, partitions: int) -> None:

@@ -197,7 +197,7 @@ class Connection(asyncio.Protocol):
         self._outgoing_messages: list[Any] = []
         self._outgoing_bytes = 0
         self._flush_scheduled = False
-        self._pending_requests = DeadlineTracker(
+        self._pending_requests: DeadlineTracker[_PendingRequest] = DeadlineTracker(
             loop,
             clock,
             _DEADLINE_CHECK_INTERVAL_S,
@@ -290,8 +290,8 @@ class Connection(asyncio.Protocol):
         reason = self._close_reason or (f"connection lost: {exc}" if exc else "closed by peer")
         self._close_reason = reason
         lost = RpcFailure("unreachable", reason, may_have_executed=True)
-        for entry in self._pending_requests.pop_all():
-            cast("_PendingRequest", entry).on_outcome(lost)
+        for request in self._pending_requests.pop_all():
+            request.on_outcome(lost)
         self._listener.on_closed(self, reason)
 
     # Requests and responses
@@ -427,7 +427,7 @@ class Connection(asyncio.Protocol):
             if message[0] in (_REPLY, _FAILED):
                 return encode_frame([[_FAILED, message[1], REPLY_DROPPED_CODE, str(error)]])
             assert message[0] > _PULSE, "messages of the handshake are small"
-            request = cast("_PendingRequest | None", self._pending_requests.pop(message[1]))
+            request = self._pending_requests.pop(message[1])
             if request is not None:
                 self._loop.call_soon(
                     request.on_outcome,
@@ -457,11 +457,10 @@ class Connection(asyncio.Protocol):
             or (failed and not all(isinstance(count, int) for count in message[4:]))
         ):
             raise ProtocolError("the peer sent a malformed response")
-        entry = self._pending_requests.pop(message[1])
-        if entry is None:
+        request = self._pending_requests.pop(message[1])
+        if request is None:
             # The request has timed out, and its caller has been notified.
             return
-        request = cast("_PendingRequest", entry)
         stats = self.response_stats.get(request.op)
         if stats is None:
             stats = self.response_stats[request.op] = ResponseStats()

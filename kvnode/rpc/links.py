@@ -44,7 +44,7 @@ from kvnode.rpc.connection import (
 )
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.timers import DeadlineTracker
+from kvnode.rpc.timers import DeadlineEntry, DeadlineTracker
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT_SPAN
 
@@ -224,7 +224,9 @@ class IdlePeers:
         self._peers_reported_up: frozenset[NodeId] = frozenset()
         self._persistent_peers: frozenset[NodeId] = frozenset()
         #: For each idle peer that is being reconnected, its queued requests and its timeout.
-        self._pending_reconnects: dict[NodeId, tuple[DeadlineTracker, asyncio.TimerHandle]] = {}
+        self._pending_reconnects: dict[
+            NodeId, tuple[DeadlineTracker[DeadlineEntry], asyncio.TimerHandle]
+        ] = {}
         #: The total size of each peer's queued requests.
         self._queued_bytes: Counter[NodeId] = Counter()
         #: The connections that this node has proposed to close. They are served until they close.

@@ -13,7 +13,7 @@ connection notice slow requests before they time out.
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import Final, Protocol
+from typing import Final, Generic, Protocol, TypeVar
 
 from kvnode.ports import Clock
 
@@ -56,7 +56,10 @@ class DeadlineEntry(Protocol):
         """Handle the timeout. This is called once, after the entry has been removed."""
 
 
-class DeadlineTracker:
+E = TypeVar("E", bound=DeadlineEntry)
+
+
+class DeadlineTracker(Generic[E]):
     """Expires entries at their deadlines, with a single timer.
 
     Args:
@@ -78,7 +81,7 @@ class DeadlineTracker:
         self._tick_s = tick_s
         self._on_sweep = on_sweep
         self._interval_max_s = interval_max_s
-        self._entries: dict[int, DeadlineEntry] = {}
+        self._entries: dict[int, E] = {}
         self._last_entry_number = 0
         self._timer: asyncio.TimerHandle | None = None
         #: When the timer is due.
@@ -87,7 +90,7 @@ class DeadlineTracker:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def add(self, entry: DeadlineEntry) -> int:
+    def add(self, entry: E) -> int:
         """Track an entry, and return the number to pass to ``pop``."""
         self._last_entry_number += 1
         self._entries[self._last_entry_number] = entry
@@ -95,11 +98,11 @@ class DeadlineTracker:
             self._schedule_sweep(entry.deadline_s)
         return self._last_entry_number
 
-    def pop(self, number: int) -> DeadlineEntry | None:
+    def pop(self, number: int) -> E | None:
         """Remove and return an entry; None if it has expired or was already removed."""
         return self._entries.pop(number, None)
 
-    def pop_all(self) -> list[DeadlineEntry]:
+    def pop_all(self) -> list[E]:
         """Remove and return all entries, without expiring them."""
         entries, self._entries = self._entries, {}
         self._cancel_timer()

@@ -507,11 +507,11 @@ class Transport:
         """Pass a request to ``on_request``, or reject it if the peer is banned (module rule 4)."""
         peer = self._peer_names[connection]
         is_allowed = (
-            peer.startswith(CLIENT_NAME_PREFIX)
-            or self.usable_links.get(NodeId(peer)) is connection
+            self.usable_links.get(peer) is connection  # type: ignore[call-overload]
+            or peer.startswith(CLIENT_NAME_PREFIX)
             or self.idle_peers.is_link_closing(connection)
         )
-        if message[0] == Op.REST and len(message) == _REQUEST_HEADER_FIELD_COUNT:
+        if len(message) == _REQUEST_HEADER_FIELD_COUNT and message[0] == Op.REST:
             self.idle_peers.handle_close_proposal(NodeId(peer), connection, message[1])
         elif is_allowed or message[0] in _OPS_ACCEPTED_FROM_BANNED_PEERS:
             self._on_request(connection, peer, message)

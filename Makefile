@@ -117,7 +117,7 @@ lint: $(INSTALLED_DEV) ## Check style, format and types
 	@$(BIN)/ruff check
 	@$(BIN)/ruff format --check
 	@$(BIN)/clang-format --dry-run -Werror $(CORE) $(wildcard tests/native/*.cc) scripts/corebuild/probe.cc \
-	  scripts/bench/peers/floor.c
+	  scripts/bench/peers/floor.c scripts/erasure/traces.cc
 	@$(BIN)/mypy
 
 .PHONY: venv
@@ -154,7 +154,8 @@ simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make si
 	  $(if $(KIND),--kind $(KIND)) $(if $(RESUME),--resume "$(RESUME)")
 
 .PHONY: erasure
-erasure: $(INSTALLED_DEV) ## Check that erased content leaves all files, despite faults
+erasure: $(INSTALLED_DEV) ## Check that erased content leaves all files, despite faults: make erasure DOCUMENTS=20000
+	@$(BIN)/python -m scripts.erasure.scale $(if $(DOCUMENTS),--documents $(DOCUMENTS))
 	@$(BIN)/python -m scripts.erasure
 
 .PHONY: drill

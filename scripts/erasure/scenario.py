@@ -5,7 +5,6 @@ killed and region b is frozen, and more documents are created through a node tha
 replica, so that it holds their content as a hint and in its outbox.
 """
 
-import base64
 import hashlib
 import json
 import secrets
@@ -16,7 +15,6 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 from scripts.stage.search import search, traces_of
@@ -146,9 +144,7 @@ class Scenario:
         # kvnode/storage/FORMAT.md defines the fingerprint.
         covered = hashlib.sha256(content.encode()).digest() + ttl_s.to_bytes(8, "big")
         fingerprint = hashlib.blake2b(covered, digest_size=16).digest()
-        in_backup = base64.b64encode(encode_attributes(StoredAttributes(key=key)))
-        traces = traces_of(content.encode(), fingerprint)
-        traces |= {"key": key.encode(), "key in base64": in_backup}
+        traces = traces_of(content.encode(), fingerprint) | {"key": key.encode()}
         return Secret(name, key, created["id"], traces)
 
     def _create_pending(self, name: str, ttl_s: int = 0) -> Secret:

@@ -15,6 +15,8 @@ Rules
    values that were elected in a region.
 5. Before a cluster has finalized format 6, its election has defects, which ``_is_format_5_defect``
    describes. They are tolerated for the requests of that time only.
+6. The erasure of a subject removes only values that name the subject, and all of those that were
+   stored before it started, whatever their consistency level.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -159,6 +161,7 @@ class DocumentHistory:
         return [
             removal
             for removal in self.removals
+            if self._selects(removal, value)
             if removal.result is not Result.OK
             or removal.value == value
             or not (
@@ -183,10 +186,17 @@ class DocumentHistory:
         return [
             removal
             for removal in _succeeded(self.removals)
+            if self._selects(removal, value)
             if removal.value == value
-            or (is_first and stored_s < removal.started_s)
+            or ((is_first or removal.subjects) and stored_s < removal.started_s)
             or any(self.must_see(removal, witness) for witness in self.witnesses[value])
         ]
+
+    def _selects(self, removal: Operation, value: str) -> bool:
+        """Whether a removal names the document itself, or a subject of the value."""
+        return not removal.subjects or any(
+            removal.subjects[0] in create.subjects for create in self.creates_of(value)
+        )
 
     def must_see(self, request: Operation, earlier: Operation) -> bool:
         """Whether a request is promised to reflect what an earlier one has written or returned."""
@@ -391,6 +401,18 @@ def creates_lose_only_to_others(history: DocumentHistory) -> Iterator[tuple[Oper
             yield create, "a create without a rival was told that its key is in use"
 
 
+def subjects_are_found(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+    """An erasure reports a subject as unknown only if none of its documents is live."""
+    for erasure in history.with_effect(Effect.ERASE):
+        if erasure.result in ABSENT and any(
+            set(erasure.subjects) & set(create.subjects)
+            and create.ended_s < erasure.started_s
+            and not history.may_have_ended(create.value, erasure.ended_s)
+            for create in _succeeded(history.creates)
+        ):
+            yield erasure, "did not find the subject of a live document"
+
+
 # Progress -----------------------------------------------------------------------------------------
 
 
@@ -455,6 +477,7 @@ RULES: Final[Sequence[Rule]] = (
     takes_have_one_winner,
     rejected_creates_have_no_effect,
     creates_lose_only_to_others,
+    subjects_are_found,
     ended_keys_are_free,
     documents_are_readable,
     documents_can_be_taken,

@@ -1,9 +1,9 @@
 """Searches every file below a directory for a document's content, as a forensic tool would.
 
 A search of the raw bytes proves nothing: Snappy may compress the blocks of a table, a log cuts
-values at its block boundaries, and backups are compressed with zstd. So files are also decoded,
-without LevelDB, which would hide old values. The layouts are in LevelDB's doc/table_format.md and
-doc/log_format.md, and in Snappy's format_description.txt.
+values at its block boundaries, and backups are compressed with zstd and have fields in Base64 and
+hexadecimal. So files are also decoded, without LevelDB, which would hide old values. The layouts
+are in LevelDB's doc/table_format.md and doc/log_format.md, and in Snappy's format_description.txt.
 """
 
 import base64
@@ -24,6 +24,8 @@ _SNAPPY: Final = 1
 #: A literal's tag from this value on gives the size of its length instead of the length.
 _LONG_LITERAL: Final = 60
 _VARINT_CONTINUES: Final = 0x80
+_BASE64_FIELD: Final = re.compile(rb'"attributes": ?"([^"]+)"')
+_HEX_FIELD: Final = re.compile(rb'"(?:fingerprint|checksum)": ?"([0-9a-f]+)"')
 T = TypeVar("T")
 
 
@@ -47,10 +49,10 @@ def search(directory: Path, traces: Mapping[str, bytes]) -> list[tuple[Path, str
     """Return (file, name of the trace) for each trace in each file below a directory."""
 
     def find(path: Path) -> list[tuple[Path, str]]:
-        forms = list(_raw_and_decoded(path))
+        forms = list(raw_and_decoded(path))
         return [(path, name) for name, trace in traces.items() if any(trace in f for f in forms)]
 
-    return _find_in_files(directory, find)
+    return find_in_files(directory, find)
 
 
 def find_in_database(directory: Path, pattern: bytes) -> set[bytes]:
@@ -62,24 +64,46 @@ def find_in_database(directory: Path, pattern: bytes) -> set[bytes]:
     def find(path: Path) -> list[bytes]:
         if path.parent.name.startswith("damaged-"):
             return []
-        return [match for form in _raw_and_decoded(path) for match in re.findall(pattern, form)]
+        return [match for form in raw_and_decoded(path) for match in re.findall(pattern, form)]
 
-    return set(_find_in_files(directory, find))
+    return set(find_in_files(directory, find))
 
 
-def _find_in_files(directory: Path, find: Callable[[Path], list[T]]) -> list[T]:
+def find_in_files(directory: Path, find: Callable[[Path], list[T]]) -> list[T]:
+    """Return what a function finds in each file below a directory."""
+    tables: dict[Path, list[T]] = {}
+
+    def find_once(path: Path) -> list[T]:
+        # A complete table never changes, and reading all of them again could take minutes.
+        if path in tables:
+            return tables[path]
+        is_complete_table = _is_complete_table(path)
+        found = find(path)
+        if is_complete_table:
+            tables[path] = found
+        return found
+
     while True:
         # A running LevelDB may move a value to a new file, and remove one that was listed.
         with suppress(FileNotFoundError):
             files = sorted(path for path in directory.rglob("*") if path.is_file())
-            return [found for path in files for found in find(path)]
+            return [found for path in files for found in find_once(path)]
 
 
-def _raw_and_decoded(path: Path) -> Iterator[bytes]:
+def _is_complete_table(path: Path) -> bool:
+    with path.open("rb") as file:
+        file.seek(max(0, path.stat().st_size - len(_TABLE_MAGIC)))
+        return file.read() == _TABLE_MAGIC
+
+
+def raw_and_decoded(path: Path) -> Iterator[bytes]:
+    """Yield the bytes of a file, and then each form that decoding them gives."""
     raw = path.read_bytes()
     yield raw
     if path.suffix == ".zst":
-        yield zstd.decompress(raw)
+        yield (lines := zstd.decompress(raw))
+        yield b"".join(map(base64.b64decode, _BASE64_FIELD.findall(lines)))
+        yield bytes.fromhex(b"".join(_HEX_FIELD.findall(lines)).decode())
     elif raw.endswith(_TABLE_MAGIC):
         yield b"".join(_compressed_blocks(raw))
     elif path.suffix == ".log" or path.name.startswith("MANIFEST-"):

@@ -65,6 +65,8 @@ def broken_rules(*steps, **fields):
 X, Y = create(OK, "x"), create(OK, "y")
 Y_IN_B, GLOBAL_Z = create(OK, "y", region="b"), put(OK, "z", quorum=EVERYWHERE)
 BRIEF = create(OK, "x", ttl_s=3)
+OF_ANNA = create(OK, "x", subjects=("anna", "bob"), quorum=WEAK)
+forget = partial(erase, subjects=("anna",), quorum=WEAK)
 IN_SESSION = {"quorum": WEAK, "session": "s"}
 BLOCKED = [final(take(NOT_FOUND)), final(create(IN_USE, "z"))]
 
@@ -90,6 +92,10 @@ BAD = {
         [REUSE, X, take(OK, "x"), Y, read(GONE)],
         [REUSE, X, delete(), Y, read(GONE)],
         [BRIEF, 5, Y, read(NO_VALUE)],
+        [X, forget(), final(read(GONE))],
+        [OF_ANNA, forget(subjects=("carl",)), final(read(GONE))],
+        [OF_ANNA, forget(NOT_APPLIED), final(read(GONE))],
+        [REUSE, OF_ANNA, take(), Y, forget(), read(GONE)],
     ],
     checker.removals_last: [
         [X, delete(), read(OK, "x")],
@@ -99,6 +105,9 @@ BAD = {
         [X, delete(**IN_SESSION), read(OK, "x", **IN_SESSION)],
         [X, delete(region="b"), final(read(OK, "x"))],
         [REUSE, X, delete(), Y, delete(), read(OK, "y")],
+        [OF_ANNA, forget(region="b"), final(read(OK, "x"))],
+        [OF_ANNA, forget(quorum=EVERYWHERE), read(OK, "x")],
+        [REUSE, Y, take(OK, "y"), OF_ANNA, forget(), final(read(OK, "x"))],
     ],
     checker.values_never_return: [
         [REUSE, X, delete(UNKNOWN), Y, read(OK, "x")],
@@ -134,6 +143,7 @@ BAD = {
         [create(UNKNOWN, "x"), create(IN_USE, "x")],
         [create(OK, "x", tenant="bank"), create(IN_USE, "y")],
     ],
+    checker.subjects_are_found: [[OF_ANNA, forget(NOT_FOUND)]],
     checker.ended_keys_are_free: [
         [BRIEF, 5, put(IN_USE, "y")],
         [put(NOT_APPLIED, "x"), put(IN_USE, "y")],
@@ -190,6 +200,16 @@ GOOD = {
     "a late attempt of a repeated put": [
         *(REUSE, put(UNKNOWN, "x"), put(OK, "x")),
         *(take(OK, "x"), take(OK, "x")),
+    ],
+    "a subject that was taken": [OF_ANNA, take(), forget(NOT_FOUND)],
+    "a subject that is being erased": [OF_ANNA, forget(), read(OK, "x"), final(read(GONE))],
+    "a value without the subject": [
+        REUSE,
+        OF_ANNA,
+        take(),
+        Y,
+        forget(),
+        final(read(OK, "y")),
     ],
     "a key that is set at last": [create(UNKNOWN, "x"), *BLOCKED, final(create(OK, "y"))],
 }
@@ -280,6 +300,8 @@ def test_report_names_the_kinds_that_a_target_cannot_serve(capsys):
         ([X, erase()], {"x"}),
         ([[X, take(OK, "x")]], {"x"}),
         ([X, take(), 100, Y], {"x"}),
+        ([OF_ANNA, forget()], {"x"}),
+        ([X, forget()], set()),
         ([X, delete()], set()),
         ([X, erase(UNKNOWN)], set()),
         ([X, erase(tenant="bank")], set()),

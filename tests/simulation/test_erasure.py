@@ -19,7 +19,13 @@ from kvnode.errors import AdminRequestRefused, StoreError
 from kvnode.rpc.operations import Op
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.identity import decode_identity
-from kvnode.storage.keys import IDENTITY_KEY, PENDING_ERASURE_PREFIX, key_vote_key, record_key
+from kvnode.storage.keys import (
+    IDENTITY_KEY,
+    PENDING_ERASURE_PREFIX,
+    idempotency_conflict_key,
+    key_vote_key,
+    record_key,
+)
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
@@ -27,6 +33,7 @@ from kvnode.views.erasure import EraseRequest
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
+from tests.simulation.convergence import converge
 from tests.simulation.formats import in_format
 from tests.simulation.run import simulated
 from tests.simulation.test_rebalancing import begin, changed
@@ -190,6 +197,26 @@ async def test_quarantined_copy_is_erased_once_it_is_merged(cluster):
     await on(cluster, "a1", quarantine)
     assert traces([machine], created) == [("a1", "q"), ("a1", "r")]
     await cluster.until(lambda: traces([machine], created) == [("a1", "r")], 2 * DEADLINE_S, "kept")
+
+
+@simulated(erasing())
+async def test_oldest_conflict_is_erased_when_the_log_overflows(cluster):
+    keep_old_values(cluster)
+    for machine in cluster.nodes.values():
+        machine.serving.replica.conflicts._rows_max = 1
+    disks = [machine.disk for machine in cluster.nodes.values()]
+    for number in range(2):
+        cluster.cut_off("a1")
+        for via in ("a1", "a2"):
+            await cluster.create(via, f"body {number} via {via}", key=f"key {number}")
+        await cluster.heal()
+        await converge(cluster)
+
+    def with_evicted_row():
+        return [disk.name for disk in disks if idempotency_conflict_key(0) in disk.old_values]
+
+    assert with_evicted_row()
+    await cluster.until_none(with_evicted_row, DEADLINE_S)
 
 
 @simulated(erasing())

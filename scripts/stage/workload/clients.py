@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+import msgspec
+
 from scripts.stage.workload import kinds
 from scripts.stage.workload.history import FAILED, Document, Effect, Quorum, Result
 from scripts.stage.workload.kinds import KINDS, Call, Content, Kind, Trait
@@ -25,6 +27,7 @@ _EXPIRING_MAX: Final = 4
 #: A key with a short TTL is replaced with a new key after about this many creates.
 _CREATES_PER_EXPIRING_KEY: Final = 50
 _BULK_SIZE: Final = 4
+_DOCUMENTS_PER_PERSON: Final = 3
 #: The longest delay between the requests of a race.
 _RACE_SPREADS_S: Final = (0.0, 0.005, 0.03)
 
@@ -45,7 +48,7 @@ class Clients:
         rounds = [self._use_session, self._create, self._revisit, self._reuse_expiring_key] * 2
         async with asyncio.TaskGroup() as tasks:
             for region in self._regions:
-                for play in (*rounds, self._use_bulk):
+                for play in (*rounds, self._use_bulk, self._forget_person):
                     tasks.create_task(self._repeat(play, region))
 
     def stop(self) -> None:
@@ -154,6 +157,44 @@ class Clients:
             await requests.send(kinds.BULK_GET, [*map(Call, documents)], region)
             self._recent_by_id.append(created[-1])
         await asyncio.sleep(_BULK_SIZE * self._target.pause_s)
+
+    async def _forget_person(self, region: str) -> None:
+        """Create a person's documents and erase them by their subject, while others use them.
+
+        Another tenant's document with the same subject must survive, and so must a later one.
+        """
+        requests, tenants = self._requests, self._target.tenants
+        tenant, *others = random.sample(tenants, len(tenants))
+        if not requests.supports(kinds.SUBJECTS):
+            await asyncio.sleep(_DOCUMENTS_PER_PERSON * self._target.pause_s)
+            return
+        person, friend = (f"user:{random.getrandbits(64):016x}" for _ in range(2))
+        documents = [
+            await self._create_with_subjects(tenant, person, *[friend] * (number % 2))
+            for number in range(random.randint(1, _DOCUMENTS_PER_PERSON))
+        ]
+        for other in others[:1]:
+            await self._create_with_subjects(other, person)
+        calls = [Call(document, Content(subjects=(person,))) for document in documents]
+        erasure, *_ = await requests.send(random.choice(kinds.SUBJECT_ERASURES), calls, region)
+        if erasure.result is Result.OK:
+            await self._create_with_subjects(tenant, person)
+        for document in documents:
+            if document.has_key or document.id:
+                await self._send(document, Effect.READ)
+        await asyncio.sleep(_DOCUMENTS_PER_PERSON * self._target.pause_s)
+
+    async def _create_with_subjects(self, tenant: str, *subjects: str) -> Document:
+        """Create a document in any region, and let the other rounds revisit it."""
+        kind = random.choice([kind for kind in self._kinds if kind.can_send_subjects])
+        if self._target.release is None and random.random() < 0.3:
+            kind = kinds.CLIENT_CREATE
+        document = new_document(tenant, random.choice(self._regions), has_key=kind.by_key)
+        content = msgspec.structs.replace(self._new_content(), subjects=subjects)
+        await self._requests.send(kind, [Call(document, content)], document.region)
+        if document.has_key or document.id:
+            (self._recent_by_key if document.has_key else self._recent_by_id).append(document)
+        return document
 
     # Choices ------------------------------------------------------------------------------------
 

@@ -87,6 +87,8 @@ class Operation(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     #: The media type of that content. None if the protocol has no media types.
     media_type: str | None = None
     ttl_s: int | None = None
+    #: The subjects of a create, or the one subject of an erasure that selects documents by subject.
+    subjects: tuple[str, ...] = ()
     #: Whether it is a create over ``/objects`` or Redis, which may reuse its key.
     is_put: bool = False
     #: The name of the session whose token the request carried.

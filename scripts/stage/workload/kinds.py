@@ -4,16 +4,25 @@ To add a kind, add a row to KINDS. The clients then mix it with the other kinds 
 the checker judges it by its effect and its quorum, and the report counts it.
 """
 
+import asyncio
 import json
+import time
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from docservice import client
-from scripts.stage.workload.connections import Connections, RedisError, Response
+from scripts.stage.workload.connections import (
+    Connections,
+    NoResponse,
+    NotSent,
+    RedisError,
+    Response,
+)
 from scripts.stage.workload.history import Document, Effect, Quorum, Result
 from scripts.stage.workload.target import GENERATIONS_RELEASE, Needs, Target
 
@@ -28,14 +37,18 @@ _RESULTS_BY_CODE: Final = {
     "object-conflict": Result.KEY_IN_USE,
     "precondition-failed": Result.KEY_IN_USE,
 }
+#: How long an erasure of a subject is polled, and how often.
+_ERASURE_PATIENCE_S: Final = 10.0
+_ERASURE_POLL_S: Final = 0.2
 
 
 class Content(msgspec.Struct, frozen=True):
-    """What a create stores."""
+    """What a create stores. The erasure of a subject has nothing but that subject."""
 
     data: bytes = b""
     media_type: str = ""
     ttl_s: int | None = None
+    subjects: tuple[str, ...] = ()
 
 
 class Call(NamedTuple):
@@ -78,9 +91,16 @@ class Kind(msgspec.Struct, frozen=True):
     is_exclusive: bool = False
 
     def can_address(self, document: Document) -> bool:
+        if self.needs.subjects:
+            return False
         if self.effect is Effect.CREATE:
             return self.by_key == document.has_key
         return document.has_key if self.by_key else bool(document.id)
+
+    @property
+    def can_send_subjects(self) -> bool:
+        """Whether it is a create over plain HTTP. The client may be that of an older release."""
+        return self.effect is Effect.CREATE and not (self.needs.redis or self.is_retried)
 
 
 class Trait(NamedTuple):
@@ -134,6 +154,8 @@ async def _post(query: str, connections: Connections, call: Call) -> Reply:
         fields["attributes"] = {"media_type": content.media_type}
     if content.ttl_s:
         fields["ttl_seconds"] = content.ttl_s
+    if content.subjects:
+        fields["subjects"] = content.subjects
     key = {"Idempotency-Key": call.document.name} if call.document.has_key else {}
     body = json.dumps(fields).encode()
     return _http_reply(await connections.http("POST", f"/documents?{query}", body, _JSON | key))
@@ -155,6 +177,8 @@ async def _put_object(headers: dict[str, str], connections: Connections, call: C
     headers = headers | {"Stele-TTL": str(content.ttl_s or 0)}
     if content.media_type:
         headers["Content-Type"] = content.media_type
+    if content.subjects:
+        headers["Stele-Subject"] = ", ".join(content.subjects)
     path = f"/objects/{call.document.name}"
     return _http_reply(await connections.http("PUT", path, content.data, headers))
 
@@ -166,6 +190,29 @@ async def _object(method: str, connections: Connections, call: Call) -> Reply:
     data = response.body if response.status == 200 else None
     reply = _http_reply(response, data, media_type if media_type in MEDIA_TYPES else "")
     return reply._replace(result=Result.NO_VALUE) if reply.result is Result.NOT_FOUND else reply
+
+
+async def _erase_subject(
+    connections: Connections, calls: Sequence[Call], *, waits_for_all: bool
+) -> list[Reply]:
+    """Erase the subject of some documents, and poll until enough nodes have dropped them.
+
+    A fault may destroy one disk, so an erasure that only one node knows has an unknown outcome.
+    """
+    body = json.dumps({"subject": calls[0].content.subjects[0]}).encode()
+    response = await connections.http("POST", "/subjects/erase", body, _JSON)
+    if response.status != 202:
+        return [_http_reply(response)] * len(calls)
+    path, deadline_s = response.headers["Location"], time.monotonic() + _ERASURE_PATIENCE_S
+    while time.monotonic() < deadline_s:
+        if response.status < 300:
+            state = json.loads(response.body)
+            if state["nodes_dropped"] >= (state["nodes"] if waits_for_all else 2):
+                return [Reply(Result.OK)] * len(calls)
+        await asyncio.sleep(_ERASURE_POLL_S)
+        with suppress(NotSent, NoResponse):
+            response = await connections.http("GET", path)
+    return [Reply(Result.UNKNOWN, detail="too few nodes have dropped the documents")] * len(calls)
 
 
 # The Redis protocol -------------------------------------------------------------------------------
@@ -213,10 +260,12 @@ def _client_reply(found: object) -> Reply:
 
 async def _client(method: str, connections: Connections, call: Call) -> Reply:
     """Call the client's method of this name, with the content or the id as its argument."""
-    content, options = call.content, {}
+    content, options = call.content, dict[str, object]()
     argument = content.data if method == "create" else call.document.id
     if method == "create":
         options = {"ttl_seconds": content.ttl_s, "media_type": content.media_type or None}
+    if content.subjects:
+        options["subjects"] = content.subjects
     try:
         return _client_reply(await getattr(connections.client, method)(argument, **options))
     except client.SteleError as error:
@@ -256,6 +305,7 @@ _QUORUM: Final = "consistency=quorum&sloppy=false"
 _EACH_QUORUM: Final = "consistency=each_quorum&sloppy=false"
 _RELEASE_0_2: Final = Needs(release=(0, 2))
 _REDIS: Final = Needs(release=(0, 2), redis=True)
+_SUBJECTS: Final = Needs(subjects=True)
 _keyed = partial(Kind, by_key=True)
 _retried = partial(Kind, is_retried=True)
 _put = partial(Kind, by_key=True, is_put=True)
@@ -298,6 +348,15 @@ TAKE_BY_ID: Final = Kind(
 TAKE_BY_KEY: Final = _keyed(
     "take by key", _TAKE, _http("POST /documents/take?key={key}"), _EVERY_REGION, _RELEASE_0_2
 )
+SUBJECT_ERASURES: Final = (
+    Kind(
+        "erase a subject", _ERASE, partial(_erase_subject, waits_for_all=False), _WEAK, _SUBJECTS
+    ),
+    Kind(
+        "erase a subject, all nodes", _ERASE, partial(_erase_subject, waits_for_all=True),
+        _EVERY_REGION, _SUBJECTS,
+    ),
+)  # fmt: skip
 
 # fmt: off
 KINDS: Final = (
@@ -332,6 +391,7 @@ KINDS: Final = (
     _keyed("erase by key, each_quorum", _ERASE,
            _http(f"DELETE /documents?key={{key}}&erase=true&{_EACH_QUORUM}"),
            _EVERY_REGION, _RELEASE_0_2),
+    *SUBJECT_ERASURES,
 
     Kind("client take", _TAKE, _single(_client, "take"), _EVERY_REGION, _RELEASE_0_2),
     TAKE_BY_ID,
@@ -344,11 +404,12 @@ KINDS: Final = (
 TTL: Final = Trait("with a TTL")
 BINARY: Final = Trait("with binary content", _RELEASE_0_2)
 MEDIA_TYPE: Final = Trait("with a media type", _RELEASE_0_2)
+SUBJECTS: Final = Trait("with subjects", _SUBJECTS)
 IN_SESSION: Final = Trait("in a session")
 OTHER_REGION: Final = Trait("from another region", Needs(regions=2))
 OTHER_TENANT: Final = Trait("from another tenant", Needs(tenants=2))
 RACING: Final = Trait("in a race")
-TRAITS: Final = (TTL, BINARY, MEDIA_TYPE, IN_SESSION, OTHER_REGION, OTHER_TENANT, RACING)
+TRAITS: Final = (TTL, BINARY, MEDIA_TYPE, SUBJECTS, IN_SESSION, OTHER_REGION, OTHER_TENANT, RACING)
 
 
 def expected_of(target: Target) -> list[str]:

@@ -35,6 +35,10 @@ class Stop(msgspec.Struct, tag=True):
     """Stop the clients, once every kind of request has had time to succeed."""
 
 
+class Finalized(msgspec.Struct, tag=True):
+    """Use subjects from now on, because the cluster's upgrade has been finalized."""
+
+
 class Fill(msgspec.Struct, tag=True):
     """See ``batches.fill``."""
 
@@ -77,7 +81,9 @@ class Probe(msgspec.Struct, tag=True):
     documents: list[Document]
 
 
-Command = Start | Poll | Stop | Fill | SendEach | RaceTakes | CycleKeys | ReadBack | Probe
+Command = (
+    Start | Poll | Stop | Finalized | Fill | SendEach | RaceTakes | CycleKeys | ReadBack | Probe
+)
 
 
 async def _serve(target: Target) -> None:
@@ -91,6 +97,8 @@ async def _serve(target: Target) -> None:
                     await _wait_for_all_kinds(requests)
                     clients.stop()
                     await running
+                case Finalized():
+                    requests.target = msgspec.structs.replace(target, is_finalized=True)
                 case Fill(count):
                     await batches.fill(requests, count)
                 case SendEach(name, documents, once):

@@ -42,6 +42,8 @@ def _traits_of(sent: Content, reply: Reply) -> Iterator[Trait]:
     """Yield the traits of a request's content. Its form counts only once it has been read back."""
     if sent.ttl_s:
         yield kinds.TTL
+    if sent.subjects and sent.data:
+        yield kinds.SUBJECTS
     if reply.data and not reply.data.isascii():
         yield kinds.BINARY
     if reply.media_type:
@@ -112,6 +114,7 @@ class Requests:
                 value="" if data is None else value_of(data),
                 media_type=media_type,
                 ttl_s=content.ttl_s,
+                subjects=content.subjects,
                 is_put=kind.is_put,
                 session=session,
                 is_final=is_final,

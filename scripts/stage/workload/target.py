@@ -4,7 +4,8 @@ from typing import Final
 
 import msgspec
 
-#: The first release whose keys have generations, so that they can be reused and are never blocked.
+#: The first release with cluster format 6. Its keys have generations, so that they can be reused
+#: and are never blocked, and its documents can have subjects.
 GENERATIONS_RELEASE: Final = (0, 3)
 
 
@@ -27,6 +28,8 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     release: tuple[int, int] | None = None
     #: The time from which a cluster that ran an older release uses the newest format, if it does.
     finalized_s: float | None = None
+    #: Whether such a cluster's upgrade has been finalized, so that it accepts subjects.
+    is_finalized: bool = False
     #: Whether the URLs belong to a load balancer that repeats requests.
     load_balancer: bool = False
     #: The cluster's ``lifecycle.tombstone_retention_s`` and ``lifecycle.clock_skew_max_s``.
@@ -49,6 +52,7 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
     """The requirements of a kind of request."""
 
     release: tuple[int, int] = (0, 1)
+    subjects: bool = False
     redis: bool = False
     tenants: int = 1
     regions: int = 1
@@ -57,6 +61,9 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
         """Return the reason why a target cannot serve the request, or "" if it can."""
         if target.release is not None and target.release < self.release:
             return "needs release {}.{}".format(*self.release)
+        is_old = target.release is not None and target.release < GENERATIONS_RELEASE
+        if self.subjects and is_old and not target.is_finalized:
+            return "needs a finalized upgrade"
         if self.redis and not target.redis:
             return "no Redis port"
         if len(target.tenants) < self.tenants:

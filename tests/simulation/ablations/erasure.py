@@ -127,3 +127,8 @@ def merged_quarantined_copy_not_marked(patch):
 @_unmarked("c", _with_conditions(random_history, 22))
 def erased_conflict_not_marked(patch):
     _skip_marks(patch, IdempotencyConflictLog.erase_fingerprints)
+
+
+@_unmarked("c", partial(test_erasure.test_oldest_conflict_is_erased_when_the_log_overflows, 0))
+def evicted_conflict_not_marked(patch):
+    _skip_marks(patch, IdempotencyConflictLog.record)

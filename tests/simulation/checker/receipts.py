@@ -1,0 +1,290 @@
+"""Checks that the receipts of erasures are true, and that erasures remove nothing else.
+
+An erasure *covers* the documents that it selects and whose create was acknowledged before its
+request. A disk *holds* a document if one of its rows, or an old value that LevelDB would still have
+in a file, has the document's checksum or fingerprint. Every copy of a content has its checksum.
+
+Rules
+-----
+I43  From the moment when a receipt is complete, no disk holds a document that it covers. A subject's
+     hash is stored nowhere but in documents.
+I44  If an erasure reports that it certainly found nothing, no row has a document that it covers.
+I45  An erasure removes no other document. Each document that it may remove gets an *implied delete*
+     with an unknown outcome, and all other checks then apply. A repeated erasure of a key removes
+     no document that was sent after the first.
+I46  After the faults, every node carries out every order without a further request (``erasers``).
+
+Exceptions
+----------
+- An order selects by creation time. So it may miss a document that a node has dated after the
+  cutoff, if that node did not respond to the search. It may remove a later document that a node has
+  dated before the cutoff, if that node did not have the order yet.
+- Removing one of two conflicting documents of a key's generation may remove both.
+- An old copy of a disk brings back what it holds, but only to that disk.
+"""
+
+from collections import Counter
+from math import inf
+
+import msgspec
+
+from kvnode.erasure_order import ErasureOrder
+from kvnode.record import Create, Record, Tombstone
+from kvnode.storage.keys import ERASURE_ORDER_PREFIX
+from kvnode.store import WriteOptions
+from kvnode.topology.ids import DocumentId
+from tests.simulation.checker.generations import deletes
+from tests.simulation.checker.history import Kind, Operation, Violation
+from tests.simulation.erasure_marks import CONTENT_PREFIXES
+from tests.simulation.labels import SUBJECTS, hasher_of
+
+#: A conflict's row has only this much of a fingerprint.
+_TRACE_BYTES = 8
+#: Only the leaves of the Merkle trees are larger.
+_ROW_BYTES_MAX = 2048
+_EVERYWHERE = WriteOptions(3, sloppy=False, quorum_in_each_region=True)
+
+
+class Document(msgspec.Struct, frozen=True):
+    """An acknowledged document, and the machine whose clock dated it."""
+
+    document_id: DocumentId
+    create: Create
+    via: str
+
+    @property
+    def traces(self):
+        hashes = (self.create.checksum, self.create.fingerprint)
+        return [value[:_TRACE_BYTES] for value in hashes if any(value)]
+
+    def __str__(self):
+        return f"{self.create.content!r} of {self.create.created_at_ms}, via {self.via}"
+
+
+class IssuedOrder(msgspec.Struct):
+    """An order, with what its coordinator was asked for and which nodes it had searched."""
+
+    order: ErasureOrder
+    issued_s: float
+    tenant: str
+    subject: str | None
+    #: The cutoff, or an earlier one that the request has specified.
+    created_until_ms: int
+    unresponsive: list[str]
+    #: Since when each node's present disk has had the order.
+    stored_s: dict[str, float] = {}
+
+
+class ReceiptWatch:
+    """Judges the erasures of one cluster."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self.orders = {}
+        #: The documents of complete receipts, by their traces, each with its erasure.
+        self._forbidden = {}
+        #: By node, the contents of the old copies that were put into it.
+        self._restored = {}
+        self._set_deletes = []
+        #: For each attempt to erase a key again: its id, the attempt's timestamp, and when the
+        #: first attempt had ended.
+        self._repeats = []
+        self._implied = {}
+        self._creates, self._indexed_count = {}, 0
+        self.met = Counter()
+        for machine in cluster.nodes.values():
+            machine.disk.old_values = {}
+            machine.on_started = self._watch_orders
+
+    # Observations -------------------------------------------------------------------------
+
+    def _watch_orders(self, node):
+        new_order = node.erasures.new_order
+
+        def watched(search, **options):
+            order, request = new_order(search, **options), search.request
+            hasher = hasher_of(request.tenant)
+            subject = {hasher.hash(name): name for name in SUBJECTS}.get(request.subject_hash)
+            until_ms = min(order.created_until_ms, request.created_until_ms or inf)
+            self.orders[order.id] = IssuedOrder(
+                *(order, self._cluster.now_s(), request.tenant, subject, until_ms),
+                [name for name in self._cluster.nodes if not _has_responded(search, name)],
+            )
+            return order
+
+        node.erasures.new_order = watched
+
+    def committed(self, disk, changes):
+        for key, value in changes.items():
+            if value is None:
+                continue
+            if key.startswith(ERASURE_ORDER_PREFIX) and (issued := self.orders.get(key[1:])):
+                issued.stored_s.setdefault(disk.name, self._cluster.now_s())
+            if self._forbidden and len(value) <= _ROW_BYTES_MAX:
+                windows = {value[at : at + _TRACE_BYTES] for at in range(len(value))}
+                for trace in sorted(self._forbidden.keys() & windows):
+                    document, erasure = self._forbidden[trace]
+                    if self._is_copy(disk.name, value, document):
+                        what = f"{disk.name} stores it again in the row {key[:1]!r}"
+                        self._violated("I43", what, document, erasure)
+
+    def disk_replaced(self, name, values):
+        self._restored[name] = b"".join(values.values())
+        for issued in self.orders.values():
+            if ERASURE_ORDER_PREFIX + issued.order.id not in values:
+                issued.stored_s.pop(name, None)
+
+    def documents_acknowledged(self, is_selected):
+        """Return the documents that have been acknowledged so far, if a create of theirs passes."""
+        found = {}
+        for op in self._cluster.history:
+            if op.kind is Kind.CREATE and op.acknowledged and is_selected(op):
+                create = op.answer.stored_document
+                found.setdefault(create, Document(op.document_id, create, op.via))
+        return list(found.values())
+
+    def deleting(self, document_id):
+        """Record that a page with a document is being sent, which may store a tombstone."""
+        self._set_deletes.append(self._new_delete(document_id, self._cluster.now_s()))
+
+    def repeated(self, document_id, erased_at_ms, first_ended_s):
+        self._repeats.append((document_id, erased_at_ms, first_ended_s))
+
+    # Which documents an order affects -----------------------------------------------------
+
+    def covered_by(self, order_id, documents):
+        """Return the selected documents, except those that an order's cutoff may miss."""
+        issued = self.orders[order_id]
+        return [
+            document
+            for document in documents
+            if document.create.created_at_ms <= issued.created_until_ms
+            or not any(op.via in issued.unresponsive for op in self._origins(document.create))
+        ]
+
+    def erasable_since_s(self, create):
+        """Return from when an order may remove a document, or infinity if none may."""
+        label = create and self._cluster.labels.by_content.get(create.content.decode())
+        return min(
+            (
+                issued.issued_s
+                for issued in self.orders.values()
+                if label
+                and issued.stored_s
+                and label.is_selected_by(issued.tenant, issued.subject)
+                and create.created_at_ms <= issued.created_until_ms
+                and not all(self._knew(issued, op) for op in self._origins(create))
+            ),
+            default=inf,
+        )
+
+    def _knew(self, issued, create):
+        """Whether the node that coordinated a create had an order by then."""
+        nodes = self._cluster.nodes
+        region = self._cluster.machines[create.via].region
+        names = [create.via] if create.via in nodes else self._cluster.region(region)
+        return all(issued.stored_s.get(name, inf) < create.invoked_s for name in names)
+
+    def _origins(self, create):
+        """Return the requests that have sent a document's content."""
+        history = self._cluster.history
+        for op in history[self._indexed_count :]:
+            self._creates.setdefault(op.content, []).append(op)
+        self._indexed_count = len(history)
+        return self._creates[create.content.decode()]
+
+    def implied_deletes(self):
+        """Return a delete with an unknown outcome for each document that an erasure may remove."""
+        for document_id, parts in self._cluster.watch.stored_creates.items():
+            for create in parts:
+                if create not in self._implied and (since_s := self.erasable_since_s(create)) < inf:
+                    self._implied[create] = document_id, since_s
+        deletes = list(self._set_deletes)
+        for create, (document_id, since_s) in self._implied.items():
+            for rival in self._cluster.watch.stored_creates[document_id]:
+                if _shares_tombstone(create, rival):
+                    deletes.append(self._new_delete(document_id, since_s, rival.content.decode()))
+        return deletes
+
+    def _new_delete(self, document_id, since_s, content=None):
+        options = _EVERYWHERE if content else WriteOptions(1, sloppy=True)
+        via = next(iter(self._cluster.nodes))
+        delete = Operation(0, Kind.DELETE, via, options, since_s, inf, document_id)
+        delete.if_match, delete.erases = content, True
+        delete.is_implied = delete.disturbed = True
+        return delete
+
+    # Judgements ---------------------------------------------------------------------------
+
+    def completed(self, erasure):
+        """Check a receipt at the moment when it becomes complete, and keep checking it (I43)."""
+        for what, document in self.copies(erasure.documents, in_files=True):
+            self._violated("I43", f"{what} when the receipt is complete", document, erasure)
+        for document in erasure.documents:
+            self._forbidden |= dict.fromkeys(document.traces, (document, erasure))
+        self.met["documents under a complete receipt"] += len(erasure.documents)
+        if erasure.subject is not None:
+            hashed = hasher_of(erasure.tenant).hash(erasure.subject)
+            for name, machine in self._cluster.nodes.items():
+                for key, value in _rows(machine.disk, in_files=True):
+                    if hashed in key or (key[:1] not in CONTENT_PREFIXES and hashed in value):
+                        what = f"{name} has the subject's hash in the row {key[:1]!r}"
+                        self._violated("I43", what, None, erasure)
+
+    def found_nothing(self, erasure, documents):
+        """Check the claim that no node has any of these documents (I44)."""
+        self.met["erasure found nothing"] += 1
+        for what, document in self.copies(documents, in_files=False):
+            self._violated("I44", f"{what}, but nothing was found", document, erasure)
+
+    def copies(self, documents, *, in_files):
+        """Yield a description of each copy of the documents, with the document."""
+        for name, machine in self._cluster.nodes.items():
+            rows = list(_rows(machine.disk, in_files=in_files))
+            joined = b"".join(value for _, value in rows)
+            for document in documents:
+                # A fingerprint alone is no document, so a search can't be expected to find it.
+                for trace in document.traces[: None if in_files else 1]:
+                    for key, value in rows if trace in joined else ():
+                        if trace in value and self._is_copy(name, value, document):
+                            place = "row" if machine.disk.values.get(key) == value else "old value"
+                            yield f"{name} holds it in the {place} {key[:1]!r}", document
+
+    def judge_repeats(self):
+        """Yield a violation for each later document that a repeated erasure has removed (I45)."""
+        for document_id, erased_at_ms, first_ended_s in self._repeats:
+            stored = self._cluster.watch.stored_s.get(document_id, {})
+            tombstones = [part for part in stored if isinstance(part, Tombstone)]
+            for create in (part for part in stored if isinstance(part, Create)):
+                times_ms = {one.deleted_at_ms for one in tombstones if deletes(one, create)}
+                is_later = all(op.invoked_s > first_ended_s for op in self._origins(create))
+                if is_later and times_ms == {erased_at_ms}:
+                    what = f"a repeated erasure removes the later document {create.content!r}"
+                    yield Violation("I45", what, document_id)
+
+    def _is_copy(self, name, value, document):
+        """Whether a value with a document's trace counts, and is not from a later create of it."""
+        created = document.create.created_at_ms.to_bytes(8, "big")
+        is_restored = document.traces[0] in self._restored.get(name, b"")
+        return not is_restored and (created in value or len(self._origins(document.create)) == 1)
+
+    def _violated(self, invariant, what, document, erasure):
+        at_s = self._cluster.now_s()
+        what = f"{at_s:.4f} s: {document}: {what}: {erasure}"
+        violation = Violation(invariant, what, document and document.document_id, at_s)
+        self._cluster.watch.violations.append(violation)
+
+
+def _shares_tombstone(create, rival):
+    """Whether the tombstone of a document also deletes another, or the same one."""
+    return deletes(Tombstone(create.created_at_ms, 1 << 47).naming(Record(create)), rival)
+
+
+def _has_responded(search, name):
+    return name in search.results and name not in search.unresponsive_nodes
+
+
+def _rows(disk, *, in_files):
+    yield from disk.values.items()
+    if in_files:
+        yield from ((key, value) for key, old in disk.old_values.items() for value in old)

@@ -21,6 +21,7 @@ from scripts.mutants.forks import run_in_forks
 from tests.simulation.cluster import SimCluster
 from tests.simulation.histories import (
     random_clocks,
+    random_erasures,
     random_history,
     random_keys,
     random_layouts,
@@ -34,6 +35,7 @@ from tests.simulation.plan import Plan
 from tests.simulation.run import digest
 from tests.simulation.sometimes import (
     met_by_key,
+    met_in_erasures,
     met_in_history,
     met_in_layouts,
     met_in_lifetimes,
@@ -56,6 +58,7 @@ class Kind(NamedTuple):
 
 KINDS = {
     "clocks": Kind(random_clocks, met_in_history),
+    "erasures": Kind(random_erasures, met_in_erasures),
     "histories": Kind(random_history, met_in_history),
     "keys": Kind(random_keys, met_by_key),
     "layouts": Kind(random_layouts, met_in_layouts),

@@ -8,6 +8,8 @@ dies.
 import asyncio
 from functools import partial
 
+import msgspec
+
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
 from docservice.documents import DEFAULT_TENANT, CreateSuccess
@@ -18,9 +20,9 @@ from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import id_from_idempotency_key
 from kvnode.work import await_callback_result
 from tests.simulation.checker.history import Kind, NoAnswer, Operation, Refused
+from tests.simulation.labels import CLUSTER_ID, Labels, masked, tenant_of_key
 from tests.simulation.machine import SECRET
 
-CLUSTER_ID = "5e" * 16
 TIMEOUT_S = 2.0
 MAJORITY = 2
 #: How long after its deadline a client waits for an answer: deadlines are checked late, and clocks
@@ -64,16 +66,29 @@ class Clients:
         self.history = []
         #: The ids of the keys that have had a request by key, and so may be reused.
         self.reused_ids = set()
+        self.labels = Labels()
+        #: The tenants of the stored ids that clients know. The history has only stored ids.
+        self._tenant_by_id = {}
         self._on_success = on_success
         self._is_old_format = is_old_format
 
     def now_s(self):
         return self.loop.time()
 
+    def tenant_of(self, document_id):
+        return self._tenant_by_id.get(document_id, DEFAULT_TENANT)
+
+    def _visible(self, document_id):
+        return masked(document_id, self.tenant_of(document_id))
+
+    def _new_document(self, content, ttl_s, key, **fields):
+        label = self.labels.of(content_as_bytes(content).decode(), key)
+        return NewDocument(content, ttl_s, key, subject_hashes=label.subject_hashes, **fields)
+
     async def create(self, via, content, *, key=None, ttl_s=None, write=1, **how):
         """Create a document through a machine. ``how`` is passed on to ``_request``."""
         document_id = id_of_key(key) if key is not None else None
-        new = NewDocument(content, ttl_s, key)
+        new = self._new_document(content, ttl_s, key)
 
         async def call(documents, options, deadline_s, seen):
             return await await_callback_result(
@@ -84,14 +99,15 @@ class Clients:
 
     async def read(self, via, document_id, *, read=1, **how):
         def call(documents, *how):
-            return documents.read(document_id, *how)
+            return documents.read(self._visible(document_id), *how)
 
         return await self._request(call, Kind.READ, via, document_id, read, **how)
 
     async def delete(self, via, document_id, *, write=1, erase=False, **how):
         def call(documents, options, *how):
             nearest = ReadOptions(1, options.sloppy, options.quorum_in_each_region)
-            return documents.delete(document_id, Quorums(nearest, options), *how, erase=erase)
+            quorums = Quorums(nearest, options)
+            return documents.delete(self._visible(document_id), quorums, *how, erase=erase)
 
         return await self._request(call, Kind.DELETE, via, document_id, write, erases=erase, **how)
 
@@ -99,14 +115,14 @@ class Clients:
         """Take a document. That always needs a majority of the owners in each region."""
 
         def call(documents, _, *how):
-            return documents.take(document_id, *how)
+            return documents.take(self._visible(document_id), *how)
 
         how |= {"sloppy": False, "each_region": True, "erases": True}
         return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)
 
     async def put(self, via, key, content, quorums, *, ttl_s=None, create_only=False, **how):
         """Set a key, as ``PUT /objects/KEY`` and ``SET`` do, with that protocol's ``quorums``."""
-        new = NewDocument(content.encode(), ttl_s, key, fail_if_key_exists=create_only)
+        new = self._new_document(content.encode(), ttl_s, key, fail_if_key_exists=create_only)
 
         def call(keys, *how):
             return keys.put(new, quorums, *how)
@@ -185,9 +201,14 @@ class Clients:
         if new is not None:
             operation.content, operation.key = content_as_bytes(new.content).decode(), new.key
             operation.ttl_s, operation.create_only = new.ttl_s, new.fail_if_key_exists
+        if operation.key is not None:
+            self._tenant_by_id[document_id] = tenant_of_key(operation.key)
+        tenant = self.tenant_of(document_id)
+        if document_id is None:
+            tenant = self.labels.by_content[operation.content].tenant
         seen = session.begin(operation) if session is not None else Session()
         try:
-            answer = await self._ask(operation, call, seen)
+            answer = await self._ask(operation, call, seen, tenant)
         except (StoreError, NoAnswer) as error:
             operation.answer = error
             if session is not None and isinstance(error, StoreError):
@@ -196,15 +217,17 @@ class Clients:
         else:
             if session is not None:
                 session.end(operation, seen)
-            operation.answer = answer
             if isinstance(answer, CreateSuccess):
-                operation.document_id = answer.document_id
+                operation.document_id = masked(answer.document_id, tenant)
+                answer = msgspec.structs.replace(answer, document_id=operation.document_id)
+                self._tenant_by_id[operation.document_id] = tenant
+            operation.answer = answer
             self._on_success(operation)
             return answer
         finally:
             operation.answered_s = self.loop.time()
 
-    async def _ask(self, operation, call, seen):
+    async def _ask(self, operation, call, seen, tenant):
         machine = self.machines[operation.via]
         if machine.documents is None or machine.process.dead:
             raise Refused(f"{operation.via} does not listen")
@@ -212,10 +235,8 @@ class Clients:
         operation.is_old_format = self._is_old_format()
         timeout_s = operation.deadline_s - operation.invoked_s
         deadline_s = machine.clock.monotonic_s() + timeout_s
-        process = machine.process
-        task = self.loop.spawn(
-            process, call(machine.documents, operation.options, deadline_s, seen)
-        )
+        process, documents = machine.process, machine.documents.for_tenant(tenant)
+        task = self.loop.spawn(process, call(documents, operation.options, deadline_s, seen))
         await asyncio.wait(
             [task, machine.gone],
             timeout=timeout_s + PATIENCE_S,
@@ -226,15 +247,17 @@ class Clients:
         if process.dead:
             # The process may also have ended by itself, because its disk failed.
             operation.disturbed = True
-        task.add_done_callback(_nobody_listens)
+        task.add_done_callback(ignore_late_answer)
         raise NoAnswer(f"{operation.via} did not answer")
 
 
 def id_of_key(key):
-    return id_from_idempotency_key(bytes.fromhex(CLUSTER_ID), DEFAULT_TENANT, key)
+    """Return the id under which a key's document is stored."""
+    tenant = tenant_of_key(key)
+    return masked(id_from_idempotency_key(bytes.fromhex(CLUSTER_ID), tenant, key), tenant)
 
 
-def _nobody_listens(task):
+def ignore_late_answer(task):
     """Ignore an answer that arrives after its client has left."""
     if not task.cancelled():
         task.exception()

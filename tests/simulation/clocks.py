@@ -69,7 +69,7 @@ class ClockFaults(Trouble):
 
     def judge(self):
         """Check rules 3 and 4. Call this after clients have stopped, before any other check."""
-        deletes = [op for op in self._cluster.history if op.kind is Kind.DELETE]
+        deletes = [op for op in self._cluster.operations() if op.kind is Kind.DELETE]
         deleted_s = {op.document_id: op.invoked_s for op in reversed(deletes)}
         for op in self._cluster.history:
             if isinstance(op.answer, CreateSuccess) and op.ttl_s is not None:

@@ -29,8 +29,9 @@ from kvnode.topology.settings import (
     RegionSettings,
     ReplicationSettings,
 )
-from tests.simulation.clients import CLUSTER_ID, Clients, id_of_key
+from tests.simulation.clients import Clients, id_of_key
 from tests.simulation.invariants import DiskWatch
+from tests.simulation.labels import CLUSTER_ID
 from tests.simulation.loop import TEST
 from tests.simulation.machine import NodeMachine, ServiceMachine
 from tests.simulation.processes import ProcessState
@@ -114,6 +115,8 @@ class SimCluster(Clients):
         #: The newest layouts that any node knows.
         self.rings = first.copy()
         self.faults = []
+        #: The clients that erase, in a history that has them (``erasers``).
+        self.erasers = None
         #: Machines that must stay down until they are repaired.
         self.in_repair = {}
         self.nodes = {}
@@ -149,6 +152,13 @@ class SimCluster(Clients):
     @property
     def ring(self):
         return self.rings.by_region[REGION]
+
+    def operations(self):
+        """Return the history, with the deletes that erasures imply, in the order of their starts."""
+        if self.erasers is None:
+            return self.history
+        implied = self.erasers.receipts.implied_deletes()
+        return sorted([*self.history, *implied], key=lambda op: op.invoked_s)
 
     def _has_old_format(self):
         started = [machine for machine in self.alive() if machine.documents is not None]

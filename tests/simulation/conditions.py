@@ -36,6 +36,8 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     reuses_deleted_keys: bool = False
     #: A deadline so short that erasure passes run, and clear the erasure marks.
     erasure_deadline_s: float | None = None
+    #: Whether documents have tenants and subjects, and clients erase them (``erasers``).
+    erasures: bool = False
     #: Whether programs use the Python client (``programs``). Then all nodes serve HTTP.
     programs: bool = False
     #: Whether only hints make replicas converge: no process dies, and reads repair only what their
@@ -50,7 +52,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
 USUAL = Conditions()
 
 
-def conditions_of(seed, plan, *, lossless=False):
+def conditions_of(seed, plan, *, lossless=False, erasures=False):
     """Draw the conditions of a seed, as far as the plan admits them.
 
     Args:
@@ -68,7 +70,9 @@ def conditions_of(seed, plan, *, lossless=False):
     return Conditions(
         sizes=sizes.draw(small) if small else {},
         tick_ms=ticks.choice(_TICKS_MS) if ticks else None,
-        programs=drawn("programs", share) is not None,
+        erasures=erasures,
+        # Programs have no tokens, which a cluster with tenants needs.
+        programs=drawn("programs", 0.0 if erasures else share) is not None,
         hints_alone=drawn("hints alone", share) is not None,
         rounds=2 if drawn("twice", share) else 1,
         key_clients=drawn("key clients") is not None,

@@ -147,7 +147,7 @@ def _judge(cluster):
                 held = [one or (record if over else None) for one in held]
         return held
 
-    watch.violations += judge_converged(cluster.history, stored, watch, cluster.loop.time())
+    watch.violations += judge_converged(cluster.operations(), stored, watch, cluster.loop.time())
     for name, since_s in watch.undoubted.items():
         # A partition that is unfenced before the next commit never reaches the disk as fenced.
         if any(line.at_s > since_s for line in cluster.nodes[name].events("node.fenced")):

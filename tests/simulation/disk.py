@@ -68,6 +68,8 @@ class SimDisk(MemoryDisk):
         self.values = dict(values)
         self.sorted_keys = sorted(values)
         self.damaged.clear()
+        if self.old_values:
+            self.old_values.clear()
 
     def flip(self, key, position):
         """Invert one byte of a value without the engine noticing."""

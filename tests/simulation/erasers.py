@@ -82,7 +82,7 @@ class Erasers(Trouble):
 
     def __init__(self, cluster):
         super().__init__(cluster)
-        self.receipts = ReceiptWatch(cluster)
+        self.receipts = cluster.watch.receipts = ReceiptWatch(cluster)
         self.all = []
         self._tasks = []
         self._may_poll_all = asyncio.Event()

@@ -110,3 +110,4 @@ _CONTENT_OF = {
     keys.IDEMPOTENCY_VOTE_PREFIX: _in_format5_vote,
     keys.IDEMPOTENCY_CONFLICT_PREFIX: _in_conflict,
 }
+CONTENT_PREFIXES = frozenset(_CONTENT_OF)

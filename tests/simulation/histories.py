@@ -31,7 +31,7 @@ from tests.simulation.checker.workload import (
 )
 from tests.simulation.clocks import NOTICED_S, RETENTION_S, ClockFaults
 from tests.simulation.cluster import DOCS, REGION, settings_of
-from tests.simulation.conditions import conditions_of
+from tests.simulation.conditions import Conditions, conditions_of
 from tests.simulation.convergence import converge, delivered, ended, fenced, level
 from tests.simulation.flow import WINDOW_BYTES
 from tests.simulation.loop import TEST, Order
@@ -62,9 +62,9 @@ _SLOW_LINK_S = (0.001, 0.08)
 _WINDOWS_BYTES = (WINDOW_BYTES, WINDOW_BYTES, 2048, 256)
 
 
-def random_history(seed, plan=None):
+def random_history(seed, plan=None, *, erasures=False):
     plan = plan or Plan()
-    conditions = conditions_of(seed, plan, lossless=True)
+    conditions = conditions_of(seed, plan, lossless=True, erasures=erasures)
     chance = Random(f"{seed}/configuration")
     settings, order = random_settings(chance), random_order(chance)
     if conditions.hints_alone:
@@ -93,14 +93,14 @@ def random_history(seed, plan=None):
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
 
-def random_lifetimes(seed, plan=None):
+def random_lifetimes(seed, plan=None, *, erasures=False):
     """Run and check a seed's history in which documents expire or are purged, and disks are lost.
 
     The cluster heals by its own background work alone. In the end every deleted document has left
     every disk.
     """
     plan = plan or Plan()
-    conditions = conditions_of(seed, plan)
+    conditions = conditions_of(seed, plan, erasures=erasures)
     chance = Random(f"{seed}/lifetimes")
     settings, order = short_lived(chance), random_order(chance)
     nemeses, window_bytes = chance.randint(0, 2), chance.choice(_WINDOWS_BYTES)
@@ -123,7 +123,7 @@ def random_lifetimes(seed, plan=None):
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
 
-def random_keys(seed, plan=None):
+def random_keys(seed, plan=None, *, erasures=False):
     """Run and check a seed's history in which many clients reuse a few keys, and do nothing else.
 
     Other histories have such clients too. This one is small, and its requests often meet an expiry
@@ -132,7 +132,7 @@ def random_keys(seed, plan=None):
     """
     plan = plan or Plan()
     conditions = msgspec.structs.replace(
-        conditions_of(seed, plan), reuses_deleted_keys=seed % 2 == 1
+        conditions_of(seed, plan, erasures=erasures), reuses_deleted_keys=seed % 2 == 1
     )
     chance = Random(f"{seed}/keys")
     settings = (far_apart if chance.random() < 0.35 else short_lived)(chance)
@@ -165,7 +165,7 @@ def random_keys(seed, plan=None):
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
 
-def random_regions(seed, plan=None):
+def random_regions(seed, plan=None, *, erasures=False):
     """Run and check a seed's history with cut-off regions, expiry and purges.
 
     It is judged like ``random_lifetimes``: in the end all regions hold the same, and nothing that
@@ -173,7 +173,7 @@ def random_regions(seed, plan=None):
     operators declare a region gone, and later declare it back.
     """
     plan = plan or Plan()
-    conditions = conditions_of(seed, plan)
+    conditions = conditions_of(seed, plan, erasures=erasures)
     chance = Random(f"{seed}/regions")
     settings, order = far_apart(chance), random_order(chance)
     nemeses = chance.randint(0, 1)
@@ -199,7 +199,7 @@ def random_regions(seed, plan=None):
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
 
-def random_returns(seed, plan=None):
+def random_returns(seed, plan=None, *, erasures=False):
     """Run and check a seed's history in which replaced hosts come back.
 
     No disk of a present node is lost, so every acknowledged write must survive. That includes
@@ -207,7 +207,7 @@ def random_returns(seed, plan=None):
     space.
     """
     plan = plan or Plan()
-    conditions = msgspec.structs.replace(conditions_of(seed, plan), secure=True)
+    conditions = msgspec.structs.replace(conditions_of(seed, plan, erasures=erasures), secure=True)
     chance = Random(f"{seed}/returns")
     settings, order = random_settings(chance), random_order(chance)
     settings = msgspec.structs.replace(settings, hints=HintSettings())
@@ -244,7 +244,7 @@ def _in_regions(settings, chance):
     return msgspec.structs.replace(settings, node=apart.node, regions=apart.regions)
 
 
-def random_sessions(seed, plan=None):
+def random_sessions(seed, plan=None, *, erasures=False):
     """Run and check a seed's history in which clients use session tokens.
 
     In every second history documents expire or are purged, and disks are lost. In the others, every
@@ -252,7 +252,7 @@ def random_sessions(seed, plan=None):
     regions.
     """
     plan = plan or Plan()
-    conditions = conditions_of(seed, plan)
+    conditions = conditions_of(seed, plan, erasures=erasures)
     chance = Random(f"{seed}/sessions")
     ending = chance.random() < 0.5
     settings = short_lived(chance) if ending else random_settings(chance)
@@ -290,14 +290,14 @@ def random_sessions(seed, plan=None):
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
 
-def random_layouts(seed, plan=None):
+def random_layouts(seed, plan=None, *, erasures=False):
     """Run and check a seed's history with layout changes during faults of all kinds.
 
     It is judged like ``random_lifetimes``, with one region or two; some clients use session tokens.
     Clients go on until the last change has ended.
     """
     plan = plan or Plan()
-    conditions = conditions_of(seed, plan)
+    conditions = conditions_of(seed, plan, erasures=erasures)
     chance = Random(f"{seed}/layouts")
     settings, order = _with_spares(short_lived(chance), chance), random_order(chance)
     nemeses, struck, of_old = chance.randint(0, 2), chance.random() < 0.8, chance.random() < 0.6
@@ -333,7 +333,7 @@ def random_layouts(seed, plan=None):
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
 
-def random_clocks(seed, plan=None):
+def random_clocks(seed, plan=None, *, erasures=False):
     """Run and check a seed's history in which clocks are wrong by seconds to years.
 
     Documents expire and are purged meanwhile. In half of the histories owners change, in some of
@@ -358,7 +358,17 @@ def random_clocks(seed, plan=None):
         await works(cluster)
         await probe(cluster)
 
-    return simulate(scenario, seed, settings, order=order)
+    return simulate(scenario, seed, settings, order=order, conditions=Conditions(erasures=erasures))
+
+
+def random_erasures(seed, plan=None):
+    """Run and check a seed's history of another kind, in which clients also erase (``erasers``)."""
+    kinds = (
+        *(random_keys, random_history, random_lifetimes, random_regions),
+        *(random_keys, random_history, random_sessions, random_layouts),
+        *(random_keys, random_returns, random_clocks),
+    )
+    return kinds[seed % len(kinds)](seed, plan, erasures=True)
 
 
 def _for_wrong_clocks(settings):
@@ -439,6 +449,7 @@ def random_order(chance):
 
 async def _live(cluster, troubles, for_s):
     """Let clients work under faults for a while. Returns when every fault is undone."""
+    troubles = troubles if cluster.erasers is None else [cluster.erasers, *troubles]
     running = [cluster.loop.create_task(trouble.run()) for trouble in troubles]
     await asyncio.sleep(for_s)
     for trouble in troubles:

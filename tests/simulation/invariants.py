@@ -136,6 +136,8 @@ class DiskWatch:
         #: For each create that has lost a conflict on some disk, the record that replaced it.
         self._displaced_by = {}
         self.atlas = Atlas(disks, true_s)
+        #: The judge of erasures, in a history that has them (``checker.receipts``).
+        self.receipts = None
         #: Machines whose disk was replaced and that are not fenced yet, with the time of
         #: replacement.
         self.undoubted = {}
@@ -174,6 +176,8 @@ class DiskWatch:
         self._latest_ms = latest_ms
 
     def committed(self, disk, changes):
+        if self.receipts is not None:
+            self.receipts.committed(disk, changes)
         for key in unmarked_drops(disk, changes, self._rings.partitions):
             what = f"{disk.name} drops content without an erasure mark, in the row {key!r}"
             self._violated("I39", what, None)
@@ -570,6 +574,8 @@ class DiskWatch:
             values: The new contents.
         """
         self.atlas.destroys(machine)
+        if self.receipts is not None:
+            self.receipts.disk_replaced(machine, values)
         self.spoken.forget(machine, values)
         if self._rings.partitions_of(NodeId(machine)) and self._is_behind(machine, values):
             self.undoubted[machine] = self._true_s()

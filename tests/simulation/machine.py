@@ -184,6 +184,8 @@ class NodeMachine(Machine):
         self.engine = None
         #: Whether it serves the document API over HTTP, from its next start on.
         self.serves_http = False
+        #: Called with each node that has started.
+        self.on_started = lambda node: None
         self._on_absent = on_absent
         self._latencies = loop.stream(f"disk/{own.id}")
         self._power = loop.stream(f"power/{own.id}")
@@ -234,6 +236,7 @@ class NodeMachine(Machine):
             self.exit()
             return
         self._show_absences(node)
+        self.on_started(node)
         self.node = node
         self.documents = DocumentService(
             node.coordinator,
@@ -242,6 +245,7 @@ class NodeMachine(Machine):
             entropy=entropy,
             region=self.own.region,
             secret=SECRET,
+            has_tenants=self.settings.secure,
         )
         listener = await self._serve_http(node) if self.serves_http else None
         await node.run()
@@ -327,6 +331,10 @@ class NodeMachine(Machine):
         assert self.node is not None, f"{self.name} has not started"
         return self.node
 
+    @property
+    def subject_eraser(self):
+        return self.serving.erasures
+
     def stored(self, document_id):
         encoded = self.disk.values.get(record_key(document_id))
         return decode(document_id, encoded) if encoded is not None else None
@@ -341,6 +349,10 @@ class ServiceMachine(Machine):
     def __init__(self, loop, settings, rings, name):
         super().__init__(loop, settings, rings, name, settings.node[0].region)
         self._client = None
+
+    @property
+    def subject_eraser(self):
+        return self._client
 
     def reaches(self, node):
         return self._client is not None and self._client._transport.connected(NodeId(node))
@@ -363,5 +375,11 @@ class ServiceMachine(Machine):
             release="1.0",
         )
         self.documents = DocumentService(
-            self._client, self.settings, clock=self.clock, entropy=entropy, region=self.region
+            self._client,
+            self.settings,
+            clock=self.clock,
+            entropy=entropy,
+            region=self.region,
+            secret=SECRET,
+            has_tenants=self.settings.secure,
         )

@@ -37,6 +37,8 @@ _PAUSE_S = 1.0
 
 async def probe(cluster):
     """Use every key and take every live document, and record a violation for each that fails."""
+    if cluster.erasers is not None:
+        await cluster.erasers.finish()
     await cluster.until_none(lambda: _on_probation(cluster), _PROBATION_S)
     await cluster.until_none(lambda: _open_votes(cluster), _SETTLED_S)
     vias, quorums = cycle([*cluster.rings.nodes, DOCS]), redis_quorums(cluster.settings)

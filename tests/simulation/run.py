@@ -17,6 +17,7 @@ from tests.simulation.checker import history
 from tests.simulation.checker.checks import Violation, judge
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.conditions import USUAL, in_force
+from tests.simulation.erasers import Erasers
 from tests.simulation.loop import Order, SimLoop
 from tests.simulation.messages import messages
 from tests.simulation.ports import START_MS
@@ -81,7 +82,9 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
         settings = replace(settings, lifecycle=lifecycle)
     if conditions.reuses_deleted_keys:
         settings = replace(settings, documents=replace(settings.documents, reuse_deleted_keys=True))
-    cluster = SimCluster(loop, settings)
+    cluster = SimCluster(loop, replace(settings, secure=True) if conditions.erasures else settings)
+    if conditions.erasures:
+        cluster.erasers = Erasers(cluster)
     if conditions.tick_ms is not None:
         for machine in cluster.machines.values():
             machine.clock.coarsen(conditions.tick_ms)
@@ -98,7 +101,7 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
         try:
             loop.run(main())
             name_the_unnamed(cluster)
-            cluster.watch.violations += judge(cluster.history, cluster.watch)
+            cluster.watch.violations += judge(cluster.operations(), cluster.watch)
             _raise_first(cluster.watch.violations)
         except BaseException as error:
             for note in [f"conditions: {conditions}", *report(cluster, error)]:
@@ -186,4 +189,4 @@ def timeline(cluster, document_id, until_s):
     events += sent[-_MESSAGES_SHOWN:]
     owners = ", ".join(cluster.owners(document_id))
     head = f"timeline of {document_id.hex()}, owned by {owners}:"
-    return history.timeline(head, document_id, cluster.history, events)
+    return history.timeline(head, document_id, cluster.operations(), events)

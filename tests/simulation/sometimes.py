@@ -112,6 +112,11 @@ def met_by_key(cluster):
     return met
 
 
+def met_in_erasures(cluster):
+    """Count the rare paths of erasures."""
+    return cluster.erasers.receipts.met
+
+
 def met_in_sessions(cluster):
     """Count the paths of ``met_in_history`` and those of ``met_with_tokens``."""
     met = met_in_history(cluster)

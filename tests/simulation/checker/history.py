@@ -63,6 +63,8 @@ class Operation(msgspec.Struct, eq=False):
     if_match: str | None = None
     #: Whether it drops the content: a take, or an erasing delete.
     erases: bool = False
+    #: Whether no client has sent it, and it stands for an erasure (``receipts``).
+    is_implied: bool = False
     answered_s: float | None = None
     answer: Answer = None
     #: Whether some node used a cluster format in which keys have no generations.
@@ -174,7 +176,7 @@ class Operation(msgspec.Struct, eq=False):
         elif not self.options.sloppy:
             asked += " strict"
         if self.erases and self.kind is Kind.DELETE:
-            asked += " erasing"
+            asked += " implied by an erasure" if self.is_implied else " erasing"
         if self.by_key:
             asked += " create-only" if self.create_only else " by key"
         if self.if_match is not None:

@@ -89,7 +89,6 @@ class ReceiptWatch:
         #: For each attempt to erase a key again: its id, the attempt's timestamp, and when the
         #: first attempt had ended.
         self._repeats = []
-        self._implied = {}
         self._creates, self._indexed_count = {}, 0
         self.met = Counter()
         for machine in cluster.nodes.values():
@@ -162,18 +161,26 @@ class ReceiptWatch:
             or not any(op.via in issued.unresponsive for op in self._origins(document.create))
         ]
 
-    def erasable_since_s(self, create):
-        """Return from when an order may remove a document, or infinity if none may."""
-        label = create and self._cluster.labels.by_content.get(create.content.decode())
+    def may_erase(self, create):
+        """Whether an order may remove a document."""
+        return create is not None and self._erasable_since_s(self._origins(create), [create]) < inf
+
+    def _erasable_since_s(self, requests, creates):
+        """Return from when an order may remove a content, or infinity if none may.
+
+        Args:
+            requests: The creates that have sent it.
+            creates: The documents that are known to have it.
+        """
+        label = self._cluster.labels.by_content[requests[0].content]
+        created_ms = min((create.created_at_ms for create in creates), default=0)
         return min(
             (
                 issued.issued_s
                 for issued in self.orders.values()
-                if label
-                and issued.stored_s
-                and label.is_selected_by(issued.tenant, issued.subject)
-                and create.created_at_ms <= issued.created_until_ms
-                and not all(self._knew(issued, op) for op in self._origins(create))
+                if label.is_selected_by(issued.tenant, issued.subject)
+                and created_ms <= issued.created_until_ms
+                and not all(self._knew(issued, op) for op in requests)
             ),
             default=inf,
         )
@@ -187,24 +194,34 @@ class ReceiptWatch:
 
     def _origins(self, create):
         """Return the requests that have sent a document's content."""
+        return self._requests_by_content()[create.content.decode()]
+
+    def _requests_by_content(self):
         history = self._cluster.history
         for op in history[self._indexed_count :]:
-            self._creates.setdefault(op.content, []).append(op)
+            if op.kind is Kind.CREATE:
+                self._creates.setdefault(op.content, []).append(op)
         self._indexed_count = len(history)
-        return self._creates[create.content.decode()]
+        return self._creates
 
     def implied_deletes(self):
         """Return a delete with an unknown outcome for each document that an erasure may remove."""
-        for document_id, parts in self._cluster.watch.stored_creates.items():
-            for create in parts:
-                if create not in self._implied and (since_s := self.erasable_since_s(create)) < inf:
-                    self._implied[create] = document_id, since_s
-        deletes = list(self._set_deletes)
-        for create, (document_id, since_s) in self._implied.items():
-            for rival in self._cluster.watch.stored_creates[document_id]:
-                if _shares_tombstone(create, rival):
-                    deletes.append(self._new_delete(document_id, since_s, rival.content.decode()))
-        return deletes
+        implied = list(self._set_deletes)
+        for content, requests in self._requests_by_content().items():
+            document_id = requests[0].document_id
+            stored = self._cluster.watch.stored_s.get(document_id, ())
+            known = [part for part in stored if isinstance(part, Create)]
+            known += [op.answer.stored_document for op in requests if op.acknowledged]
+            own = [create for create in known if create.content.decode() == content]
+            if document_id and (since_s := self._erasable_since_s(requests, own)) < inf:
+                rivals = [
+                    rival.content.decode()
+                    for rival in known
+                    if any(_shares_tombstone(create, rival) for create in own)
+                ]
+                for removed in dict.fromkeys([content, *rivals]):
+                    implied.append(self._new_delete(document_id, since_s, removed))
+        return implied
 
     def _new_delete(self, document_id, since_s, content=None):
         options = _EVERYWHERE if content else WriteOptions(1, sloppy=True)

@@ -106,7 +106,7 @@ class Workload(Trouble):
                 key = f"{kind} {era}.{chance.randrange(_KEYS)}"
                 body = f"{key}, body {chance.randrange(_BODIES)}{mark}"
                 write = max(level, _QUORUM) if kind == "strong" else 1
-                await cluster.create(via, body, key=f"{key}{mark}", write=write, **how)
+                await cluster.create(via, body, key=cluster.labels.key(key + mark), write=write, **how)
             case "delete" | "erase":
                 await cluster.delete(via, self._known(), write=level, erase=kind == "erase", **how)
             case "read":
@@ -281,7 +281,8 @@ class KeyClients(Trouble):
         return redis_quorums(settings) if is_redis else object_quorums(settings)
 
     async def _call(self, kind, index, session=None):
-        cluster, chance, key = self._cluster, self._chance, f"reused {index}"
+        cluster, chance = self._cluster, self._chance
+        key = cluster.labels.key(f"reused {index}")
         via, quorums = chance.choice(list(cluster.machines)), self._quorums_of(index)
         how = {"timeout_s": chance.choice(_TIMEOUTS_S), "session": session}
         write, erase = quorums.write, chance.random() < 0.5

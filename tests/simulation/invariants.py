@@ -358,8 +358,14 @@ class DiskWatch:
             or owner in self.purged.get(document_id, ())
             or self._excused(owner, document_id)
             or self._expired_or_displaced(disk, wanted)
+            or self._is_ordered_erased(wanted)
             or self.is_purged(disk, document_id, wanted)
         )
+
+    def _is_ordered_erased(self, record):
+        """Whether an erasure order may remove a live document, whose copies then need not arrive."""
+        is_live = record is not None and record.tombstone is None
+        return is_live and self.receipts is not None and self.receipts.may_erase(record.create)
 
     def _expired(self, disk, record):
         expires_at_ms = record.create.expires_at_ms if record.create is not None else 0
@@ -479,6 +485,8 @@ class DiskWatch:
         old = readable(document_id, encoded)
         stored = readable(document_id, self._disks[target].values.get(record_key(document_id)))
         if old is not None and (covers(new, old) or covers(stored, old)):
+            return
+        if self._is_ordered_erased(old):
             return
         what = f"{disk.name} dropped its hint {describe(old)}"
         partition = partition_of(document_id, self._rings.partitions)

@@ -163,7 +163,7 @@ class ReceiptWatch:
 
     def may_erase(self, create):
         """Whether an order may remove a document."""
-        return create is not None and self._erasable_since_s(self._origins(create), [create]) < inf
+        return self._erasable_since_s(self._origins(create), [create]) < inf
 
     def _erasable_since_s(self, requests, creates):
         """Return from when an order may remove a content, or infinity if none may.

@@ -10,6 +10,7 @@ the run.
 """
 
 import json
+import re
 import shutil
 import signal
 import subprocess
@@ -59,6 +60,7 @@ _PENDING_DOCUMENTS: Final = 30
 _TIMEOUT_S: Final = 1200.0
 _UNREADABLE_TIMEOUT_S: Final = 60.0
 _GONE: Final = 410
+_REQUEST_EVENT: Final = re.compile(rb'"erasure\.(requested|ordered)"')
 
 
 class _Round(NamedTuple):
@@ -156,7 +158,7 @@ class _Run:
     def _arguments_for(self, documents: Sequence[Document]) -> list[str]:
         file = self._cluster.directory / "ids.txt"
         file.write_text("".join(f"{document.id}\n" for document in documents), "ascii")
-        return ["--from", str(file), "--tenant", documents[0].person.tenant]
+        return ["--ids-from", str(file), "--tenant", documents[0].person.tenant]
 
     # Documents ----------------------------------------------------------------------------------
 
@@ -276,13 +278,13 @@ class _Run:
             say(f"exit code {command.returncode}: {_summary(receipt)}")
             if command.returncode != 1 or json.loads(receipt.read_bytes())["complete"]:
                 self._report([f"the erasure of {erasure.name} succeeded without all nodes"])
-        replayed = self._erase("--replay", str(receipt), "--backup", str(self._backup))
+        replayed = self._erase("--receipt", str(receipt), "--backup", str(self._backup))
         rewritten_bytes = sum(node["rewritten_bytes"] for node in replayed["nodes"])
         say(f"the receipt is complete, after another {rewritten_bytes / 1e6:,.0f} MB of rewrites")
 
     def _requested_count(self) -> int:
         logs = (self._cluster.var.log_file(node).read_bytes() for node in (_HOLDER, _KILLED))
-        return sum(log.count(b'"erasure.requested"') for log in logs)
+        return sum(len(_REQUEST_EVENT.findall(log)) for log in logs)
 
     @contextmanager
     def _unavailable_nodes(self) -> Iterator[None]:

@@ -18,7 +18,7 @@ from scripts.stage.checker import Violation
 from scripts.stage.cluster import ClusterError
 from scripts.stage.workload.history import Document, Operation, Result, documents_of
 from scripts.stage.workload.kinds import CLIENT_DELETE, Kind
-from scripts.stage.workload.process import Command, Fill, ReadBack, SendEach, Start
+from scripts.stage.workload.process import Command, Fill, Finalized, ReadBack, SendEach, Start
 from scripts.stage.workload.target import Target
 
 HISTORY_FILE: Final = "history.json"
@@ -88,10 +88,14 @@ class Load:
         return operations
 
     def note_finalized(self, http: HttpSettings = _DEFAULT_HTTP) -> None:
-        """Record that the cluster has just finalized its upgrade, so no old defect is excused."""
+        """Record that the cluster has just finalized its upgrade.
+
+        From then on, the clients use subjects, and no defect of the old format is excused.
+        """
         # The elections of the old format have ended after one request timeout.
         finalized_s = time.time() + http.request_timeout_ms / 1000
         self.target = msgspec.structs.replace(self.target, finalized_s=finalized_s)
+        self.run(Finalized(finalized_s))
 
     def fill(self, count: int) -> list[Document]:
         """Create documents in bulk while the clients are stopped. Raises ClusterError."""

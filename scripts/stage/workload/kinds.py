@@ -207,7 +207,7 @@ async def _erase_subject(
     while time.monotonic() < deadline_s:
         if response.status < 300:
             state = json.loads(response.body)
-            if state["nodes_dropped"] >= (state["nodes"] if waits_for_all else 2):
+            if state["nodes_pending_drop"] <= (0 if waits_for_all else state["nodes"] - 2):
                 return [Reply(Result.OK)] * len(calls)
         await asyncio.sleep(_ERASURE_POLL_S)
         with suppress(NotSent, NoResponse):

@@ -38,6 +38,8 @@ class Stop(msgspec.Struct, tag=True):
 class Finalized(msgspec.Struct, tag=True):
     """Use subjects from now on, because the cluster's upgrade has been finalized."""
 
+    at_s: float
+
 
 class Fill(msgspec.Struct, tag=True):
     """See ``batches.fill``."""
@@ -97,8 +99,8 @@ async def _serve(target: Target) -> None:
                     await _wait_for_all_kinds(requests)
                     clients.stop()
                     await running
-                case Finalized():
-                    requests.target = msgspec.structs.replace(target, is_finalized=True)
+                case Finalized(at_s):
+                    requests.target = msgspec.structs.replace(target, finalized_s=at_s)
                 case Fill(count):
                     await batches.fill(requests, count)
                 case SendEach(name, documents, once):

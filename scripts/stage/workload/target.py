@@ -1,5 +1,6 @@
 """Describes the cluster under test, and what a kind of request needs from it."""
 
+from math import inf
 from typing import Final
 
 import msgspec
@@ -28,8 +29,6 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     release: tuple[int, int] | None = None
     #: The time from which a cluster that ran an older release uses the newest format, if it does.
     finalized_s: float | None = None
-    #: Whether such a cluster's upgrade has been finalized, so that it accepts subjects.
-    is_finalized: bool = False
     #: Whether the URLs belong to a load balancer that repeats requests.
     load_balancer: bool = False
     #: The cluster's ``lifecycle.tombstone_retention_s`` and ``lifecycle.clock_skew_max_s``.
@@ -61,8 +60,7 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
         """Return the reason why a target cannot serve the request, or "" if it can."""
         if target.release is not None and target.release < self.release:
             return "needs release {}.{}".format(*self.release)
-        is_old = target.release is not None and target.release < GENERATIONS_RELEASE
-        if self.subjects and is_old and not target.is_finalized:
+        if self.subjects and not target.has_generations_at(inf):
             return "needs a finalized upgrade"
         if self.redis and not target.redis:
             return "no Redis port"

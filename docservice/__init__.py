@@ -6,6 +6,7 @@
     keys.py            the rules for write-once keys, for /objects and Redis
     generations.py     limits a delete to one generation of a key
     subjects.py        the people whose data a document holds
+    key_hashes.py      hashes keys with the cluster secret, so that ids do not reveal them
     format5.py         finishes a put that has lost, until the upgrade is finalized
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs

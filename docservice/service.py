@@ -20,6 +20,7 @@ import msgspec
 from docservice.authentication import Authenticator
 from docservice.documents import DEFAULT_TENANT, DocumentService
 from docservice.events import DocumentEventLogger
+from docservice.key_hashes import KeyHasher
 from docservice.keys import KeyService
 from docservice.quotas import QuotaAccount, Quotas
 from docservice.session import SessionTokenCodec
@@ -47,6 +48,7 @@ class Caller(msgspec.Struct, frozen=True):
     document_service: DocumentService
     key_service: KeyService
     subject_service: SubjectService
+    key_hasher: KeyHasher
     permissions: Grant | None = None
     quota_account: QuotaAccount | None = None
 
@@ -155,7 +157,11 @@ class Service:
         documents = self.documents.for_tenant(tenant)
         hasher = SubjectHasher(self._secret, bytes.fromhex(self.settings.cluster_id), tenant)
         subjects = SubjectService(self._store, self._eraser, hasher, tenant)
-        return Caller(documents, KeyService(documents, self._clock), subjects, grant, account)
+        keys, key_hasher = (
+            KeyService(documents, self._clock),
+            KeyHasher(self._store, self._secret, tenant),
+        )
+        return Caller(documents, keys, subjects, key_hasher, grant, account)
 
     def _reset_auth_cache_and_quotas(self) -> None:
         assert self.quotas is not None

@@ -58,6 +58,7 @@ class SubjectService:
         self._eraser = eraser
         self._tenant = tenant
         self._hasher = hasher
+        self.key_id = hasher.key_id
 
     def hashes_to_store(
         self, subjects: Sequence[str], exported_hashes: Sequence[str] = (), key_id: str = ""
@@ -73,7 +74,7 @@ class SubjectService:
                 f"The document has {count:,} subjects; the limit is {SUBJECTS_PER_DOCUMENT_MAX}"
             )
         hashes = {*map(self._hash, subjects), *map(_parse_hash, exported_hashes)}
-        if exported_hashes and key_id != self._hasher.key_id:
+        if exported_hashes and key_id != self.key_id:
             raise InvalidSubjects(
                 "subject_key_id is missing, or belongs to another tenant or cluster, so no erasure "
                 "would find this document by its subject_hashes; load it into the original tenant "

@@ -20,7 +20,6 @@ Rules for layout changes
 """
 
 import asyncio
-import hmac
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -88,6 +87,7 @@ from kvnode.topology.ids import (
     DocumentId,
     NodeId,
     derive_tenant_id_xor_mask,
+    fingerprint_secret,
     xor_id_with_tenant_mask,
 )
 from kvnode.topology.layout import Layout
@@ -181,7 +181,7 @@ class Node:
     @property
     def cluster_secret_fingerprint(self) -> str:
         """A fingerprint that identifies the cluster secret without revealing it."""
-        return hmac.digest(self._secret, b"stele backup", "sha256")[:8].hex()
+        return fingerprint_secret(self._secret)
 
     @property
     def peers_in_region(self) -> list[NodeId]:

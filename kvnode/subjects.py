@@ -17,6 +17,8 @@ import hmac
 from collections.abc import Iterable
 from typing import Final
 
+from kvnode.topology.ids import fingerprint_secret
+
 SUBJECTS_PER_DOCUMENT_MAX: Final = 16
 #: The limit on a subject's length in UTF-8. A subject is not empty, and is not normalised.
 SUBJECT_BYTES_MAX: Final = 255
@@ -25,6 +27,14 @@ SUBJECT_HASH_BYTES: Final = 16
 SUBJECT_PREFIX_BYTES: Final = 3
 _TENANT_KEY_HMAC_LABEL: Final = b"stele subjects "
 _KEY_ID_BYTES: Final = 8
+
+
+def subject_key_id(cluster_id: bytes, secret_fingerprint: str, tenant: str) -> str:
+    """Return ``SubjectHasher.key_id``. An export computes it from a backup, which has no secret."""
+    named = f"{secret_fingerprint} {tenant}" if tenant else ""
+    return hashlib.blake2b(
+        named.encode(), key=cluster_id, digest_size=_KEY_ID_BYTES, person=b"stele-key-id"
+    ).hexdigest()
 
 
 class SubjectHasher:
@@ -39,13 +49,8 @@ class SubjectHasher:
         self._key = cluster_id
         if tenant:
             self._key += hmac.digest(secret, _TENANT_KEY_HMAC_LABEL + tenant.encode(), "sha256")
-
-    @property
-    def key_id(self) -> str:
-        """A fingerprint of the key. Hashes are valid wherever the fingerprint is the same."""
-        return hashlib.blake2b(
-            key=self._key, digest_size=_KEY_ID_BYTES, person=b"stele-key-id"
-        ).hexdigest()
+        #: A fingerprint of the key. Hashes are valid wherever the fingerprint is the same.
+        self.key_id = subject_key_id(cluster_id, fingerprint_secret(secret), tenant)
 
     def hash(self, subject: str) -> bytes:
         return hashlib.blake2b(

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. Loading an export restores each document's content, tenant and expiry time. If the export
-   format cannot represent a document exactly, the document is skipped and counted.
+1. Loading an export restores each document's content, tenant, subjects and expiry time. If the
+   export format cannot represent a document exactly, the document is skipped and counted.
 2. Each document is exported with an idempotency key, so two documents with the same content stay
    separate. If the original key is not stored, a key is derived from the document's id.
 3. With ``--with-ids``, each document is exported exactly as the backup stores it, as a JSON line
@@ -37,9 +37,12 @@ from cluster.loading.documents import (
 )
 from cluster.loading.fields import Record, is_absent
 from cluster.loading.files import InputFile, read_json_records
+from cluster.loading.keys import key_for_export
 from docservice.client.arguments import TTL_SECONDS_MAX
 from kvnode.attributes import NO_ATTRIBUTES, decode_attributes
 from kvnode.config.encodings import UnreadableFileError
+from kvnode.services.backup.lines import has_subjects
+from kvnode.subjects import subject_key_id
 from kvnode.topology.ids import is_derived_from_key, parse_document_id
 from kvnode.views.backup import BackupLine
 
@@ -49,6 +52,7 @@ _ROW_NUMBER_FIELD: Final = "index"
 _CSV_COLUMNS: Final = (
     *DOCUMENT_FIELDS,
     *("tenant", "expires_at_ms", "original_ttl_seconds", "encoding"),
+    *("subject_hashes", "subject_key_id"),
 )
 
 
@@ -57,7 +61,7 @@ class ExportFormat(StrEnum):
 
     JSONL = "jsonl"
     CSV = "csv"
-    #: A directory with one file per document, which holds no key, tenant or expiry time.
+    #: A directory with one file per document, which holds no key, tenant, subject or expiry time.
     TEXT = "text"
 
 
@@ -69,7 +73,7 @@ class ExportedLine(NamedTuple):
     """A line of an export with ids. Release 0.2 wrote only the record."""
 
     record: BackupLine
-    #: The id of the exported cluster, if the document has a key.
+    #: The id of the exported cluster, if the document has a key or subjects.
     cluster_id: str = ""
     #: The fingerprint of that cluster's secret, unless the document is the default tenant's.
     secret_id: str = ""
@@ -236,6 +240,8 @@ def _create_stream_writer(
             return False
         if "\0" in str(fields["idempotency_key"]):
             return False
+        if hashes := fields.get("subject_hashes"):
+            fields["subject_hashes"] = msgspec.json.encode(hashes).decode()
         rows.writerow([fields.get(name, "") for name in _CSV_COLUMNS])
         return True
 
@@ -246,7 +252,7 @@ def _write_text_file(directory: Path, origin: Origin, line: BackupLine) -> bool:
     content = line.content or ""
     if not _is_plain_text(line) or content.startswith(_BYTE_ORDER_MARK):
         return False
-    if line.expires_at_ms or origin.tenant_of(line):
+    if line.expires_at_ms or origin.tenant_of(line) or has_subjects(line):
         return False
     (directory / f"{line.id}.txt").write_text(content, encoding="utf-8", newline="")
     return True
@@ -255,7 +261,7 @@ def _write_text_file(directory: Path, origin: Origin, line: BackupLine) -> bool:
 def _to_json_with_id(line: BackupLine, origin: Origin) -> dict[str, object]:
     """Return a document as the JSON object of an ``ExportedLine``."""
     fields: dict[str, object] = msgspec.to_builtins(line)
-    if origin.cluster_id and is_derived_from_key(document_id_of(line)):
+    if origin.cluster_id and (is_derived_from_key(document_id_of(line)) or has_subjects(line)):
         fields["cluster_id"] = origin.cluster_id
     if origin.tenant_of(line):
         fields["secret_id"] = origin.secret_id
@@ -265,19 +271,24 @@ def _to_json_with_id(line: BackupLine, origin: Origin) -> dict[str, object]:
 def _to_importable_json(line: BackupLine, now_ms: int, origin: Origin) -> dict[str, object]:
     """Return a document as the JSON object that ``cluster.loading`` reads."""
     stored = decode_attributes(line.attributes)
-    remaining_s = original_s = None
+    tenant, remaining_s, original_s = origin.tenant_of(line), None, None
+    key_id = ""
+    if stored.subjects:
+        key_id = subject_key_id(bytes.fromhex(origin.cluster_id), origin.secret_id, tenant)
     if line.expires_at_ms:
         remaining_s = _valid_ttl_s((line.expires_at_ms - now_ms) // 1000)
         original_s = _valid_ttl_s(math.ceil((line.expires_at_ms - line.created_at_ms) / 1000))
     return Document(
         FilePosition(""),
         line.content_bytes if line.encoding else line.content or "",
-        stored.key or f"{EXPORT_KEY_PREFIX}{line.id}",
+        key_for_export(stored.key or f"{EXPORT_KEY_PREFIX}{line.id}", line.content_bytes),
         remaining_s,
         msgspec.to_builtins(stored.client_attributes),
-        tenant=origin.tenant_of(line),
+        tenant=tenant,
         expires_at_ms=line.expires_at_ms or None,
         original_ttl_seconds=original_s,
+        subject_hashes=tuple(subject.hex() for subject in stored.subjects),
+        subject_key_id=key_id,
     ).as_json()
 
 

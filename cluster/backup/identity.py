@@ -3,7 +3,8 @@
 A restore keeps the id under which each document is stored. A key's id is derived from the cluster's
 id, and a tenant's ids are masked with the cluster's secret (``kvnode.topology.ids``). The documents
 cannot be moved to the new cluster's ids instead: clients hold the old ids, and the tombstone of an
-erased document has neither a key nor a tenant.
+erased document has neither a key nor a tenant. The hashes of subjects depend on the same inputs,
+and cannot be computed again, because the subjects themselves are stored nowhere.
 """
 
 from collections.abc import Iterable
@@ -12,7 +13,9 @@ import msgspec
 
 from cluster.backup.exporting import ExportedLine, is_live_document
 from cluster.backup.reading import Backup, document_id_of
+from cluster.loading.keys import is_protected_key
 from kvnode.attributes import decode_attributes
+from kvnode.services.backup.lines import has_subjects
 from kvnode.topology.ids import is_derived_from_key
 from kvnode.views.backup import BackupClusterInfo, BackupLine
 
@@ -28,6 +31,10 @@ class IdentityLosses(msgspec.Struct):
     tenant_documents_lost: int = 0
     #: Live documents that do not record their tenant. They are lost unless it is the default one.
     documents_of_unknown_tenant: int = 0
+    #: Live or recoverable documents that the erasure of their subjects does not find.
+    subjects_lost: int = 0
+    #: Live documents that a repeated ``stele load`` stores again (``cluster.loading.keys``).
+    load_keys_lost: int = 0
 
 
 def loses_tenants(backup: Backup, cluster_info: BackupClusterInfo) -> bool:
@@ -40,7 +47,8 @@ def count_identity_losses(backup: Backup, cluster_info: BackupClusterInfo) -> Id
     """Count what a restore into a cluster would lose. Reads the backup only if it has to."""
     losses, now_ms = IdentityLosses(), cluster_info.now_ms
     has_other_id = backup.manifest.cluster_id != cluster_info.cluster_id
-    has_other_secret = loses_tenants(backup, cluster_info)
+    has_other_secret = backup.manifest.secret_id != cluster_info.secret_id
+    may_lose_tenants = loses_tenants(backup, cluster_info)
     for line in backup.newest_records() if has_other_id or has_other_secret else ():
         is_live = is_live_document(line, now_ms)
         if has_other_id and is_derived_from_key(document_id_of(line)):
@@ -48,8 +56,12 @@ def count_identity_losses(backup: Backup, cluster_info: BackupClusterInfo) -> Id
             losses.deleted_keys_lost += (
                 line.delete_at_ms > now_ms and not line.is_tombstone_of_expired
             )
-        if has_other_secret and is_live:
+        if may_lose_tenants and is_live:
             _count_lost_tenant(losses, line)
+        if has_other_secret and is_live:
+            losses.load_keys_lost += is_protected_key(decode_attributes(line.attributes).key or "")
+        if has_subjects(line) and not 0 < line.expires_at_ms <= now_ms:
+            losses.subjects_lost += has_other_id or bool(decode_attributes(line.attributes).tenant)
     return losses
 
 
@@ -68,10 +80,14 @@ def count_export_identity_losses(
     for record, cluster_id, secret_id in lines:
         if not is_live_document(record, cluster_info.now_ms):
             continue
-        losses.keys_lost += cluster_id not in ("", cluster_info.cluster_id)
-        losses.keys_unchecked += not cluster_id and is_derived_from_key(document_id_of(record))
-        if secret_id not in ("", cluster_info.secret_id):
+        has_other_id = cluster_id not in ("", cluster_info.cluster_id)
+        has_other_secret = secret_id not in ("", cluster_info.secret_id)
+        if is_derived_from_key(document_id_of(record)):
+            losses.keys_lost += has_other_id
+            losses.keys_unchecked += not cluster_id
+        if has_other_secret:
             _count_lost_tenant(losses, record)
+        losses.subjects_lost += (has_other_id or has_other_secret) and has_subjects(record)
     return losses
 
 

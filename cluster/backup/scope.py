@@ -117,7 +117,8 @@ def _client_id(cluster_id: bytes, document: DocumentToErase) -> str:
 
 
 def _limits_of(document: DocumentToErase, erased_at_ms: int) -> tuple[float, int]:
+    until_ms = erased_at_ms if document.created_until_ms is None else document.created_until_ms
     if document.generation is None:
-        return inf, erased_at_ms
+        return inf, until_ms
     # The generation spares the key's next document, so the time may allow for a fast clock.
-    return document.generation, erased_at_ms + CLOCK_SKEW_ALLOWANCE_MS
+    return document.generation, until_ms + CLOCK_SKEW_ALLOWANCE_MS

@@ -10,7 +10,7 @@ import re
 import sys
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
@@ -27,6 +27,7 @@ from cluster.commands.export import parse_time_ms
 from cluster.commands.options import EncodingOption, Invocation, path
 from cluster.commands.put import MediaTypeOption, attributes_for_media_type, content_limit_bytes
 from cluster.commands.restore import load_exported_documents_with_ids
+from cluster.commands.selection import decode_as_utf_8
 from cluster.encodings import format_value
 from cluster.errors import (
     EXIT_DEGRADED,
@@ -48,6 +49,7 @@ from cluster.loading.fields import ContentEncoding, is_encoding_field
 from cluster.loading.files import InputFile, find_input_files, find_named_files
 from cluster.loading.formats import InputFormat, InputOptions
 from cluster.loading.sending import InputFileScanner
+from cluster.loading.subjects import InvalidSubjectsError, check_subject
 from cluster.terminal import escape_control_characters, print_stderr, progress_bars
 from docservice.client import Options
 from kvnode.attributes import Attributes
@@ -72,6 +74,8 @@ _RESULT_COUNTER_EXPLANATIONS: Final = {
     "keys_lost": "the export generated their keys",
     "tenants_lost": "the export does not name their tenants",
     "expiry_times_lost": "their TTLs count from --ttl-from",
+    "subjects_lost": "no erasure of a subject finds them",
+    "guessable_ids": "before format 6, an id can reveal short content",
 }
 _COUNT_END_COLUMN: Final = 23
 #: The other counts are printed only if they are not 0.
@@ -154,8 +158,18 @@ NewIdentityOption = Annotated[
     bool,
     typer.Option(
         "--new-identity",
-        help="With --with-ids, load even if this cluster's secret differs from that of the "
-        "exported cluster. Tenants then cannot read their documents.",
+        help="Load an export even if this cluster's id or secret differs from that of the "
+        "exported cluster. Documents then lose their subjects. With --with-ids, tenants also "
+        "cannot read their documents.",
+    ),
+]
+SubjectsOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--subject",
+        metavar="SUBJECT",
+        help="A person whose data all the documents hold, such as user:42, for `stele erase "
+        "--subject`; may be repeated.",
     ),
 ]
 DefaultTenantOption = Annotated[
@@ -234,6 +248,7 @@ def load(
         ),
     ] = False,
     tenant: DefaultTenantOption = None,
+    subjects: SubjectsOption = None,
     ttl_start_ms: TtlStartOption = None,
     with_ids: PreserveIdsOption = False,
     new_identity: NewIdentityOption = False,
@@ -252,9 +267,9 @@ def load(
 
     A JSON file holds an array of objects, or one object per line. Each object has the field
     "content", and optionally "idempotency_key" (or "key"), "ttl_seconds" (or "ttl"),
-    "expires_at_ms", "tenant", "encoding" and "media_type". A CSV or TSV file has columns with these
-    names. In a file for the Unix program fortune, documents are separated by lines that contain
-    only %.
+    "expires_at_ms", "tenant", "subjects", "encoding" and "media_type". A CSV or TSV file has
+    columns with these names. In a file for the Unix program fortune, documents are separated by
+    lines that contain only %.
 
     With --by-name, each file is one document that you can fetch by its name. With --format text or
     --format binary, each file is one document without a name. With --format lines, each line is one
@@ -268,8 +283,6 @@ def load(
     """
     if with_ids and (url or ids or keep_equal):
         raise UsageError("--with-ids cannot be combined with --url, --ids or --keep-equal.")
-    if new_identity and not with_ids:
-        raise UsageError("--new-identity applies only to an export with ids. Add --with-ids.")
     _check_ids_file_writable(ids, dry_run=dry_run)
     if prefix and not by_name:
         raise UsageError("--prefix applies only to keys that are file names. Add --by-name.")
@@ -286,6 +299,7 @@ def load(
         escapes,
         ttl_start_ms,
         now_ms(),
+        _parse_subject_options(subjects or ()),
     )
     _check_options_have_effect(input_options, by_name=by_name, with_ids=with_ids)
     with translate_keyboard_interrupt("nothing was stored"), ExitStack() as opened:
@@ -312,6 +326,7 @@ def load(
             deque(scan.read_and_count_documents(), maxlen=0)
             _check_tenants_and_ttls(scan, tenant, has_tenants="token" in options)
             loader = sending.Loader(level, patience_s, input_options.content_bytes_max)
+            _check_subjects(scan, loader, clients_of, new_identity=new_identity)
             code = _store_documents(call, scan, loader, clients_of, ids)
             if by_name and not code and not call.is_json:
                 call.report(f"for example: {url[0].rstrip('/')}/objects/{quote(scan.first_key)}")
@@ -384,6 +399,49 @@ def _check_tenants_and_ttls(
         raise UsageError(" ".join([problem, *problems]))
 
 
+def _parse_subject_options(arguments: Iterable[str]) -> tuple[str, ...]:
+    try:
+        return tuple(
+            check_subject(decode_as_utf_8(argument, "--subject"), "--subject")
+            for argument in arguments
+        )
+    except InvalidSubjectsError as error:
+        raise UsageError(f"{error}.") from error
+
+
+def _check_subjects(
+    scan: InputFileScanner,
+    loader: sending.Loader,
+    clients_of: _ClientsOfTenant,
+    *,
+    new_identity: bool,
+) -> None:
+    """Raise CommandError if the load would store documents that their subjects do not find."""
+    lost = 0
+    for (tenant, key_id), count in scan.count_with_subjects.items():
+        if not (clients := clients_of(tenant)):
+            continue
+        try:
+            actual_key_id = asyncio.run(loader.fetch_subject_key_id(clients, tenant))
+        except sending.LoadError as error:
+            raise CommandError(f"{str(error).rstrip('.')}.", error.exit_code) from error
+        if actual_key_id is None:
+            total = format_count(scan.count_with_subjects.total(), "document")
+            raise UsageError(
+                "nothing was stored, because this cluster's format is too old for the subjects of "
+                f"{total}. Upgrade every node, and run `stele upgrade finalize`. To load them "
+                "without subjects, pass --ignore subjects, and omit --subject."
+            )
+        lost += count * (key_id not in ("", actual_key_id))
+    if lost and not new_identity:
+        raise UsageError(
+            f"nothing was stored, because the subjects of {format_count(lost, 'document')} were "
+            "hashed for another cluster or tenant, so `stele erase --subject` would not find them "
+            "here. Load into the same tenant of a cluster that you create with --like. To load "
+            "them without their subjects, pass --new-identity."
+        )
+
+
 def _check_options_have_effect(options: InputOptions, *, by_name: bool, with_ids: bool) -> None:
     """Raise UsageError if the options contradict each other, or would drop the encoding."""
     file_format = options.file_format
@@ -394,7 +452,11 @@ def _check_options_have_effect(options: InputOptions, *, by_name: bool, with_ids
         "--ttl-from": options.ttl_start_ms is not None,
     }
     if with_ids:
-        others = {"--by-name": by_name, "--media-type": options.attributes}
+        others = {
+            "--by-name": by_name,
+            "--media-type": options.attributes,
+            "--subject": options.subjects,
+        }
         _reject_options("--with-ids", {**record_options, **others})
     if by_name:
         parsing_options = {
@@ -602,7 +664,8 @@ def _stored_id_json_lines(scan: InputFileScanner, loader: sending.Loader) -> Ite
             file, line, item = document.position
             row = {"id": document_id, "file": file, "line": line or None, "object": item or None}
             tenant = {"tenant": document.tenant} if document.tenant else {}
-            yield json.dumps(row | {"idempotency_key": document.idempotency_key} | tenant)
+            key = loader.stored_key_for(document.idempotency_key, document.tenant)
+            yield json.dumps(row | {"idempotency_key": key} | tenant)
 
 
 def _print_result(
@@ -621,6 +684,8 @@ def _print_result(
         "keys_lost": scan.losses.keys_lost,
         "tenants_lost": scan.losses.tenants_lost + scan.count_by_tenant[UNKNOWN_TENANT],
         "expiry_times_lost": scan.losses.expiry_times_lost,
+        "subjects_lost": loader.subjects_lost_count,
+        "guessable_ids": loader.plain_key_count,
     }
     rejections = {"refused": scan.rejections, "refused_by_cluster": loader.rejections}
     if call.is_json:

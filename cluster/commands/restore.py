@@ -24,6 +24,7 @@ from cluster.backup.identity import (
     loses_tenants,
 )
 from cluster.backup.locations import is_url
+from cluster.backup.manifest import Manifest
 from cluster.backup.nodes import NodeConnectionPool, fetch_backup_info
 from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
 from cluster.backup.restoring import (
@@ -41,20 +42,26 @@ from cluster.commands.backup import (
     location,
     warn_if_incomplete,
 )
-from cluster.commands.options import Invocation
+from cluster.commands.erase import replay
+from cluster.commands.options import Invocation, path
+from cluster.commands.tables import Printable
+from cluster.erasure.driver import Erasure
+from cluster.erasure.replay import read_receipts
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.loading.files import InputFile
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.codec import OLDEST_RECORD_VERSION
 from kvnode.config.encodings import UnreadableFileError
-from kvnode.services.backup.lines import required_record_version
+from kvnode.services.backup.lines import has_subjects, required_record_version
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import (
     RESTORE_TOKEN_QUOTA_ENTRIES_MAX,
     AccessEntry,
     BackupClusterInfo,
+    BackupLine,
     RestoreResult,
 )
+from kvnode.views.formatting import format_count, format_time
 
 #: Standard input or output.
 STDIN_OR_STDOUT_PATH: Final = Path("-")
@@ -65,7 +72,7 @@ _RESULT_COUNTER_LABELS: Final = {
     "restored": "documents restored",
     "known": "documents were already present",
     "deletions": "deletions",
-    "still_deleted": "documents not restored, because they were deleted in this cluster",
+    "still_deleted": "documents not restored: they were deleted or erased in this cluster",
     "ended": "documents or deletions have expired since the backup",
     "held_back": "documents held back: this cluster may have deleted them after the backup",
     "superseded": "documents or deletions skipped: their keys have other documents",
@@ -76,6 +83,8 @@ _IDENTITY_LOSS_LABELS: Final = {
     "deleted_keys_lost": "deleted keys accept new documents in this cluster",
     "tenant_documents_lost": "documents cannot be found by their tenants in this cluster",
     "documents_of_unknown_tenant": "older documents cannot be found if they belong to a tenant",
+    "subjects_lost": "documents cannot be erased by subject in this cluster",
+    "load_keys_lost": "documents would be stored again by a repeated `stele load`",
 }
 #: The labels for the counts in ``ExportIdentityLosses``.
 _LOAD_LOSS_LABELS: Final = _IDENTITY_LOSS_LABELS | {
@@ -94,6 +103,9 @@ def restore(
             parser=location,
         ),
     ],
+    more_receipts: Annotated[
+        list[Path] | None, typer.Argument(metavar="", hidden=True, parser=path)
+    ] = None,
     gently: Annotated[
         bool, typer.Option("--gently", help="Throttle the restore, to keep client latency low.")
     ] = False,
@@ -102,10 +114,20 @@ def restore(
         typer.Option(
             "--new-identity",
             help="Restore even if this cluster's id or secret differs from that of the backed-up "
-            "cluster. With another id, documents lose their keys. With another secret, tenants "
-            "cannot read their documents.",
+            "cluster. With another id, documents lose their keys and subjects. With another "
+            "secret, tenants cannot read their documents.",
         ),
     ] = False,
+    receipts: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--replay",
+            metavar="RECEIPT",
+            help="After the restore, repeat the erasures in this output of `stele erase -o json`, "
+            "or in a directory of such files; may be repeated.",
+            parser=path,
+        ),
+    ] = None,
     retry_for_s: Annotated[
         float,
         typer.Option(
@@ -117,15 +139,17 @@ def restore(
 ) -> None:
     """Restore a backup into a cluster of any size.
 
-    Safe to repeat. Documents keep their ids, keys and expiry times. Documents that were deleted in
-    the cluster stay deleted.
+    Safe to repeat. Documents keep their ids, keys, subjects and expiry times. Documents that were
+    deleted or erased in the cluster stay so. An empty cluster knows of no erasure after the backup,
+    so pass the receipts of those erasures to --replay.
     """
     settings = call.settings
+    erasure = _read_receipts(settings, source, receipts or [], more_receipts or [])
     cluster_info = first_response(settings.node, fetch_backup_info)
     started_s = time.monotonic()
     with open_backup_source(source) as backup:
         manifest = backup.manifest
-        _check_record_version_supported(cluster_info, manifest.version)
+        _check_record_version_supported(cluster_info, manifest.version, backup.newest_records())
         check_backup_intact(backup)
         losses = count_identity_losses(backup, cluster_info)
         if not new_identity:
@@ -135,17 +159,44 @@ def restore(
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
         share = _THROTTLED_BUSY_TIME_FRACTION if gently else 1.0
         total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
+    receipt, receipt_text, is_erased = replay(call, erasure) if erasure else (None, (), True)
     _print_result(
         call,
         total,
         started_s,
         describe_completeness(manifest),
+        *_describe_known_erasures(manifest, is_replayed=erasure is not None),
         *_describe_identity_losses(losses),
+        *(["", *receipt_text] if erasure else ()),
+        erasures_known_to_ms=manifest.complete_to_ms,
+        replay=receipt,
         **msgspec.structs.asdict(losses),
         **backup_completeness_json(manifest),
     )
-    if warn_if_incomplete(manifest.newest_layer_of_each_kind, call.console) or not has_access:
+    is_incomplete = warn_if_incomplete(manifest.newest_layer_of_each_kind, call.console)
+    if is_incomplete or not has_access or not is_erased:
         raise typer.Exit(EXIT_DEGRADED)
+
+
+def _read_receipts(
+    settings: ClusterSettings, source: str, receipts: Sequence[Path], more: Sequence[Path]
+) -> Erasure | None:
+    """Validate the receipts of ``--replay``. A shell expands ``--replay *.json`` into ``more``."""
+    if more and not receipts:
+        raise UsageError(
+            f"unexpected argument {more[0]}. Pass one backup, and receipts to --replay."
+        )
+    if Path(source) == STDIN_OR_STDOUT_PATH and STDIN_OR_STDOUT_PATH in (*receipts, *more):
+        raise UsageError("standard input cannot have both the backup and receipts. Use a file.")
+    return read_receipts(settings, [*receipts, *more]) if receipts else None
+
+
+def _describe_known_erasures(manifest: Manifest, *, is_replayed: bool) -> list[str]:
+    known = "it may lack any erasure"
+    if manifest.complete_to_ms:
+        known = f"it knows of erasures only up to {format_time(manifest.complete_to_ms)} UTC"
+    advice = "to repeat later ones, run `stele erase --receipt FILE` with their receipts"
+    return [known] if is_replayed else [known, advice]
 
 
 def load_exported_documents_with_ids(
@@ -158,14 +209,19 @@ def load_exported_documents_with_ids(
     except UnreadableFileError as error:
         raise UsageError(f"{error}.") from error
     cluster_info = first_response(call.settings.node, fetch_backup_info)
-    _check_record_version_supported(cluster_info, max(versions, default=1))
+    _check_record_version_supported(
+        cluster_info, max(versions, default=1), read_exported_lines(sources)
+    )
     losses = count_export_identity_losses(read_exported_lines_with_origin(sources), cluster_info)
     may_lose_tenants = losses.documents_of_unknown_tenant and call.settings.secure
-    if (losses.tenant_documents_lost or may_lose_tenants) and not new_identity:
-        problem = "nothing was loaded, because this cluster's secret differs from the export's."
+    loses_documents = losses.tenant_documents_lost or may_lose_tenants
+    if (loses_documents or losses.subjects_lost) and not new_identity:
+        differs = "secret" if loses_documents else "id"
+        problem = f"nothing was loaded, because this cluster's {differs} differs from the export's."
+        first = "Load" if losses.subjects_lost else "Export and load without --with-ids, or load"
         advice = (
-            "Export and load without --with-ids, or load into a cluster that you create with "
-            "`stele cluster new NEW --like OLD`. To load here anyway, pass --new-identity."
+            f"{first} into a cluster that you create with `stele cluster new NEW --like OLD`. To "
+            "load here anyway, pass --new-identity."
         )
         raise UsageError("\n".join([problem, *_describe_identity_losses(losses), advice]))
     items = (RecordToRestore(line, 0) for line in read_exported_lines(sources))
@@ -206,11 +262,14 @@ def check_backup_intact(backup: Backup) -> None:
             )
 
 
-def _check_record_version_supported(cluster_info: BackupClusterInfo, record_version: int) -> None:
+def _check_record_version_supported(
+    cluster_info: BackupClusterInfo, record_version: int, lines: Iterable[BackupLine]
+) -> None:
     """Raise CommandError if the cluster cannot store records of version ``record_version``.
 
     The command must check this before it sends any record. Nodes of older releases do not reject a
-    record that is too new, but silently drop its unknown fields.
+    record that is too new, but silently drop its unknown fields. ``lines`` are read only for the
+    error message.
     """
     if record_version > cluster_info.record_version:
         features = (
@@ -218,6 +277,8 @@ def _check_record_version_supported(cluster_info: BackupClusterInfo, record_vers
             if cluster_info.record_version == OLDEST_RECORD_VERSION
             else "generations of keys"
         )
+        if count := sum(map(has_subjects, lines)):
+            features += f", or the subjects of {format_count(count, 'document')}"
         raise CommandError(
             "nothing was restored, because this cluster's storage format is too old for some of "
             f"the documents. That format cannot store {features}. Upgrade every node, run `stele "
@@ -232,11 +293,16 @@ def _reject_other_identity(
     *,
     secure: bool,
 ) -> None:
-    """Raise UsageError if a restore would lose keys or tenants' documents."""
-    if losses.keys_lost or losses.deleted_keys_lost:
+    """Raise UsageError if a restore would lose keys, subjects or tenants' documents."""
+    has_other_id = backup.manifest.cluster_id != cluster_info.cluster_id
+    if losses.keys_lost or losses.deleted_keys_lost or (has_other_id and losses.subjects_lost):
         differs, like = "id", "the old cluster's directory or the backup"
     # A cluster that is not secure has no tenants, so documents of unknown tenant are only counted.
-    elif losses.tenant_documents_lost or (secure and loses_tenants(backup, cluster_info)):
+    elif (
+        losses.tenant_documents_lost
+        or losses.subjects_lost
+        or (secure and loses_tenants(backup, cluster_info))
+    ):
         differs, like, secure = "secret", "the old cluster's directory", True
     else:
         return
@@ -322,7 +388,7 @@ def send_documents(
 
 
 def _print_result(
-    call: Invocation, total: RestoreResult, started_s: float, *more: str, **fields: object
+    call: Invocation, total: RestoreResult, started_s: float, *more: Printable, **fields: object
 ) -> None:
     """Print how many documents were restored or skipped.
 

@@ -6,10 +6,11 @@
     jsonfiles.py   splits JSON into records          tables.py      splits CSV and TSV into records
     escapes.py     decodes the backslash escapes of database dumps
     fields.py      turns a record's fields into a document
+    subjects.py    reads a record's subjects         keys.py        hides the content from ids
     documents.py   parsed documents, and the reasons for rejecting input
     losses.py      counts what an export of older data lacks
     sending.py     stores the documents in a cluster, and verifies them
 
-Invariant: only ``files`` and ``sending`` do IO. The other modules turn bytes into documents or
-rejections.
+Invariant: only ``files``, ``keys`` and ``sending`` do IO. The other modules turn bytes into
+documents or rejections.
 """

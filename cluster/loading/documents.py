@@ -3,11 +3,12 @@
 Rules
 -----
 1. Content is stored unchanged or not at all: nothing is trimmed, truncated or guessed.
-2. A document without an idempotency key gets a key that is derived from its content, TTL and
-   attributes. Identical documents therefore have the same key in every run and file, and are stored
-   only once. With ``--keep-equal``, a counter is added to each duplicate's key, so duplicates are
-   stored too. The result of ``derive_idempotency_key`` must never change, or a repeated load would
-   store its documents a second time.
+2. A document without an idempotency key gets a key that is derived from its content, TTL,
+   attributes and subjects. Identical documents therefore have the same key in every run and file,
+   and are stored only once. With ``--keep-equal``, a counter is added to each duplicate's key, so
+   duplicates are stored too. The result of ``derive_idempotency_key`` must never change, or a
+   repeated load would store its documents a second time. The cluster gets a keyed hash of that
+   result (``cluster.loading.keys``).
 3. Input that the server would reject is rejected here, where its file and line are known.
 4. Each tenant has its own keys. A document that names no tenant belongs to the tenant of the load.
 """
@@ -15,6 +16,7 @@ Rules
 import base64
 import hashlib
 import re
+from collections.abc import Iterable
 from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
@@ -28,6 +30,9 @@ DOCUMENT_FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
 UNKNOWN_TENANT: Final = "?"
 #: The start of the keys that ``stele export`` generates.
 EXPORT_KEY_PREFIX: Final = "export-"
+#: The start of the keys that are derived from content, and what precedes their subjects' digest.
+DERIVED_KEY_PREFIX: Final = "load-"
+SUBJECTS_KEY_MARK: Final = "-subjects-"
 #: Every rejection of a document that is too large names this setting.
 SIZE_LIMIT_SETTING: Final = "documents.content_bytes_max"
 #: PostgreSQL's notation for bytea, possibly escaped once more by COPY, and Python's for bytes.
@@ -68,15 +73,41 @@ class Document(msgspec.Struct, frozen=True):
     is_named_file: bool = False
     #: Whether the media type was guessed, rather than specified by the user.
     has_guessed_media_type: bool = False
-    #: The key under which release 0.2 stored the same input, if that release dropped some of its
-    #: fields and so derived another key.
-    key_in_release_0_2: str = ""
+    #: The key that an earlier load derived for the same input if it dropped some fields: subjects,
+    #: or those that release 0.2 did not know.
+    key_of_incomplete_copy: str = ""
     #: None if the record has no such field, and "" if the field is empty.
     tenant: str | None = None
     #: The Unix time at which the document expires at the latest.
     expires_at_ms: int | None = None
     #: The TTL with which an exported document was created. A retry of that create sends it again.
     original_ttl_seconds: int | None = None
+    subjects: tuple[str, ...] = ()
+    #: The subjects of an exported document, and the id of the key that has hashed them.
+    subject_hashes: tuple[str, ...] = ()
+    subject_key_id: str = ""
+    #: The key that is sent to the cluster, if it is not ``idempotency_key``.
+    protected_key: str = ""
+
+    @property
+    def stored_key(self) -> str:
+        return self.protected_key or self.idempotency_key
+
+    @property
+    def all_subjects(self) -> tuple[str, ...]:
+        """The plain subjects and the hashed ones."""
+        return (*self.subjects, *self.subject_hashes)
+
+    def derive_key(self, earlier: int = 0) -> str:
+        """Return the key that this document gets if the input specifies none."""
+        return derive_idempotency_key(
+            self.content_as_bytes,
+            self.ttl_seconds,
+            earlier,
+            self.attributes,
+            self.expires_at_ms,
+            self.all_subjects,
+        )
 
     @property
     def full_ttl_seconds(self) -> int | None:
@@ -106,6 +137,9 @@ class Document(msgspec.Struct, frozen=True):
             "tenant": self.tenant,
             "expires_at_ms": self.expires_at_ms,
             "original_ttl_seconds": self.original_ttl_seconds,
+            "subjects": [*self.subjects] or None,
+            "subject_hashes": [*self.subject_hashes] or None,
+            "subject_key_id": self.subject_key_id or None,
         }
         return fields | {name: value for name, value in optional.items() if value is not None}
 
@@ -158,8 +192,9 @@ def derive_idempotency_key(
     earlier: int = 0,
     attributes: dict[str, Any] | None = None,
     expires_at_ms: int | None = None,
+    subjects: Iterable[str] = (),
 ) -> str:
-    """Derive an idempotency key from a document's content, TTL and attributes.
+    """Derive an idempotency key from a document's content, TTL, attributes and subjects.
 
     Args:
         earlier: The number of identical documents that precede this one. It gives each duplicate
@@ -171,7 +206,11 @@ def derive_idempotency_key(
     number = f"-{earlier + 1}" if earlier else ""
     encoded = msgspec.json.encode(attributes, order="sorted") if attributes else b""
     variant = f"-{hashlib.sha256(encoded).hexdigest()[:16]}" if encoded else ""
-    return f"load-{hashlib.sha256(content).hexdigest()}{lifetime}{variant}{number}"
+    if distinct := sorted({*subjects}):
+        variant += (
+            SUBJECTS_KEY_MARK + hashlib.sha256(msgspec.json.encode(distinct)).hexdigest()[:32]
+        )
+    return f"{DERIVED_KEY_PREFIX}{hashlib.sha256(content).hexdigest()}{lifetime}{variant}{number}"
 
 
 def build_document(

@@ -14,6 +14,7 @@ Rules
 5. Content that looks encoded is never decoded on a guess, and never stored on a guess either.
 6. A record may name its tenant. Applications have tenants of their own, so with ``--column`` the
    field is used only beside ``idempotency_key``, as in an export.
+7. ``--ignore subjects`` also drops their hashes (``cluster.loading.subjects``).
 """
 
 import ast
@@ -48,6 +49,12 @@ from cluster.loading.documents import (
     looks_like_encoded_bytes,
     parse_ttl,
     parse_whole_number,
+)
+from cluster.loading.subjects import (
+    SUBJECT_FIELDS,
+    InvalidSubjectsError,
+    parse_subject_hashes,
+    parse_subjects,
 )
 from docservice.client.arguments import EXPIRES_AT_MS_MAX, TTL_SECONDS_MAX
 from kvnode.attributes import Attributes
@@ -100,7 +107,7 @@ _ENCODING_NAMES: Final = ("encoding", "content_encoding")
 _MEDIA_TYPE_NAMES: Final = ("media_type", "attributes.media_type", "content_type", "mime_type")
 _KNOWN_NAMES: Final = (
     *(*_KEY_NAMES, *_TTL_NAMES, *_ENCODING_NAMES, *_MEDIA_TYPE_NAMES),
-    *("attributes", "tenant", "expires_at_ms", "original_ttl_seconds"),
+    *("attributes", "tenant", "expires_at_ms", "original_ttl_seconds", *SUBJECT_FIELDS),
 )
 #: The values of a record's encoding field, without case and punctuation.
 _ENCODINGS_BY_NAME: Final = {
@@ -198,6 +205,8 @@ class RecordReader:
         self._is_table = is_table
         self._noun = "column" if is_table else "field"
         self._ignored_names = {canonical_name(name) for name in options.ignored_fields}
+        if SUBJECT_FIELDS[0] in self._ignored_names:
+            self._ignored_names.update(map(canonical_name, SUBJECT_FIELDS))
         self._reported_names: set[str] = set()
 
     def read(self, record: Record, content_field: str | None = None) -> Iterator[ParsedItem]:
@@ -208,7 +217,7 @@ class RecordReader:
         """
         try:
             item, dropped = self._convert(record, content_field)
-        except _InvalidRecordError as error:
+        except (_InvalidRecordError, InvalidSubjectsError) as error:
             item, dropped = RejectedInput(record.position, str(error)), []
         reported = self._reported_names
         for name in dropped if isinstance(item, Document) else ():
@@ -247,8 +256,9 @@ class RecordReader:
         tenant = self._pop_tenant(fields, record, content_field)
         expires_at_ms = _pop_number(fields, "expires_at_ms", EXPIRES_AT_MS_MAX)
         original_ttl = _pop_number(fields, "original_ttl_seconds", TTL_SECONDS_MAX)
-        encoding, attributes = self._options.content_encoding, {}
+        encoding, attributes, subjects = self._options.content_encoding, {}, {}
         if fields:
+            subjects = _pop_subjects(fields)
             encoding = self._pop_encoding(fields, content_field)
             attributes = self._pop_attributes(fields)
             expiry, media_type = ttl or expires_at_ms, attributes.get("media_type")
@@ -279,7 +289,11 @@ class RecordReader:
             if start_ms is not None and item.ttl_seconds and not expires_at_ms:
                 expires_at_ms = start_ms + 1000 * item.ttl_seconds
             item = msgspec.structs.replace(
-                item, tenant=tenant, expires_at_ms=expires_at_ms, original_ttl_seconds=original_ttl
+                item,
+                tenant=tenant,
+                expires_at_ms=expires_at_ms,
+                original_ttl_seconds=original_ttl,
+                **subjects,
             )
         is_as_written = is_text or encoding is ContentEncoding.RAW or not content
         if isinstance(item, Document) and self._options.content_field and is_as_written:
@@ -440,6 +454,18 @@ def _pop_number(fields: dict[str, object], wanted: str, maximum: int) -> int | N
     return number
 
 
+def _pop_subjects(fields: dict[str, object]) -> dict[str, Any]:
+    """Return the fields of ``Document`` that hold a record's subjects."""
+    plain, hashed, key_id_name = (_find_field(fields, [name]) for name in SUBJECT_FIELDS)
+    key_id, found = fields.pop(key_id_name, None) if key_id_name else None, dict[str, Any]()
+    if plain:
+        found["subjects"] = parse_subjects(plain, fields.pop(plain))
+    if hashed:
+        parsed = parse_subject_hashes(hashed, fields.pop(hashed), key_id)
+        found["subject_hashes"], found["subject_key_id"] = parsed
+    return found
+
+
 def _parse_attributes_text(text: str) -> object:
     """Parse attributes in a table cell: JSON, or the Python literal that pandas writes."""
     if len(text) > _ATTRIBUTES_TEXT_CHARS_MAX or not text.startswith("{"):
@@ -583,7 +609,7 @@ def _invalid_content_message(name: str, content: str, encoding: ContentEncoding)
 def _with_key_of_release_0_2(
     document: Document, fields: Mapping[str, object], content_field: str
 ) -> Document:
-    """Set ``key_in_release_0_2`` if that release stored the record under another key.
+    """Set ``key_of_incomplete_copy`` if that release stored the record under another key.
 
     With ``--column``, release 0.2 used a key and a TTL only under their exact names, and dropped
     the attributes.
@@ -597,4 +623,4 @@ def _with_key_of_release_0_2(
     old_key = derive_idempotency_key(document.content_as_bytes, parse_ttl(ttl))
     if old_key == document.idempotency_key:
         return document
-    return msgspec.structs.replace(document, key_in_release_0_2=old_key)
+    return msgspec.structs.replace(document, key_of_incomplete_copy=old_key)

@@ -25,7 +25,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import IO, BinaryIO, Final
 
-import msgspec
+from msgspec.structs import replace
 
 from cluster.encodings import count_line_breaks, input_record_bytes_max
 from cluster.errors import EXIT_USAGE, CommandError
@@ -45,6 +45,7 @@ from cluster.loading.formats import InputOptions
 from cluster.zstd import zstd
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.subjects import SUBJECTS_PER_DOCUMENT_MAX
 
 STDIN_PATH_ARGUMENT: Final = "-"
 _READ_BLOCK_BYTES: Final = 64 * 1024
@@ -285,7 +286,29 @@ def parse_input_files(sources: Iterable[InputFile], options: InputOptions) -> It
     Duplicate documents are not filtered out.
     """
     items = chain.from_iterable(_read_input_file(source, options) for source in sources)
-    return _make_duplicate_keys_unique(items) if options.keep_duplicates else items
+    complete = (
+        _with_subjects(item, options.subjects) if isinstance(item, Document) else item
+        for item in items
+    )
+    return _make_duplicate_keys_unique(complete) if options.keep_duplicates else complete
+
+
+def _with_subjects(document: Document, more: Sequence[str]) -> Document | RejectedInput:
+    """Add subjects to a document. If its key is derived, derive it from all its subjects too."""
+    if not (more or document.all_subjects):
+        return document
+    subjects = tuple(dict.fromkeys((*document.subjects, *more)))
+    if (count := len(subjects) + len(document.subject_hashes)) > SUBJECTS_PER_DOCUMENT_MAX:
+        reason = f"{count:,} subjects; the limit is {SUBJECTS_PER_DOCUMENT_MAX}"
+        return RejectedInput(document.position, reason)
+    key, document = document.idempotency_key, replace(document, subjects=subjects)
+    if key != replace(document, subjects=(), subject_hashes=()).derive_key():
+        return document
+    return replace(
+        document,
+        idempotency_key=document.derive_key(),
+        key_of_incomplete_copy=document.key_of_incomplete_copy or key,
+    )
 
 
 def read_deduplicated_documents(
@@ -308,7 +331,10 @@ def read_deduplicated_documents(
         (file, *where), key = item.position, item.idempotency_key
         expires_at_ms = item.expires_at_ms or 0
         derived = derive_idempotency_key(
-            item.content_as_bytes, item.full_ttl_seconds, attributes=item.attributes
+            item.content_as_bytes,
+            item.full_ttl_seconds,
+            attributes=item.attributes,
+            subjects=item.all_subjects,
         )
         body = short_digest(f"{derived} {expires_at_ms}")
         # An expired document does not occupy its key, which a later export may have reused.
@@ -335,21 +361,12 @@ def _make_duplicate_keys_unique(items: Iterable[ParsedItem]) -> Iterator[ParsedI
     """
     seen: Counter[bytes] = Counter()
     for item in items:
-        if isinstance(item, Document):
-            derive_key = partial(
-                derive_idempotency_key,
-                item.content_as_bytes,
-                item.ttl_seconds,
-                attributes=item.attributes,
-                expires_at_ms=item.expires_at_ms,
-            )
-            if item.idempotency_key == derive_key():
-                digest = key_digest(item.idempotency_key, item.tenant)
-                key = derive_key(seen[digest])
-                seen[digest] += 1
-                yield msgspec.structs.replace(item, idempotency_key=key)
-                continue
-        yield item
+        if isinstance(item, Document) and item.idempotency_key == item.derive_key():
+            digest = key_digest(item.idempotency_key, item.tenant)
+            yield replace(item, idempotency_key=item.derive_key(seen[digest]))
+            seen[digest] += 1
+        else:
+            yield item
 
 
 def _read_input_file(source: InputFile, options: InputOptions) -> Iterator[ParsedItem]:

@@ -82,6 +82,8 @@ class InputOptions(msgspec.Struct, frozen=True):
     ttl_start_ms: int | None = None
     #: The Unix time at which the load started.
     started_at_ms: int = 0
+    #: The subjects that every document gets.
+    subjects: tuple[str, ...] = ()
 
     @property
     def field_options(self) -> FieldOptions:

@@ -13,8 +13,9 @@ Rules
    even if a node was down during the first create.
 5. A document counts as stored if its key already has the same content, media type and expiry time,
    however that document was created. A guessed media type may differ, for example if curl uploaded
-   the file.
-6. A record is not stored if release 0.2 has stored it under another key, because that release
+   the file. Reads do not return subjects, so a document with subjects counts as stored only if the
+   cluster recognises its create as a repeat.
+6. A record is not stored if an earlier load has stored it under another key, because that load
    dropped some of its fields. The user must first delete the incomplete document.
 7. The nodes apply a document's expiry time, so neither a retry nor this machine's clock can extend
    it.
@@ -25,7 +26,7 @@ Rules
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from itertools import chain, cycle, groupby
@@ -48,6 +49,7 @@ from cluster.loading.documents import (
 )
 from cluster.loading.files import InputFile, key_digest, read_deduplicated_documents
 from cluster.loading.formats import InputOptions
+from cluster.loading.keys import fetch_key_hashes, is_plain_key, protect_key
 from cluster.loading.losses import ExportLosses
 from cluster.terminal import escape_control_characters
 from docservice.client import Options
@@ -66,6 +68,7 @@ _BATCH_WORST_CASE_BYTES: Final = 32 * 1024 * 1024
 _SORTED_DOCUMENTS_MAX: Final = 50_000
 _SORTED_TARGET_BYTES: Final = 32 * 1024 * 1024
 _RETRY_DELAY_S: Final = 0.5
+_ID_CHARS: Final = 36
 #: How far this machine's clock may be behind those of the nodes.
 _CLOCK_SKEW_TOLERANCE_S: Final = 60.0
 
@@ -93,6 +96,10 @@ _NAMED_FILE_REJECTION_MESSAGES: Final = {
         "the file, or pass a new --prefix such as v2/"
     ),
 }
+_OTHER_SUBJECTS_MESSAGE: Final = (
+    "the cluster has this content under the same key, but perhaps without these subjects; use "
+    "another key, or pass --ignore subjects to accept that document"
+)
 #: The messages, by problem code, for a document that was stored but cannot be read back.
 _READ_BACK_ERROR_MESSAGES: Final = {
     "not-found": "not found",
@@ -100,6 +107,7 @@ _READ_BACK_ERROR_MESSAGES: Final = {
 }
 
 Clients = Sequence[stele.AsyncClient]
+_FoundByKey = Mapping[str, stele.Document | stele.SteleError]
 
 
 class LoadError(CommandError):
@@ -139,6 +147,8 @@ class InputFileScanner:
     first_key: str = ""
     #: The number of documents by the tenant that they name, which is "" if they name none.
     count_by_tenant: Counter[str] = field(default_factory=Counter)
+    #: The number of documents with subjects, by their tenant and the key id of their hashes.
+    count_with_subjects: Counter[tuple[str, str]] = field(default_factory=Counter)
     losses: ExportLosses = field(default_factory=ExportLosses)
 
     def read_and_count_documents(self) -> Iterator[Document]:
@@ -151,6 +161,8 @@ class InputFileScanner:
                     self.document_count += 1
                     self.first_key = self.first_key or item.idempotency_key
                     self.count_by_tenant[_tenant_of(item)] += 1
+                    if item.all_subjects:
+                        self.count_with_subjects[_tenant_of(item), item.subject_key_id] += 1
                     self.losses.count(item)
                     yield item
                 case DuplicateDocument():
@@ -172,10 +184,10 @@ class InputFileScanner:
             if not isinstance(item, Document):
                 continue
             count += 1
-            old_key = item.key_in_release_0_2
+            old_key = item.key_of_incomplete_copy
             if old_key and key_digest(old_key, item.tenant) in self._first_occurrence_by_key:
                 # Another record of this load has that key, so the key is no sign of an old load.
-                yield msgspec.structs.replace(item, key_in_release_0_2="")
+                yield msgspec.structs.replace(item, key_of_incomplete_copy="")
             else:
                 yield item
         if count != self.document_count:
@@ -208,8 +220,26 @@ class Loader:
     rejections: RejectedInputs = field(default_factory=RejectedInputs)
     #: Documents that were stored, but could not be read back with the same content.
     read_back_failures: RejectedInputs = field(default_factory=RejectedInputs)
-    #: The ids of stored documents, by the digest of their key.
+    #: Documents that were stored without their hashed subjects, which no erasure would match.
+    subjects_lost_count: int = 0
+    #: Documents that were created with plain keys, because the cluster is below format 6.
+    plain_key_count: int = 0
+    #: By tenant, the id of the key with which the cluster hashes subjects.
+    subject_key_ids: dict[str, str] = field(default_factory=dict)
+    #: By the digest of its key in the input, a stored document's id followed by any protected key.
     _id_by_key_digest: dict[bytes, str] = field(default_factory=dict)
+
+    async def fetch_subject_key_id(self, clients: Clients, tenant: str) -> str | None:
+        """Fetch and keep a tenant's key id. Returns None if the cluster cannot store subjects."""
+        async with clients[0] as client:
+            try:
+                response = await fetch_key_hashes(client, [])
+            except stele.SteleError as error:
+                raise self._to_load_error(error) from error
+        if response is None:
+            return None
+        self.subject_key_ids[tenant] = response.subject_key_id
+        return response.subject_key_id
 
     async def store(
         self, clients: Clients, documents: Iterable[Document], advance: Callable[[int], None]
@@ -253,9 +283,12 @@ class Loader:
             stele.NewDocument(
                 document.content,
                 document.full_ttl_seconds,
-                document.idempotency_key,
+                document.stored_key,
                 attributes=document.attributes,
                 expires_at_ms=document.expires_at_ms,
+                subjects=document.subjects or None,
+                subject_hashes=None if self._loses_subjects(document) else document.subject_hashes,
+                subject_key_id=document.subject_key_id or None,
             )
             for document in batch
         ]
@@ -271,8 +304,11 @@ class Loader:
                 results[at] = result
         return results
 
+    def _loses_subjects(self, document: Document) -> bool:
+        return document.subject_key_id not in ("", self.subject_key_ids.get(_tenant_of(document)))
+
     async def _store_batch(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
-        batch = await self._without_documents_of_release_0_2(client, batch)
+        batch = await self._choose_keys(client, batch)
         results = await self._create(client, batch)
         stored: dict[str, tuple[Document, stele.CreatedDocument]] = {}
         conflicts: list[tuple[Document, stele.SteleError]] = []
@@ -284,65 +320,100 @@ class Loader:
                     self._count_rejection(document, result)
                 continue
             stored[result.id] = document, result
-            self._id_by_key_digest[_key_digest_of(document)] = result.id
+            self._id_by_key_digest[_key_digest_of(document)] = result.id + document.protected_key
+            self.subjects_lost_count += self._loses_subjects(document)
+            self.plain_key_count += not result.replayed and is_plain_key(
+                document.stored_key, document.content_as_bytes
+            )
             self.already_stored_count += result.replayed
             self.created_count += not result.replayed
         for document_id, found in (await self._read_back(client, [*stored])).items():
             self._verify_read_back(*stored[document_id], found)
         await self._resolve_conflicts(client, conflicts)
 
-    async def _find_by_key(
-        self, client: stele.AsyncClient, keys: Sequence[str]
-    ) -> dict[str, stele.Document]:
-        """Return the live documents that have these keys. Raises LoadError."""
+    async def _find_by_key(self, client: stele.AsyncClient, keys: Sequence[str]) -> _FoundByKey:
+        """Return each key's live document, or its error if it was deleted. Raises LoadError."""
         results = (
             await client.get_many(keys=keys, concurrency=1, how=self.consistency) if keys else []
         )
         found = {}
         for key, result in zip(keys, results, strict=True):
-            if isinstance(result, stele.Document):
+            if isinstance(result, stele.Document) or _api_error_code(result) == "deleted":
                 found[key] = result
-            elif _api_error_code(result) not in _READ_BACK_ERROR_MESSAGES:
+            elif _api_error_code(result) != "not-found":
                 raise self._to_load_error(result)
         return found
 
-    async def _without_documents_of_release_0_2(
+    async def _protect_keys(
         self, client: stele.AsyncClient, batch: Sequence[Document]
-    ) -> list[Document]:
-        """Reject the documents that release 0.2 has stored under other keys. Return the rest."""
+    ) -> dict[str, str]:
+        """Return the protected form of each plain key, if the cluster has one. Raises LoadError."""
         keys = [
             key
             for document in batch
-            if document.key_in_release_0_2
-            for key in (document.key_in_release_0_2, document.idempotency_key)
+            for key in (document.idempotency_key, document.key_of_incomplete_copy)
+            if is_plain_key(key, document.content_as_bytes)
         ]
-        found, remaining = await self._find_by_key(client, keys), []
+        try:
+            response = await fetch_key_hashes(client, keys) if keys else None
+        except stele.SteleError as error:
+            raise self._to_load_error(error) from error
+        hashed = zip(keys, response.hashes, strict=True) if response else ()
+        return {key: protect_key(key, keyed_hash) for key, keyed_hash in hashed}
+
+    async def _choose_keys(
+        self, client: stele.AsyncClient, batch: Sequence[Document]
+    ) -> list[Document]:
+        """Return the documents to create, each with the key that an earlier load may have used.
+
+        Documents are rejected if an earlier load has stored an incomplete copy, or has stored them
+        under a plain key that was deleted since.
+        """
+        protected = await self._protect_keys(client, batch)
+
+        def forms(*keys: str) -> list[str]:
+            return [form for key in keys for form in (key, protected.get(key)) if form]
+
+        wanted = {*protected}
         for document in batch:
-            old = found.get(document.key_in_release_0_2)
-            if old is None or document.idempotency_key in found:
+            if document.key_of_incomplete_copy:
+                wanted.update(forms(document.key_of_incomplete_copy, document.idempotency_key))
+        found, remaining = await self._find_by_key(client, sorted(wanted)), []
+        for document in batch:
+            key = document.idempotency_key
+            incomplete = _first_live(found, forms(document.key_of_incomplete_copy))
+            if incomplete and not _first_live(found, forms(key)):
+                reason = (
+                    "an earlier load stored this content without its key, TTL, media type or "
+                    f"subjects; delete that document with `stele rm {incomplete.id}`. To keep "
+                    "both, load the output of --dry-run"
+                )
+                self.rejections.add(RejectedInput(document.position, reason))
+            elif key not in protected or isinstance(earlier := found.get(key), stele.Document):
                 remaining.append(document)
-                continue
-            reason = (
-                "an earlier load stored this content without its key, TTL or media type; delete "
-                f"that document with `stele rm {old.id}`. To keep both, load the output of "
-                "--dry-run"
-            )
-            self.rejections.add(RejectedInput(document.position, reason))
+            elif earlier is None:
+                remaining.append(msgspec.structs.replace(document, protected_key=protected[key]))
+            else:
+                self._count_rejection(document, earlier)
         return remaining
 
     async def _resolve_conflicts(
         self, client: stele.AsyncClient, conflicts: Sequence[tuple[Document, stele.SteleError]]
     ) -> None:
         """Count the documents whose keys are taken: as stored if the key has an equal document."""
-        found = await self._find_by_key(client, [item.idempotency_key for item, _ in conflicts])
+        found = await self._find_by_key(client, [item.stored_key for item, _ in conflicts])
         for document, error in conflicts:
-            stored = found.get(document.idempotency_key)
-            if stored and _is_stored_as(document, stored):
-                self._id_by_key_digest[_key_digest_of(document)] = stored.id
+            stored = found.get(document.stored_key)
+            if not isinstance(stored, stele.Document) or not _is_stored_as(document, stored):
+                self._count_rejection(document, error)
+            elif document.all_subjects:
+                self.rejections.add(RejectedInput(document.position, _OTHER_SUBJECTS_MESSAGE))
+            else:
+                self._id_by_key_digest[_key_digest_of(document)] = (
+                    stored.id + document.protected_key
+                )
                 self.already_stored_count += 1
                 self.verified_count += 1
-            else:
-                self._count_rejection(document, error)
 
     async def _read_back(
         self, client: stele.AsyncClient, ids: list[str]
@@ -408,7 +479,13 @@ class Loader:
 
     def id_for_key(self, idempotency_key: str, tenant: str | None = None) -> str | None:
         """Return the id of the document that was stored with this key and tenant, if any."""
-        return self._id_by_key_digest.get(key_digest(idempotency_key, tenant))
+        stored = self._id_by_key_digest.get(key_digest(idempotency_key, tenant))
+        return stored and stored[:_ID_CHARS]
+
+    def stored_key_for(self, idempotency_key: str, tenant: str | None) -> str:
+        """Return the key that the cluster has for a key of the input."""
+        stored = self._id_by_key_digest.get(key_digest(idempotency_key, tenant), "")
+        return stored[_ID_CHARS:] or idempotency_key
 
     def _to_load_error(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
@@ -433,6 +510,10 @@ def _tenant_of(document: Document) -> str:
 
 def _key_digest_of(document: Document) -> bytes:
     return key_digest(document.idempotency_key, document.tenant)
+
+
+def _first_live(found: _FoundByKey, keys: Iterable[str]) -> stele.Document | None:
+    return next((item for key in keys if isinstance(item := found.get(key), stele.Document)), None)
 
 
 def _may_have_expired(document: Document) -> bool:

@@ -53,6 +53,7 @@ from docservice.http.headers import (
     require_json_accepted,
     require_json_body,
 )
+from docservice.http.key_hashes import KeyHashApi
 from docservice.http.objects import ObjectApi
 from docservice.http.pages import DocsPages
 from docservice.http.problems import method_not_allowed, rejection_with_advice
@@ -62,6 +63,7 @@ from docservice.http.replies import (
     DOCUMENTS_ROUTE,
     ERASE_SUBJECT_ROUTE,
     ERASURE_ROUTE,
+    HASH_KEYS_ROUTE,
     OBJECT_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
@@ -139,6 +141,7 @@ class DocumentApi:
             TAKE_BY_KEY_ROUTE: self._serve_take,
             ERASE_SUBJECT_ROUTE: erasures.erase,
             ERASURE_ROUTE: erasures.poll,
+            HASH_KEYS_ROUTE: KeyHashApi(replies, self._body_reader).respond,
         }
         self.create_api = CreateApi(
             service,

@@ -21,6 +21,7 @@ from docservice.http.replies import (
     DOCUMENTS_ROUTE,
     ERASE_SUBJECT_ROUTE,
     ERASURE_ROUTE,
+    HASH_KEYS_ROUTE,
     METHODS,
     OBJECT_ROUTE,
     OTHER_METHOD_LABEL,
@@ -64,6 +65,7 @@ _DOCUMENT_ROUTES: Final = (
     TAKE_BY_KEY_ROUTE,
     ERASE_SUBJECT_ROUTE,
     ERASURE_ROUTE,
+    HASH_KEYS_ROUTE,
 )
 #: ``DocumentApi`` checks the scopes here: a take needs two, each bulk operation has its own, and
 #: erasures need ``delete`` whatever their method.

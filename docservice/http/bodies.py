@@ -220,6 +220,21 @@ class EraseSubjectRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     subject: Annotated[str, Meta(description="Exactly as in the documents' subjects.")]
 
 
+class KeyHashRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of POST /keys/hash."""
+
+    keys: Annotated[list[str], Meta(max_length=1000)]
+
+
+class KeyHashes(msgspec.Struct, frozen=True, kw_only=True):
+    """The hashes of keys under the cluster secret and the tenant."""
+
+    hashes: Annotated[list[str], Meta(description="32 hexadecimal digits for each key, in order.")]
+    subject_key_id: Annotated[
+        str, Meta(description="Exported subject_hashes are accepted only with this key id.")
+    ]
+
+
 #: How many formatted timestamps (whole seconds) are cached. Formatting one takes a microsecond.
 _TIMESTAMP_CACHE_SIZE: Final = 4096
 
@@ -442,6 +457,7 @@ class JsonBodyDecoder:
     def __init__(self) -> None:
         self._create_decoder = msgspec.json.Decoder(CreateRequest)
         self._erase_decoder = msgspec.json.Decoder(EraseSubjectRequest)
+        self._key_hash_decoder = msgspec.json.Decoder(KeyHashRequest)
         self._bulk_decoder = msgspec.json.Decoder(_BulkEnvelope)
         self._operation_decoder: msgspec.json.Decoder[Operation] = msgspec.json.Decoder(Operation)
         self._count_json_strings: Callable[[bytes], int] = (
@@ -466,6 +482,10 @@ class JsonBodyDecoder:
         if self._count_json_strings(body) != 2:
             raise rejection_with_advice("malformed-json", "The field subject appears twice")
         return request.subject
+
+    def decode_keys_to_hash(self, body: bytes) -> list[str]:
+        """Decode the body of POST /keys/hash. Raises RequestRefused."""
+        return _decode_or_reject(self._key_hash_decoder, body, len(body), lambda _: "").keys
 
     def decode_bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
         """Decode the body of a bulk request, and return its operations.

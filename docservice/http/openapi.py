@@ -24,6 +24,8 @@ from docservice.http.bodies import (
     Document,
     EraseSubjectRequest,
     Erasure,
+    KeyHashes,
+    KeyHashRequest,
 )
 from docservice.http.problems import MEDIA_TYPE, SECURE_CLUSTER_ERROR_CODES, Problem
 
@@ -66,6 +68,8 @@ def openapi_json(*, secure: bool) -> bytes:
             Problem,
             EraseSubjectRequest,
             Erasure,
+            KeyHashRequest,
+            KeyHashes,
         ],
         ref_template="#/components/schemas/{name}",
     )
@@ -218,6 +222,19 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
             **_build_object_endpoint_operations(common_codes),
         },
         **_build_erasure_paths(common_codes),
+        "/keys/hash": {
+            "post": _build_operation(
+                "hashKeys",
+                "Hash keys with the cluster secret",
+                _DIGEST_PARAMETERS,
+                {"200": _build_response("The hashes.", _COMMON_RESPONSE_HEADERS, KeyHashes)},
+                [*common_codes, *_BODY_ERROR_CODES, "upgrade-not-finalized"],
+                body=KeyHashRequest,
+                description="Use a hash in place of a key that a document's id must not reveal. "
+                "Needs the scope create.",
+                has_quorum=False,
+            )
+        },
     }
 
 

@@ -131,6 +131,11 @@ def derive_tenant_id_xor_mask(secret: bytes, tenant: str) -> int:
     return int.from_bytes(digest[:DOCUMENT_ID_BYTES], "big") & _TENANT_MASK_BITS
 
 
+def fingerprint_secret(secret: bytes) -> str:
+    """Return a fingerprint that identifies the cluster secret without revealing it."""
+    return hmac.digest(secret, b"stele backup", "sha256")[:8].hex()
+
+
 def xor_id_with_tenant_mask(document_id: bytes, mask: int) -> DocumentId:
     """XOR an id with a tenant's mask, which converts a client's id to the stored id or back."""
     number = int.from_bytes(document_id, "big") ^ mask

@@ -50,7 +50,7 @@ def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path
         capture_output=True,
         check=True,
     )
-    assert b"1  documents not restored, because they were deleted in this cluster" in piped.stdout
+    assert b"1  documents not restored: they were deleted or erased in this cluster" in piped.stdout
     assert b"199  older documents cannot be found if they belong to a tenant" in piped.stdout
 
     new = cluster.stele("recover", ids[7]).stdout.strip()

@@ -13,22 +13,32 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backup import writing
+from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.forgetting import erase_in_backup
 from cluster.backup.reading import open_backup, read_lines
 from cluster.backup.scope import ErasureScope, build_scope
 from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import check_is_backup_of
+from kvnode.admin import erasures
 from kvnode.admin.stored_names import translate_to_stored_names
 from kvnode.codec import encode
 from kvnode.replica.hashtree import digest_of
 from kvnode.topology.ids import parse_document_id
-from kvnode.views.erasure import DocumentToErase, EraseSubjectRequest, EraseTenantRequest
+from kvnode.views.erasure import (
+    DocumentToErase,
+    EraseDocumentsRequest,
+    EraseSubjectRequest,
+    EraseTenantRequest,
+)
 from scripts.stage.search import search, traces_of
 from tests.simulation.ablations import instead
 from tests.simulation.cluster import settings_of
 from tests.simulation.copying.kinds import TENANTS, Client
 from tests.simulation.copying.paths import simulate_with_tokens
 from tests.simulation.test_backup import SimNodes, backed_up, states
+from tests.simulation.test_erasure import keep_old_values, on
+from tests.simulation.test_erasure_orders import SET_ID, erase_subject, holders
+from tests.simulation.test_restore import restore
 
 _SUBJECTS = "ann", "bob"
 
@@ -179,8 +189,13 @@ def test_earlier_generations_are_erased_and_later_documents_are_spared(tmp_path)
         await asyncio.sleep(0.01)
         headers = {"Stele-Subject": "ann"}
         await Client(cluster, "a1").call("", "PUT", "/objects/k?w=all", headers, data="<next>")
-        subject = EraseSubjectRequest(subject="ann", created_until_ms=until_ms)
-        erasure = await erase(cluster, tmp_path, DocumentToErase(key="k", generation=0), subject)
+        erasure = await erase(
+            cluster,
+            tmp_path,
+            DocumentToErase(key="k", generation=0),
+            DocumentToErase(key="k", created_until_ms=until_ms),
+            EraseSubjectRequest(subject="ann", created_until_ms=until_ms),
+        )
         assert (erasure.pending, search(tmp_path, first.traces)) == ([], [])
         assert [line.content for line in all_lines(tmp_path)] == ["<next>"]
         cluster.history.clear()
@@ -202,6 +217,34 @@ def test_erasure_is_pending_while_replicas_are_behind_or_down(tmp_path):
         await cluster.restart("a2", "a3")
 
     simulate_with_tokens(scenario, settings_of())
+
+
+def test_restore_counts_the_documents_that_the_cluster_has_erased_as_deleted(tmp_path):
+    async def back_up(cluster):
+        await create(cluster, "<ann>", subjects=["ann"])
+        await create(cluster, "<ann with key>", key="a", subjects=["ann"])
+        await (await create(cluster, "<ann deleted>", subjects=["ann"])).delete(cluster)
+        await create(cluster, "<named>", key="named")
+        await create(cluster, "<bob>", subjects=["bob"])
+        await backed_up(cluster, tmp_path)
+
+    async def restore_after_erasures(cluster):
+        await asyncio.sleep(30)
+        keep_old_values(cluster)
+        await erase_subject(cluster, "a1", "ann", missing_ok=True)
+        request = EraseDocumentsRequest(SET_ID, 0, [DocumentToErase(key="named")], missing_ok=True)
+        await on(cluster, "a1", lambda node: erasures.erase_documents(node, request, ""))
+        total = await restore(cluster, open_backup(tmp_path))
+        assert (total.restored, total.still_deleted, total.deletions) == (1, 3, 1)
+        erased = "ann", "ann with key", "ann deleted", "named"
+        assert [name for name in (*erased, "bob") if holders(cluster, name)] == ["bob"]
+        differences = await compare_with_cluster(SimNodes(cluster), open_backup(tmp_path))
+        assert (differences.changed, differences.missing, differences.lost) == (4, 0, 0)
+        await backed_up(cluster, tmp_path)
+        assert {line.content for line in all_lines(tmp_path)} == {"<bob>", None}
+
+    simulate_with_tokens(back_up, settings_of())
+    simulate_with_tokens(restore_after_erasures, settings_of())
 
 
 def test_deleted_file_that_a_reader_keeps_open_on_a_share_is_pending(tmp_path):

@@ -138,6 +138,10 @@ def test_copy_looks_like_the_original(request, path, copies, kind):
     rule = next(rules, unchanged)
     expected = rule(copies, kind) | {"disk": {"has a record": rule is not not_copied}}
     seen = copies.after[kind.name] | {"disk": {"has a record": copies.arrived[kind.name]}}
+    # Hashed subjects match only in a cluster with the same id.
+    keeps_subjects = rule is not not_copied and path is not paths.export_and_load
+    expected["disk"]["found by subject"] = [keeps_subjects] * len(kind.subjects)
+    seen["disk"]["found by subject"] = copies.found_by_subject.get(kind.name, [])
     differences = _differences(expected, seen)
 
     defects = [defect for defect in DEFECTS if defect.path is path and defect.affects(kind)]

@@ -2,6 +2,7 @@
 
 import hashlib
 
+from kvnode.attributes import decode_attributes
 from kvnode.codec import decode, encode, required_version
 from kvnode.record import (
     ATTRIBUTES_BYTES_MAX,
@@ -28,9 +29,19 @@ _GENERATION_LIMIT = 1 << 63
 
 
 def required_record_version(line: BackupLine) -> int:
-    """Return the oldest record version that can hold a line. Raises ValueError for bad Base64."""
+    """Return the oldest record version that can hold a line. Raises ValueError for bad Base64.
+
+    Subjects count like generations, because both need cluster format 6. Earlier releases would
+    store them without an index, so that no erasure finds them.
+    """
+    needs_format_6 = line.has_generation or has_subjects(line)
     sizes = len(line.content_bytes), len(line.attributes)
-    return required_version(*sizes, erased=line.erased, has_generation=line.has_generation)
+    return required_version(*sizes, erased=line.erased, has_generation=needs_format_6)
+
+
+def has_subjects(line: BackupLine) -> bool:
+    """Return whether a line's document has subjects. Raises CorruptRecord."""
+    return b"subjects" in line.attributes and bool(decode_attributes(line.attributes).subjects)
 
 
 def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:

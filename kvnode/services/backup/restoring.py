@@ -22,6 +22,8 @@ Rules
    document. Its generations have then restarted at 0, so ``merge`` could prefer the backup's
    document. A record that is older than the stored document is therefore skipped, and counted as
    ``superseded``.
+6. If an erasure order covers a document, the replica stores a tombstone in its place. The tombstone
+   is forwarded, and the document counts as ``still_deleted``.
 """
 
 import asyncio
@@ -190,6 +192,9 @@ class Restorer(ServiceBase):
         if before is not None and _is_later_document(
             before, backed_up, lifecycle.clock_skew_max_ms
         ):
+            # A blind tombstone names a later document, which never existed.
+            if before.tombstone is not None and before.tombstone.is_blind:
+                return "still_deleted" if backed_up.tombstone is None else "deletions"
             return "superseded"
         is_missing = before is None or before.create is None
         if is_missing and not lifecycle.has_all_tombstones_since(partition, existed_at_ms):

@@ -39,6 +39,7 @@ class Kind:
     end: str = ""
     #: Whether the key had an earlier document, which has expired.
     is_reused: bool = False
+    subjects: tuple[str, ...] = ()
 
     @property
     def key(self):
@@ -61,6 +62,8 @@ KINDS = [
     Kind("empty", "id", b""),
     Kind("media-type-id", "id", attributes=_PNG),
     Kind("media-type-key", "key", attributes=_PNG),
+    Kind("subjects", "id", subjects=("ann", "bob")),
+    Kind("tenant-subject", "id", tenant="clinic", subjects=("ann",)),
     Kind("deleted-id", "id", end="deleted"),
     Kind("deleted-key", "put", attributes=_PNG, end="deleted"),
     Kind("erased", "key", end="erased"),
@@ -101,6 +104,7 @@ class Client:
                 "idempotency_key": kind.key,
                 "ttl_seconds": kind.ttl_s,
                 "attributes": kind.attributes or None,
+                "subjects": kind.subjects or None,
             }
             body = {name: value for name, value in fields.items() if value is not None}
             return await self.call(kind.tenant, "POST", "/documents?w=quorum", json=body)

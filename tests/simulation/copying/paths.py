@@ -27,6 +27,7 @@ from cluster.loading.sending import InputFileScanner, Loader, group_by_tenant
 from docservice.authentication import Authenticator
 from docservice.client import AsyncClient, How
 from docservice.service import Service
+from kvnode.admin import erasures
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused
 from kvnode.record import CONTENT_BYTES_MAX
@@ -35,6 +36,7 @@ from kvnode.security.tokens import TokenVerifier
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import DocumentSettings
 from kvnode.views.backup import RestoreResult
+from kvnode.views.erasure import EraseSubjectRequest
 from tests.simulation import machine
 from tests.simulation.catching_up import staying_behind
 from tests.simulation.cluster import settings_of
@@ -69,6 +71,8 @@ class Copies:
     after: dict = field(default_factory=dict)
     #: Whether the path has put a record on the disk of each node that should get one.
     arrived: dict = field(default_factory=dict)
+    #: Whether the erasure of each of its subjects would find the copy.
+    found_by_subject: dict = field(default_factory=dict)
 
     async def create(self, cluster):
         client = Client(cluster, "a1")
@@ -103,6 +107,16 @@ class Copies:
             owners = [node for node in nodes if node in cluster.owners(stored_id)]
             assert owners
             self.arrived[kind.name] = all(cluster.nodes[node].stored(stored_id) for node in owners)
+            for subject in kind.subjects:
+                node, request = (
+                    cluster.nodes[nodes[0]],
+                    EraseSubjectRequest(subject, kind.tenant, dry_run=True),
+                )
+                found = await cluster.loop.spawn(
+                    node.process, erasures.erase_subject(node.serving, request, "")
+                )
+                is_found = format_document_id(visible_id) in found.ids
+                self.found_by_subject.setdefault(kind.name, []).append(is_found)
         client = Client(cluster, nodes[0])
         for kind in KINDS:
             ids = self.ids[kind.name], self.new_ids.get(kind.name)
@@ -118,7 +132,10 @@ def _service_with_tokens(store, settings, *, clock, log, **options):
 
 def simulate_with_tokens(scenario, settings):
     settings = replace(settings, documents=DocumentSettings(content_bytes_max=CONTENT_BYTES_MAX))
-    with patch.object(machine, "Service", _service_with_tokens):
+    with (
+        patch.object(machine, "Service", _service_with_tokens),
+        patch.object(erasures, "check_tenant"),
+    ):
         return simulate(scenario, 0, settings, conditions=Conditions(programs=True))
 
 
@@ -191,7 +208,7 @@ def _export(backup, file, now_ms, *, with_ids):
 
 
 def export_and_load(copies, directory):
-    """``stele export`` to JSON lines, and ``stele load`` into a cluster with another id."""
+    """``stele export`` to JSON lines, and ``load --new-identity`` in a cluster with another id."""
 
     async def load(cluster, backup, exported_at_ms):
         files = _export(backup, directory / "export.jsonl", exported_at_ms, with_ids=False)

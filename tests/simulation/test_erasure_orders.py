@@ -5,6 +5,7 @@ import hashlib
 
 import pytest
 
+from kvnode import work
 from kvnode.admin import erasures
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.attributes import StoredAttributes, encode_attributes
@@ -273,3 +274,17 @@ async def test_repeated_erasure_spares_a_keys_later_document_of_the_same_generat
     assert report.result == "already_erased"
     assert await states_after(cluster, 2, "a1", SET_ID, 1) == {}
     assert len(holders(cluster, "later")) == 3
+
+
+@simulated(erasing())
+async def test_search_that_takes_several_slices_needs_no_task(cluster):
+    """The HTTP server and the RPC handlers run their coroutines without one."""
+    await asyncio.gather(*(create(cluster, "a1", f"ann {number}", "ann") for number in range(70)))
+
+    async def erase_without_task(node):
+        result = asyncio.get_running_loop().create_future()
+        subject_hash, deadline_s = node.subject_hasher("").hash("ann"), node.clock.monotonic_s() + 5
+        work.start(node.erasures.erase_subject("", subject_hash, deadline_s), result.set_result)
+        return await result
+
+    assert (await on(cluster, "a1", erase_without_task)).document_count == 70

@@ -5,7 +5,6 @@ only if no record was found, and only up to a limit. They then decide between "n
 order, whose execution searches all rows.
 """
 
-import asyncio
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final
@@ -18,6 +17,7 @@ from kvnode.replica.copies import pages_of_pending_document_copies
 from kvnode.replica.replica import Replica
 from kvnode.services.removal.messages import FOUND_IDS_MAX, SearchRequest, SearchResult
 from kvnode.subjects import SUBJECT_PREFIX_BYTES
+from kvnode.work import next_iteration
 
 _ROWS_PER_SLICE: Final = 64
 #: The limit on the votes, hints, outbox entries and quarantined copies that are searched.
@@ -45,7 +45,7 @@ async def search_subject(replica: Replica, request: SearchRequest, now_ms: int) 
                     newest_ms = max(result.newest_created_at_ms, create.created_at_ms)
                     result.newest_created_at_ms = newest_ms
             if number % _ROWS_PER_SLICE == 0:
-                await asyncio.sleep(0)
+                await next_iteration()
         if next(rows, None) is not None:
             result.unchecked_reason = "it has more documents or queued writes than a search covers"
 

@@ -63,9 +63,20 @@ def _send_format_5_requests(cluster: MixedCluster, node: str, *, large: bool) ->
     }
 
 
-#: The requests that are rejected until a format is finalized. Format 6 has none: it changes how
-#: keys behave, which the workload's checker judges.
-_NEW_REQUESTS_BY_FORMAT: Final = {5: _send_format_5_requests}
+def _send_format_6_requests(cluster: MixedCluster, node: str, **_: bool) -> dict[str, Answer]:
+    """Send the requests that need format 6. The workload's checker judges its changes to keys."""
+    send, document = partial(cluster.request, node), {"content": "x", "subjects": ["upgrade"]}
+    return {
+        "subjects": send("POST", "/documents?w=quorum", document),
+        "erasing a subject": send("POST", "/subjects/erase", {"subject": "upgrade"}),
+    }
+
+
+#: The requests that are rejected until a format is finalized.
+_NEW_REQUESTS_BY_FORMAT: Final[dict[int, Callable[..., dict[str, Answer]]]] = {
+    5: _send_format_5_requests,
+    6: _send_format_6_requests,
+}
 
 
 def _send_new_requests(

@@ -8,8 +8,8 @@ Rules
 1. The key is the rest of the path, percent-decoded. Slashes, dots and plus signs are part of it.
 2. Unknown query parameters are ignored, unless they resemble one of Stele's own.
 3. ``docservice.keys`` decides every outcome. A key without a value is 404. A PUT returns 201 for a
-   new key, and 200 if the key already has the same content and subjects. A conflict is 409, or 412
-   if the PUT has ``If-None-Match: *`` and the key has a value.
+   new key, and 200 if the key already has the same content and all of the PUT's subjects. A
+   conflict is 409, or 412 if the PUT has ``If-None-Match: *`` and the key has a value.
 """
 
 from functools import lru_cache, partial

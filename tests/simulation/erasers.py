@@ -199,7 +199,9 @@ class Erasers(Trouble):
         """Send a set's pages. Returns the request that polls it, or None if nothing was found."""
         selectors, receipts = erasure.selectors, self.receipts
         if erasure.first_ended_s is None:
-            for stored_id, found, _ in await self._send_pages(erasure, self._new_id(), dry_run=True):
+            for stored_id, found, _ in await self._send_pages(
+                erasure, self._new_id(), dry_run=True
+            ):
                 selectors[stored_id].generation = found.generation
         erasure_id, page_count = self._new_id(), -(-len(selectors) // _PAGE_SIZE)
         results = await self._send_pages(erasure, erasure_id, dry_run=False)

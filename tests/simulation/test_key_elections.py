@@ -578,6 +578,21 @@ async def test_document_is_not_replaced_because_the_clocks_have_jumped_past_its_
     assert await key.get(A1) == "first"
 
 
+@simulated(FIVE)
+async def test_take_does_not_erase_a_document_that_a_fast_clock_has_hidden_from_it(cluster):
+    key, session = Key(cluster), SimSession()
+    await key.set(A1, "first", ttl_s=3600)
+    started_s = cluster.now_s()
+    jump(cluster, 2 * HOUR_S)
+    await asyncio.sleep(NOTICED_S)
+    assert await key.get(A1, session=session) is None
+    jump(cluster, -2 * HOUR_S)
+    cluster.watch.wrong_clocks.append((A1, started_s, cluster.now_s()))
+    await asyncio.sleep(NOTICED_S)
+    assert await key.take(A1, session=session) is None
+    assert await key.take(A1) == "first"
+
+
 @simulated(FIVE, seeds=2)
 async def test_key_is_set_and_removed_many_times_in_one_session(cluster):
     key, quorums, session = Key(cluster), object_quorums(cluster.settings), SimSession()

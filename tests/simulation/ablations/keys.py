@@ -10,6 +10,7 @@ import kvnode.client
 import kvnode.replica.replica
 from docservice import keys
 from docservice.documents import DocumentDeleted, DocumentService
+from docservice.session import SessionEntry
 from kvnode.coordinator import election
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.election import KeyElection
@@ -372,3 +373,13 @@ def unnamed_tombstones_never_end(self, partition, record):
 )
 def rejections_do_not_name_the_deleted_document(_):
     return ()
+
+
+@instead(
+    SessionEntry,
+    "may_hide_unexpired_document",
+    "None == 'first'",
+    _scenario("take_does_not_erase_a_document_that_a_fast_clock_has_hidden_from_it"),
+)
+def takes_erase_documents_that_they_hide(*_):
+    return False

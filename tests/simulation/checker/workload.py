@@ -106,7 +106,9 @@ class Workload(Trouble):
                 key = f"{kind} {era}.{chance.randrange(_KEYS)}"
                 body = f"{key}, body {chance.randrange(_BODIES)}{mark}"
                 write = max(level, _QUORUM) if kind == "strong" else 1
-                await cluster.create(via, body, key=cluster.labels.key(key + mark), write=write, **how)
+                await cluster.create(
+                    via, body, key=cluster.labels.key(key + mark), write=write, **how
+                )
             case "delete" | "erase":
                 await cluster.delete(via, self._known(), write=level, erase=kind == "erase", **how)
             case "read":

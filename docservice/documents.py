@@ -642,9 +642,7 @@ class DocumentService:
             self._raise_if_finally_deleted(document_id, entry)
             if entry.may_hide_unexpired_document(self._wall_ms()):
                 # The take would erase that document without returning it. The read raises instead.
-                everywhere = self._strict_majority(
-                    ReadOptions(1, False, quorum_in_each_region=True)
-                )
+                everywhere = ReadOptions(self.copies // 2 + 1, False, quorum_in_each_region=True)
                 await self.read(document_id, everywhere, deadline_s, session)
         now_ms = self._wall_ms()
         erasure = Record(

@@ -101,13 +101,9 @@ class Application:
             tenant: Path(file).read_text("ascii").strip() for tenant, file in target.tokens.items()
         }
 
-    def connect(self, node: str) -> http.client.HTTPSConnection:
+    def connection_to(self, node: str) -> http.client.HTTPSConnection:
         address = self._cluster.http_url(node).removeprefix("https://")
-        connection = http.client.HTTPSConnection(
-            address, timeout=_REQUEST_TIMEOUT_S, context=self._tls
-        )
-        connection.connect()
-        return connection
+        return http.client.HTTPSConnection(address, timeout=_REQUEST_TIMEOUT_S, context=self._tls)
 
     def post(
         self, connection: http.client.HTTPConnection, tenant: str, path: str, body: object
@@ -146,7 +142,7 @@ class Application:
         ]
 
         def send_share(node: str) -> None:
-            with closing(self.connect(node)) as connection:
+            with closing(self.connection_to(node)) as connection:
                 for page in pages[nodes.index(node) :: len(nodes)]:
                     self._create_page(connection, page, level)
 

@@ -190,7 +190,7 @@ class _Run:
         self._settle()
         with ExitStack() as stack:
             connections = [
-                stack.enter_context(closing(application.connect(node)))
+                stack.enter_context(closing(application.connection_to(node)))
                 for node in self._cluster.nodes
             ]
             for person in self._intact_people(_SHOP, _PEOPLE_TIMED):
@@ -304,7 +304,7 @@ class _Run:
 
     def _create_pending(self, person: Person) -> list[Document]:
         """Create a person's documents that wait in hints and the outbox, with others among them."""
-        population, (bystander,) = self._population, self._intact_people(_BANK, 1)
+        population, bystander = self._population, self._sample(_BANK, 1)[0].person
         pending, others = (
             [population.add_document(owner, has_key=True) for _ in range(_PENDING_DOCUMENTS)]
             for owner in (person, bystander)

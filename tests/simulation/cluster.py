@@ -154,7 +154,7 @@ class SimCluster(Clients):
         return self.rings.by_region[REGION]
 
     def operations(self):
-        """Return the history, with the deletes that erasures imply, in the order of their starts."""
+        """Return the history and the deletes that erasures imply, ordered by their starts."""
         if self.erasers is None:
             return self.history
         implied = self.erasers.receipts.implied_deletes()

@@ -16,7 +16,7 @@ import contextlib
 
 import msgspec
 
-from kvnode.admin import erasures
+from kvnode.admin import actions, erasures
 from kvnode.errors import AdminRequestRefused, StoreError
 from kvnode.topology.ids import format_document_id, is_derived_from_key
 from kvnode.views.erasure import (
@@ -26,6 +26,7 @@ from kvnode.views.erasure import (
     EraseTenantRequest,
     ErasureStatusRequest,
 )
+from kvnode.views.former_disks import GONE, LEFT
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
 from tests.simulation.checker.receipts import ReceiptWatch
 from tests.simulation.clients import TIMEOUT_S, ignore_late_answer
@@ -69,6 +70,10 @@ class Erasure(msgspec.Struct, eq=False):
     status: object = None
     is_over: bool = False
 
+    @property
+    def subject_hash(self):
+        return self.subject and hasher_of(self.tenant).hash(self.subject)
+
     def __str__(self):
         whose = "" if self.selectors else f" {self.subject or 'all'} of {self.tenant!r}"
         until = f"cutoff {self.created_until_ms}"
@@ -84,6 +89,8 @@ class Erasers(Trouble):
         super().__init__(cluster)
         self.receipts = cluster.watch.receipts = ReceiptWatch(cluster)
         self.all = []
+        #: The node that gets all requests. By default, each goes to a random machine.
+        self.via = None
         self._tasks = []
         self._may_poll_all = asyncio.Event()
 
@@ -108,7 +115,7 @@ class Erasers(Trouble):
             erasure.subject = None if kind == "tenant" else subject or chance.choice(SUBJECTS)
             erasure.documents = self.receipts.documents_acknowledged(
                 lambda op: cluster.labels.by_content[op.content].is_selected_by(
-                    erasure.tenant, erasure.subject
+                    erasure.tenant, erasure.subject_hash
                 )
             )
         self.all.append(erasure)
@@ -256,10 +263,20 @@ class Erasers(Trouble):
             if any(node.state in ("interrupted", "failed") for node in pending):
                 self.receipts.met["erasure repeated"] += 1
                 return
-            await self._confirm_wiped_disks()
+            if status.unwiped_nodes:
+                await self._confirm_wiped_disks()
 
     async def _confirm_wiped_disks(self):
-        pass
+        """Confirm the former disks of the members whose disk was replaced (rule 3)."""
+
+        async def confirm(node):
+            unwiped = [disk for disk in node.former_disks.all() if not disk.wiped_at_s]
+            in_use = {disk.node for disk in unwiped if disk.cause in (LEFT, GONE)}
+            for name in dict.fromkeys(disk.node for disk in unwiped if disk.node not in in_use):
+                await actions.confirm_wiped(node, name, "")
+
+        with contextlib.suppress(*_FAILURES):
+            await self._ask(confirm)
 
     def _completed(self, erasure):
         erasure.is_over = True
@@ -269,7 +286,7 @@ class Erasers(Trouble):
     # Applications -------------------------------------------------------------------------
 
     async def _as_application(self, erasure, is_polled):
-        subject_hash, state = hasher_of(erasure.tenant).hash(erasure.subject), None
+        subject_hash, state = erasure.subject_hash, None
         while not erasure.is_over:
             with contextlib.suppress(*_FAILURES):
                 if state is None:
@@ -302,12 +319,14 @@ class Erasers(Trouble):
 
     async def _ask(self, route, *arguments):
         """Send an admin request to a random member."""
-        machine = self._cluster.nodes[self._chance.choice(list(self._cluster.rings.nodes))]
+        name = self.via or self._chance.choice(list(self._cluster.rings.nodes))
+        machine = self._cluster.nodes[name]
         return await _run_on(machine, lambda: route(machine.serving, *arguments))
 
     async def _ask_eraser(self, method, *arguments):
         """Call a ``SubjectEraser`` on a random machine."""
-        machine = self._chance.choice(list(self._cluster.machines.values()))
+        machines = self._cluster.machines
+        machine = machines[self.via or self._chance.choice(list(machines))]
         deadline_s = machine.clock.monotonic_s() + TIMEOUT_S
         return await _run_on(
             machine, lambda: getattr(machine.subject_eraser, method)(*arguments, deadline_s)

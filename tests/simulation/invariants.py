@@ -363,7 +363,7 @@ class DiskWatch:
         )
 
     def _is_ordered_erased(self, record):
-        """Whether an erasure order may remove a live document, whose copies then need not arrive."""
+        """Whether an erasure order may remove a live document, so its copies need not arrive."""
         is_live = record is not None and record.tombstone is None
         return is_live and self.receipts is not None and self.receipts.may_erase(record.create)
 

@@ -31,9 +31,9 @@ class Label(msgspec.Struct, frozen=True):
     def subject_hashes(self):
         return hasher_of(self.tenant).hash_all(self.subjects) if self.subjects else ()
 
-    def is_selected_by(self, tenant, subject):
-        """Whether the erasure of a subject, or of a whole tenant for None, concerns the document."""
-        return self.tenant == tenant and subject in (None, *self.subjects)
+    def is_selected_by(self, tenant, subject_hash):
+        """Whether the erasure of a subject, or for None of a tenant, concerns the document."""
+        return self.tenant == tenant and subject_hash in (None, *self.subject_hashes)
 
 
 class Labels:

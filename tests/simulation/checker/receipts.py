@@ -6,8 +6,8 @@ in a file, has the document's checksum or fingerprint. Every copy of a content h
 
 Rules
 -----
-I43  From the moment when a receipt is complete, no disk holds a document that it covers. A subject's
-     hash is stored nowhere but in documents.
+I43  From the moment when a receipt is complete, no disk holds a document that it covers. A
+     subject's hash is stored nowhere but in documents.
 I44  If an erasure reports that it certainly found nothing, no row has a document that it covers.
 I45  An erasure removes no other document. Each document that it may remove gets an *implied delete*
      with an unknown outcome, and all other checks then apply. A repeated erasure of a key removes
@@ -36,7 +36,6 @@ from kvnode.topology.ids import DocumentId
 from tests.simulation.checker.generations import deletes
 from tests.simulation.checker.history import Kind, Operation, Violation
 from tests.simulation.erasure_marks import CONTENT_PREFIXES
-from tests.simulation.labels import SUBJECTS, hasher_of
 
 #: A conflict's row has only this much of a fingerprint.
 _TRACE_BYTES = 8
@@ -67,7 +66,7 @@ class IssuedOrder(msgspec.Struct):
     order: ErasureOrder
     issued_s: float
     tenant: str
-    subject: str | None
+    subject_hash: bytes | None
     #: The cutoff, or an earlier one that the request has specified.
     created_until_ms: int
     unresponsive: list[str]
@@ -102,11 +101,9 @@ class ReceiptWatch:
 
         def watched(search, **options):
             order, request = new_order(search, **options), search.request
-            hasher = hasher_of(request.tenant)
-            subject = {hasher.hash(name): name for name in SUBJECTS}.get(request.subject_hash)
             until_ms = min(order.created_until_ms, request.created_until_ms or inf)
             self.orders[order.id] = IssuedOrder(
-                *(order, self._cluster.now_s(), request.tenant, subject, until_ms),
+                *(order, self._cluster.now_s(), request.tenant, request.subject_hash, until_ms),
                 [name for name in self._cluster.nodes if not _has_responded(search, name)],
             )
             return order
@@ -178,7 +175,7 @@ class ReceiptWatch:
             (
                 issued.issued_s
                 for issued in self.orders.values()
-                if label.is_selected_by(issued.tenant, issued.subject)
+                if label.is_selected_by(issued.tenant, issued.subject_hash)
                 and created_ms <= issued.created_until_ms
                 and not all(self._knew(issued, op) for op in requests)
             ),
@@ -240,8 +237,7 @@ class ReceiptWatch:
         for document in erasure.documents:
             self._forbidden |= dict.fromkeys(document.traces, (document, erasure))
         self.met["documents under a complete receipt"] += len(erasure.documents)
-        if erasure.subject is not None:
-            hashed = hasher_of(erasure.tenant).hash(erasure.subject)
+        if hashed := erasure.subject_hash:
             for name, machine in self._cluster.nodes.items():
                 for key, value in _rows(machine.disk, in_files=True):
                     if hashed in key or (key[:1] not in CONTENT_PREFIXES and hashed in value):

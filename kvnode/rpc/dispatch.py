@@ -15,6 +15,7 @@ Rules
 
 import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from kvnode.errors import (
@@ -88,9 +89,13 @@ class RequestTasks:
         task = self._loop.create_task(_run_and_respond(connection, request_id, operation))
         self._request_bytes_by_task[task] = size_bytes
         self._in_flight_bytes += size_bytes
-        task.add_done_callback(self._on_task_done)
+        task.add_done_callback(partial(self._on_task_done, operation))
 
-    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(
+        self, operation: Coroutine[Any, Any, Any], task: "asyncio.Task[None]"
+    ) -> None:
+        # A task that was cancelled before it started has never awaited its operation.
+        operation.close()
         self._in_flight_bytes -= self._request_bytes_by_task.pop(task)
 
     async def close(self) -> None:

@@ -168,12 +168,27 @@ async def test_application_erases_in_its_own_tenant_and_completes_by_the_deadlin
 async def test_create_from_a_slow_clock_is_rejected_instead_of_acknowledged_and_erased(cluster):
     await create(cluster, "a1", "x", "ann")
     cluster.nodes["a2"].clock.jump(2)
-    await erase_subject(cluster, "a1", "ann")
+    await erase_subject(cluster, "a2", "ann")
     with pytest.raises(Unavailable, match="has just been erased"):
         await create(cluster, "a1", "too early", "ann")
     await create(cluster, "a1", "another person", "bob")
     await asyncio.sleep(5)
     await create(cluster, "a1", "later", "ann")
+
+
+@simulated(erasing())
+async def test_cutoff_covers_the_fast_clock_of_a_down_node_and_spares_the_next_document(cluster):
+    keep_old_values(cluster)
+    cluster.cut_off("a3")
+    cluster.nodes["a3"].clock.jump(2)
+    await create(cluster, "a3", "unseen", "ann", quorum=1)
+    cluster.kill("a3")
+    status = await erase_subject(cluster, "a1", "ann")
+    await create(cluster, "a1", "later", "ann")
+    await cluster.heal()
+    await cluster.restart("a3")
+    assert await states_after(cluster, DEADLINE_S, "a1", status.erasure) == {}
+    assert (holders(cluster, "unseen"), len(holders(cluster, "later"))) == ([], 3)
 
 
 @simulated(erasing(4), seeds=2)

@@ -4,10 +4,12 @@ It keeps no state between requests, so any node can serve the next poll.
 
 Rules for starting an order
 ---------------------------
-1. All nodes are searched first. If all respond and none knows the subject, nothing is stored. That
-   takes two searches, because a hint may move between two nodes during one.
-2. The cutoff is the latest of the nodes' clocks and the creation times found, so it covers every
-   document that was acknowledged before the request. It is at most the maximum clock skew ahead.
+1. All nodes are searched first. If all respond and none knows the subject, nothing is stored. A
+   complete search takes two rounds, because a hint may move between two nodes during one.
+2. The cutoff covers every document that was acknowledged before the request. It is the latest of
+   the nodes' clocks and the creation times found. After an incomplete search, and for a tenant, an
+   unseen document may be from a faster clock, so the cutoff is later by the clocks' tolerance. The
+   request then waits for the cutoff to pass, so that it covers no document that follows it.
 3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
 """
 
@@ -74,10 +76,14 @@ class Search(msgspec.Struct):
         return [node for node, result in self.results.items() if isinstance(result, RpcFailure)]
 
     @property
+    def is_complete(self) -> bool:
+        """Whether every row of every node was searched. That is never so for a tenant."""
+        is_unchecked = any(result.unchecked_reason for result in self.responses)
+        return not (self.request.subject_hash is None or self.unresponsive_nodes or is_unchecked)
+
+    @property
     def has_certainly_no_documents(self) -> bool:
-        return not self.unresponsive_nodes and not any(
-            result.ids or result.unchecked_reason for result in self.responses
-        )
+        return self.is_complete and not self.ids
 
 
 class ErasureCoordinator(ServiceBase):
@@ -135,23 +141,26 @@ class ErasureCoordinator(ServiceBase):
             raise wrong_clock_error(guard)
         query = partial(self.query_all, Op.SEARCH_SUBJECT, request, SearchResult, timeout_s)
         search = Search(request, await query())
-        if search.has_certainly_no_documents and request.subject_hash is not None:
+        if search.is_complete:
             search.results = await query()
         return search
 
     def new_order(self, search: Search, *, is_urgent: bool) -> ErasureOrder:
         """Build the order for what a search looked for (rule 2)."""
-        request, now_ms = search.request, self._node_state.clock_guard.latest_possible_now_ms()
-        times_ms = [max(result.now_ms, result.newest_created_at_ms) for result in search.responses]
-        limit_ms = now_ms + self._replica.lifecycle.clock_skew_max_ms
-        until_ms = min(max([now_ms, *times_ms]), limit_ms)
+        request, guard = search.request, self._node_state.clock_guard
+        now_ms, results = guard.latest_possible_now_ms(), search.responses
+        until_ms = max((result.now_ms for result in results), default=now_ms)
+        until_ms += 0 if search.is_complete else guard.tolerance_ms
+        until_ms = max([until_ms, *(result.newest_created_at_ms for result in results)])
+        # A wrong clock must not block the subject's later documents for long.
+        until_ms = min(until_ms, now_ms + self._replica.lifecycle.clock_skew_max_ms)
+        if request.created_until_ms is not None:
+            until_ms = min(until_ms, request.created_until_ms)
         order = ErasureOrder(
             self._context.entropy.random_bytes(ERASURE_ID_BYTES),
             request.tenant,
             now_ms,
-            until_ms
-            if request.created_until_ms is None
-            else min(until_ms, request.created_until_ms),
+            until_ms,
             is_urgent,
             found_count=len(search.ids),
             has_predecessor=bool(search.earlier_order_ids),
@@ -173,6 +182,12 @@ class ErasureCoordinator(ServiceBase):
             error = WriteTimeout if any(f.may_have_executed for f in failures) else Unavailable
             raise error(f"no node has acknowledged the erasure: {failures[-1].detail}")
 
+    async def wait_for_cutoff(self, order: ErasureOrder, timeout_s: float) -> None:
+        """Wait until this node's clock has passed an order's cutoff (rule 2)."""
+        left_ms = order.created_until_ms - self._node_state.clock_guard.latest_possible_now_ms()
+        if left_ms >= 0:
+            await asyncio.sleep(max(_FIRST_POLL_DELAY_S, min((left_ms + 1) / 1000, timeout_s)))
+
     async def poll(
         self, query: ProgressQuery, timeout_s: float, skipped: Collection[NodeId] = ()
     ) -> dict[NodeId, NodeProgress | RpcFailure]:
@@ -193,9 +208,13 @@ class ErasureCoordinator(ServiceBase):
                 return None
             return await self.subject_erasure(tenant, earlier_id, deadline_s)
         self._replica.erasure_orders.require_space(tenant, is_operator=False)
+        if self._clock.monotonic_s() >= deadline_s:
+            # The caller may have repeated the request and created documents since.
+            raise Unavailable("the search for the subject took too long, so nothing was erased")
         order = self.new_order(search, is_urgent=False)
         await self.send_order(order, search, self._round_timeout_s(deadline_s))
         self.log_order(order, by="application")
+        await self.wait_for_cutoff(order, 3 * self._round_timeout_s(deadline_s))
         query, delay_s = ProgressQuery(order.id, None), _FIRST_POLL_DELAY_S
         while True:
             await asyncio.sleep(delay_s)

@@ -70,7 +70,7 @@ class SearchResult(_Fields):
     ids: Annotated[list[_RawDocumentId], Meta(max_length=FOUND_IDS_MAX)] = []
     #: When the newest of those documents was created.
     newest_created_at_ms: int = 0
-    #: Why the node may have documents although ``ids`` is empty; normally empty.
+    #: Why the node may have more documents than ``ids``; normally empty.
     unchecked_reason: str = ""
 
 

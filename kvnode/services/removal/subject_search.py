@@ -1,8 +1,7 @@
 """Searches this node for a subject's documents, before an erasure or in its dry run.
 
 The index makes the search of the records cheap. The other rows have no index, so they are searched
-only if no record was found, and only up to a limit. They then decide between "not found" and an
-order, whose execution searches all rows.
+only up to a limit. An incomplete search leads to an order, whose execution searches all rows.
 """
 
 from collections.abc import Iterator
@@ -52,12 +51,12 @@ async def search_subject(replica: Replica, request: SearchRequest, now_ms: int) 
     gaps: list[tuple[bytes, bytes]] = []
     try:
         await search(_indexed_records(replica, subject_hash, gaps), FOUND_IDS_MAX)
-        if not result.ids:
-            await search(_other_rows(replica), _OTHER_ROWS_MAX)
+        await search(_other_rows(replica), _OTHER_ROWS_MAX)
     except StoreError as error:
         result.unchecked_reason = f"one of its records is unreadable: {error}"
     if gaps:
         result.unchecked_reason = "part of its index of subjects is unreadable"
+    result.ids = list(dict.fromkeys(result.ids))[:FOUND_IDS_MAX]
     return result
 
 

@@ -327,14 +327,13 @@ class DocumentService:
         prepared = prepare_document(new, self._entropy, self._cluster_format, self._recorded_tenant)
         size = len(prepared.content) + len(prepared.attributes)
         # Most creates cannot fail the check, and are spared the call.
-        if (new.key is not None or size > self.content_bytes_max) and (
-            rejection := self._precheck_create(prepared, options, session)
-        ):
-            done(rejection)
-            return
-        if new.key is not None:
-            options = _idempotent_write_options(options)
-            stored_id = self._store.to_stored_document_id(self.id_of_key(new.key))
+        if new.key is not None or size > self.content_bytes_max:
+            if rejection := self._precheck_create(prepared, options, session):
+                done(rejection)
+                return
+            if new.key is not None:
+                options = _idempotent_write_options(options)
+                stored_id = self._store.to_stored_document_id(self.id_of_key(new.key))
         batch, creation = self._store.batch, (prepared, session, get_log_fields)
         batch(self._create_batch, creation, stored_id, size, options, deadline_s, done)
 

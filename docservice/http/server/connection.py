@@ -381,15 +381,41 @@ class Connection(FlowControl):
         else:
             self._phase, self._request_started_s = _SERVING, listener.monotonic_s()
             listener.requests_in_flight += 1
+            done = self._on_keep_alive_response if header_suffix else self._on_response
             if callable(outcome):
-                outcome(self._on_response)
-            elif work := start(outcome, self._on_response):
+                outcome(done)
+            elif work := start(outcome, done):
                 self._suspended_handler = work
 
     async def _reject_too_many_requests(self, request: Request) -> Response | None:
         rejection = RequestRefused("too-many-requests")
         response: Response = self._listener.app.reject(rejection, request.headers, request.target)
         return response
+
+    def _on_keep_alive_response(self, response: Response | None) -> None:
+        """Send the response to an HTTP/1.1 request that arrived complete on an idle connection.
+
+        Usually nothing has happened on the connection since, so it simply becomes idle again.
+        """
+        listener, request = self._listener, self.request
+        if (
+            response is None
+            or response.status == _SERVICE_UNAVAILABLE
+            or request.method == "HEAD"
+            or self._is_closing
+            or self._request_queue
+            or not self._parser.is_between_requests
+            or listener.closes_after_response
+        ):
+            self._on_response(response)
+            return
+        listener.requests_in_flight -= 1
+        self._write(response.head + listener.keep_alive_header_suffix, response.body)
+        listener.app.record_response_metrics(request, response, self._request_started_s)
+        self._phase = _IDLE if self._write_blocked_since_s is None else _WRITING
+        self._phase_started_s, self._suspended_handler, request.body = listener.now_s, None, b""
+        if self._request_memory.size:
+            self._request_memory.resize(0)
 
     def _on_response(self, response: Response | None) -> None:
         """Send the response, and continue with the next request."""

@@ -244,14 +244,14 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Decode all complete frames, and handle their messages."""
-        self.last_received_at_s = self._clock.monotonic_s()
-        if not self._decoder.has_partial_frame:
+        decoder, self.last_received_at_s = self._decoder, self._clock.monotonic_s()
+        if not decoder.has_partial_frame:
             self.incoming_frame_started_at_s = self.last_received_at_s
         elif self._liveness_monitor is not None:
             self._liveness_monitor.on_partial_frame()
         try:
-            self._decoder.feed(data)
-            while (messages := self._decoder.next_frame()) is not None:
+            decoder.feed(data)
+            while decoder.has_partial_frame and (messages := decoder.next_frame()) is not None:
                 # Any remaining bytes start the next frame.
                 self.incoming_frame_started_at_s = self.last_received_at_s
                 for message in messages:

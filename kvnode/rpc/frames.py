@@ -60,7 +60,14 @@ def encode_frame(messages: list[Any]) -> bytes:
 class FrameDecoder:
     """An incremental parser that splits a byte stream into frames."""
 
-    __slots__ = ("_buffer", "_chunks", "_missing_bytes", "_offset", "payload_bytes_max")
+    __slots__ = (
+        "_buffer",
+        "_chunks",
+        "_missing_bytes",
+        "_offset",
+        "has_partial_frame",
+        "payload_bytes_max",
+    )
 
     def __init__(self, payload_bytes_max: int = HELLO_BYTES_MAX) -> None:
         #: The limit on a payload. It may be raised between two frames.
@@ -71,11 +78,8 @@ class FrameDecoder:
         #: chunk.
         self._chunks: list[bytes] = []
         self._missing_bytes = 0
-
-    @property
-    def has_partial_frame(self) -> bool:
-        """Whether a frame has been partly received."""
-        return self._offset < len(self._buffer)
+        #: Whether there are bytes that ``next_frame`` has not returned.
+        self.has_partial_frame = False
 
     def feed(self, received: bytes) -> None:
         if self._missing_bytes > 0:
@@ -86,7 +90,7 @@ class FrameDecoder:
             received, self._chunks = b"".join(self._chunks), []
         unread = self._buffer[self._offset :]
         self._buffer = unread + received if unread else received
-        self._offset = 0
+        self._offset, self.has_partial_frame = 0, self._buffer != b""
 
     def next_frame(self) -> list[Message] | None:
         """Return the messages of the next complete frame, or None if more bytes are needed.
@@ -111,7 +115,7 @@ class FrameDecoder:
         payload, self._offset = self._buffer[start:stop], stop
         if stop == len(self._buffer):
             # An idle connection must not hold on to its last frame.
-            self._buffer, self._offset = b"", 0
+            self._buffer, self._offset, self.has_partial_frame = b"", 0, False
         return _decode_payload(payload, crc)
 
 

@@ -16,8 +16,10 @@ import signal
 import subprocess
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
 from typing import Annotated, Any, Final, NamedTuple
@@ -56,10 +58,8 @@ _PARTS: Final = 10
 _PEOPLE_TIMED: Final = 5
 _LIST_SIZE_MAX: Final = 10_000
 _PENDING_DOCUMENTS: Final = 30
-#: These timeouts are generous: only a failing run reaches them.
+#: This timeout is generous: only a failing run reaches it.
 _TIMEOUT_S: Final = 1200.0
-_UNREADABLE_TIMEOUT_S: Final = 60.0
-_GONE: Final = 410
 _REQUEST_EVENT: Final = re.compile(rb'"erasure\.(requested|ordered)"')
 
 
@@ -186,29 +186,42 @@ class _Run:
 
     def _time_subject_erasures(self) -> None:
         """Erase subjects as an application does, and time until no node serves their documents."""
-        application, population, times_ms = self._application, self._population, []
         self._settle()
         with ExitStack() as stack:
             connections = [
-                stack.enter_context(closing(application.connection_to(node)))
+                stack.enter_context(closing(self._application.connection_to(node)))
                 for node in self._cluster.nodes
             ]
-            for person in self._intact_people(_SHOP, _PEOPLE_TIMED):
-                documents = population.documents_of(person)
-                if any({*application.statuses(node, documents)} != {200} for node in connections):
-                    raise ClusterError("a document cannot be read before its erasure")
-                population.erased.update(documents)
-                body, started_s = {"subject": person.subject}, time.monotonic()
-                application.post(connections[0], _SHOP, "/subjects/erase", body)
-                for connection in connections:
-                    while {*application.statuses(connection, documents)} != {_GONE}:
-                        if time.monotonic() > started_s + _UNREADABLE_TIMEOUT_S:
-                            raise ClusterError("an erased subject's documents are still served")
-                times_ms.append(f"{1000 * (time.monotonic() - started_s):.0f}")
-        self._note(
-            f"with {len(population.documents):,} documents, a subject's {DOCUMENTS_PER_PERSON} are "
-            f"unreadable on all nodes after {', '.join(times_ms)} ms"
+            people = self._intact_people(_SHOP, _PEOPLE_TIMED)
+            times_s = [self._time_subject_erasure(person, connections) for person in people]
+        reported, verified = (
+            ", ".join(f"{1000 * time_s:.0f}" for time_s in column)
+            for column in zip(*times_s, strict=True)
         )
+        self._note(
+            f"with {len(self._population.documents):,} documents, a subject's "
+            f"{DOCUMENTS_PER_PERSON} are unreadable after {reported} ms "
+            f"(including a read from each node: {verified} ms)"
+        )
+
+    def _time_subject_erasure(
+        self, person: Person, connections: Sequence[HTTPConnection]
+    ) -> tuple[float, float]:
+        """Return the seconds until the response, and until reads from all nodes confirm it."""
+        application, documents = self._application, self._population.documents_of(person)
+
+        def statuses() -> set[int]:
+            return {code for node in connections for code in application.statuses(node, documents)}
+
+        if statuses() != {200}:
+            raise ClusterError("a document cannot be read before its erasure")
+        self._population.erased.update(documents)
+        body, started_s = {"subject": person.subject}, time.monotonic()
+        erasure = application.post(connections[0], person.tenant, "/subjects/erase", body)
+        responded_s = time.monotonic() - started_s
+        if (found := statuses()) != {410} or not erasure["unreadable"]:
+            raise ClusterError(f"after the response {erasure}, reads have the statuses {found}")
+        return responded_s, time.monotonic() - started_s
 
     def _measure_rewrites(self) -> None:
         """Erase 1 document and then many. A first erasure clears the ranges that loading marked."""
@@ -278,9 +291,13 @@ class _Run:
             say(f"exit code {command.returncode}: {_summary(receipt)}")
             if command.returncode != 1 or json.loads(receipt.read_bytes())["complete"]:
                 self._report([f"the erasure of {erasure.name} succeeded without all nodes"])
-        replayed = self._erase("--receipt", str(receipt), "--backup", str(self._backup))
+        # A document stays "not found" if all its replicas were unreachable in the first run.
+        options = ["--backup", str(self._backup), *["--missing-ok"] * (not erasure.arguments)]
+        replayed = self._erase("--receipt", str(receipt), *options)
+        targets = (*replayed["documents"], *replayed["subjects"], *replayed["tenants"])
+        results = Counter(target["result"] for target in targets)
         rewritten_bytes = sum(node["rewritten_bytes"] for node in replayed["nodes"])
-        say(f"the receipt is complete, after another {rewritten_bytes / 1e6:,.0f} MB of rewrites")
+        say(f"complete after another {rewritten_bytes / 1e6:,.0f} MB of rewrites: {dict(results)}")
 
     def _requested_count(self) -> int:
         logs = (self._cluster.var.log_file(node).read_bytes() for node in (_HOLDER, _KILLED))
@@ -319,13 +336,15 @@ class _Run:
         return pending
 
 
-def _summary(receipt: Path) -> str:
-    """Describe a receipt by its nodes' states, or else by its first lines."""
-    text = receipt.read_text()
-    nodes = json.loads(text).get("nodes") if text else None
-    if isinstance(nodes, list) and any(node["state"] != "confirmed" for node in nodes):
-        return ", ".join(f"{node['node']} {node['state']}" for node in nodes)
-    return " ".join(text.split())[-1000:]
+def _summary(output: Path) -> str:
+    """Describe a receipt by its nodes' states and what is pending, and other output by its end."""
+    text = output.read_text()
+    receipt = json.loads(text or "{}")
+    if "pending" not in receipt:
+        return " ".join(text.split())[-1000:]
+    states = ", ".join(f"{node['node']} {node['state']}" for node in receipt["nodes"])
+    is_confirmed = all(node["state"] == "confirmed" for node in receipt["nodes"])
+    return " ".join(receipt["pending"]) if is_confirmed else states
 
 
 def main(

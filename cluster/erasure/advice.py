@@ -54,9 +54,9 @@ def list_pending_steps(receipt: "Receipt", has_tenants: bool, how_to_repeat: str
         f"disk, and then run `stele wiped {node.node}`."
         for node in receipt.unwiped_nodes
     ]
+    steps += [sentence for backup in receipt.backups for sentence in backup.pending]
     if how_to_repeat:
         steps.append(how_to_repeat)
-    steps += [sentence for backup in receipt.backups for sentence in backup.pending]
     if receipt.nodes and not (receipt.dry_run or receipt.backups):
         steps.append(_remind_of_backups(receipt))
     return steps

@@ -379,8 +379,8 @@ class AccessRegistry:
 _NO_QUOTA: Final = Quota()
 
 
-def is_former_disk_entry(entry: RegistryEntry) -> bool:
-    return entry[0].startswith(_FORMER_DISK_KEY_PREFIX)
+def is_needed_by_receipts(entry: RegistryEntry) -> bool:
+    return entry[0].startswith(_FORMER_DISK_KEY_PREFIX) or entry[0] == LAST_BACKUP_TIME_KEY
 
 
 def _split_name_and_tenant(text: str) -> tuple[str, str]:

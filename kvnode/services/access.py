@@ -12,7 +12,8 @@ Rules
    (*synced*). A node becomes synced in either of two ways. (a) It receives the registry of a synced
    peer. (b) It receives the registries of all its peers. The second way is needed when all nodes
    start at the same time, because none of them is synced yet.
-3. A cluster without TLS uses no tokens, so its nodes send only the entries for former disks.
+3. A cluster without TLS uses no tokens, so its nodes send only the entries for former disks and the
+   time of the latest backup.
 4. An operator can move a node to a new host. If the old host comes back, each node that it contacts
    sends it the entry with the new address. The old host stores that entry, so even after a restart
    it knows that it was replaced (``kvnode.services.membership.replaced_node_shutdown``).
@@ -27,7 +28,7 @@ from kvnode.replica.access import (
     ENTRIES_PER_PAGE,
     AccessRegistry,
     RegistryEntry,
-    is_former_disk_entry,
+    is_needed_by_receipts,
 )
 from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
@@ -207,7 +208,7 @@ class AccessRegistrySync(ServiceBase):
         self, entries: Sequence[RegistryEntry], only: NodeId | None = None
     ) -> None:
         if not self._transport.is_secure:
-            entries = list(filter(is_former_disk_entry, entries))
+            entries = list(filter(is_needed_by_receipts, entries))
         if entries or self._transport.is_secure:
             fields = [entries, self._synced_event.is_set()]
             size_bytes = _entries_size_bytes(entries)

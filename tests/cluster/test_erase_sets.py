@@ -5,6 +5,7 @@ from uuid import uuid4
 
 import pytest
 
+from scripts.stage.cluster import call, wait_until
 from scripts.stage.search import search, traces_of
 
 pytestmark = pytest.mark.cluster
@@ -53,3 +54,11 @@ def test_subject_is_erased_and_its_receipt_spares_a_later_document(single, tmp_p
     (tmp_path / "receipt.json").write_text(json.dumps(receipt))
     assert erase(single, "--receipt", tmp_path)["subjects"][0]["result"] == "already_erased"
     single.stele("get", later)
+
+
+def test_every_node_knows_of_a_backup_in_a_cluster_without_tls(cluster, tmp_path):
+    cluster.stele("backup", str(tmp_path))
+    request = {"subject": "user:42", "dry_run": True}
+    for node in cluster.nodes:
+        url = f"{cluster.ops_url(node)}/admin/erasures/subject"
+        wait_until(lambda url=url: call("POST", url, request).json["last_backup_at"])

@@ -50,7 +50,7 @@ def list_pending_steps(receipt: "Receipt", has_tenants: bool, how_to_repeat: str
     steps += _describe_targets(receipt, has_tenants)
     steps += _describe_nodes(receipt.nodes, receipt.dry_run)
     steps += [
-        f"{node.node} may still have the content on its disk, because {node.reason}. Wipe that "
+        f"A former disk of {node.node} may still have the content ({node.reason}). Wipe that "
         f"disk, and then run `stele wiped {node.node}`."
         for node in receipt.unwiped_nodes
     ]

@@ -86,7 +86,9 @@ class Erasure:
         #: The key of each document that was named by its key, by tenant and id. With the key, a
         #: node can report another tenant that has it.
         self.keys: dict[tuple[str, str], str] = {}
-        self._started_at_ms = info.now_ms
+        self._started_at_ms, self._first_node = info.now_ms, info.node
+        #: The tenant and id of each key that had content at the start of this run.
+        self._stored: set[tuple[str, str]] = set()
         self._jobs: list[_Job] = []
         self._page_count = 0
         self._report: ProgressReporter = lambda _step, _fraction: None
@@ -144,6 +146,8 @@ class Erasure:
         ]
         for document, found, _ in self._send_pages(unpinned, _new_erasure_id(), dry_run=True):
             document.generation, document.error = found.generation, found.error
+            if found.result == "erased":
+                self._stored.add((document.tenant, document.id))
 
     def _send_documents(self, _: _Job) -> ErasureStatusRequest | None:
         receipt, erasure_id = self.receipt, _new_erasure_id()
@@ -153,7 +157,10 @@ class Erasure:
             if not (document.is_left_alone or (document.error and not document.result))
         ]
         for document, found, at_ms in self._send_pages(documents, erasure_id, receipt.dry_run):
-            document.add_result(found.result)
+            # A node that died before it responded may have erased the document for this run.
+            was_stored = (document.tenant, document.id) in self._stored
+            is_ours = was_stored and found.result == "already_erased"
+            document.add_result("erased" if is_ours else found.result)
             document.created_until_ms = document.created_until_ms or at_ms
             if document.generation is None:
                 document.generation = found.generation
@@ -230,7 +237,7 @@ class Erasure:
     # Waiting --------------------------------------------------------------------------------------
 
     def _wait(self, timeout_s: float) -> None:
-        started_s = time.monotonic()
+        self._last_seen_s[self._first_node] = started_s = time.monotonic()
         jobs = [job for job in self._jobs if job.poll]
         while jobs:
             try:
@@ -238,7 +245,7 @@ class Erasure:
                     self._poll(job)
             except fanout.ClusterUnreachable:
                 # The only node may be restarting.
-                last_seen_s = max((started_s, *self._last_seen_s.values()))
+                last_seen_s = max(self._last_seen_s.values())
                 if time.monotonic() - last_seen_s > min(timeout_s, _RESTART_GRACE_PERIOD_S):
                     raise
             else:

@@ -36,10 +36,10 @@ class FakeCluster:
     """Has the documents in ``generations``. Node a2 goes through ``states``, one for each poll."""
 
     def __init__(self, directory):
-        self.directory, self.secret_id, self.now_s = directory, "secret", 0.0
+        self.directory, self.now_s = directory, 0.0
         self.generations = dict.fromkeys(IDS) | {key_id("k"): 3}
         self.erased, self.pages, self.orders, self.polls = set(), [], [], []
-        self.states, self.unwiped = ["confirmed"], []
+        self.states, self.unwiped, self.unattributed = ["confirmed"], [], 0
 
     def sleep(self, seconds):
         self.now_s += seconds
@@ -71,7 +71,9 @@ class FakeCluster:
 
     def status(self, erasure, state):
         nodes = [NodeErasureReceipt("a1", "a", "confirmed"), NodeErasureReceipt("a2", "a", state)]
-        return ErasureStatus(CLUSTER_ID, erasure, nodes, self.unwiped, None, "erased", 7)
+        return ErasureStatus(
+            CLUSTER_ID, erasure, nodes, self.unwiped, None, "erased", 7, self.unattributed
+        )
 
     def run(self, *arguments, stdin=None):
         words = ["erase", *map(str, arguments), "--var", str(self.directory)]
@@ -97,7 +99,8 @@ def fake(tmp_path, monkeypatch):
     fake = FakeCluster(tmp_path)
 
     def connect(_):
-        return fake, SimpleNamespace(cluster_id=CLUSTER_ID, secret_id=fake.secret_id, now_ms=NOW_MS)
+        info = {"node": "a2", "cluster_id": CLUSTER_ID, "secret_id": "secret", "now_ms": NOW_MS}
+        return fake, SimpleNamespace(**info)
 
     monkeypatch.setattr(format5, "connect", connect)
     clock = SimpleNamespace(sleep=fake.sleep, monotonic=lambda: fake.now_s)
@@ -173,11 +176,34 @@ def test_any_node_that_does_not_confirm_leaves_the_receipt_incomplete(fake, stat
     assert len(fake.pages) == (4 if state == "interrupted" else 1)
 
 
+def test_key_is_reported_as_erased_although_a_dying_node_had_executed_the_page(fake):
+    erase_documents = fake.erase_documents
+    fake.erase_documents = lambda request: [erase_documents(request) for _ in range(2)][1]
+    assert fake.receipt("--key", "k")["result"] == "erased"
+    assert fake.receipt("--key", "k")["result"] == "already_erased"
+
+
+def test_contacted_node_that_died_before_the_first_poll_is_given_time_to_restart(fake):
+    fake.states = [*["unreachable"] * 30, "interrupted", "confirmed"]
+    assert fake.receipt(IDS[0])["complete"]
+
+
 def test_unwiped_node_leaves_the_receipt_incomplete(fake):
     fake.unwiped = [UnwipedNode("a9", "a", "it was replaced")]
     receipt = fake.receipt("--subject", "user:42")
     assert not receipt["complete"]
     assert "wiped a9" in receipt["pending"][0]
+
+
+def test_tenant_is_incomplete_until_its_unattributed_documents_are_accepted(fake):
+    tenants = [{"tenant": "shop", "created_until_ms": NOW_MS}]
+    earlier = fake.receipt(IDS[0]) | {"documents": [], "tenants": tenants}
+    fake.unattributed = 2
+    receipt = fake.replay(earlier)
+    assert (receipt["complete"], receipt["tenants"][0]["unattributed_count"]) == (False, 2)
+    assert "--unattributed-ok" in receipt["pending"][0]
+    accepted = fake.receipt("--receipt", "-", "--unattributed-ok", stdin=json.dumps(receipt))
+    assert fake.replay(accepted)["complete"]
 
 
 def test_short_outage_of_all_nodes_is_survived(fake):

@@ -20,7 +20,12 @@ image:
 # docs/kubernetes.md.
 storage:
   size: 10Gi
+  # An existing StorageClass. Unless it has the mount option discard, erased content stays in the
+  # volume's free blocks.
   class: ""
+  # Or name a CSI driver and its parameters, and the chart creates a StorageClass with that option.
+  provisioner: ""
+  parameters: {}
 
 # CPU and memory for each node.
 resources:

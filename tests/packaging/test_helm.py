@@ -78,6 +78,15 @@ def test_ingress_turns_off_nginx_retries_unless_the_values_set_them():
         assert ingress["metadata"]["annotations"][name] == expected
 
 
+def test_the_charts_own_storage_class_mounts_the_volumes_with_discard():
+    assert not [kind for kind, _ in rendered() if kind == "StorageClass"]
+    manifests = rendered("storage.provisioner=csi.example", "storage.parameters.type=fast")
+    (claim,) = manifests["StatefulSet", "docs"]["spec"]["volumeClaimTemplates"]
+    storage_class = manifests["StorageClass", claim["spec"]["storageClassName"]]
+    kubernetes_validate.validate(storage_class, "1.34", strict=True)
+    assert storage_class["mountOptions"] == ["discard"]
+
+
 def test_helm_lint_passes():
     run(["helm", "lint", "--strict", CHART], ROOT)
 
@@ -87,6 +96,7 @@ def test_helm_lint_passes():
     [
         (["nodes=2"], "values don't meet"),
         (["node=5"], "values don't meet"),
+        (["storage.class=a", "storage.provisioner=b"], "only one of them"),
         (["tokens.shop.allow={write}"], "values don't meet"),
         (["image.tag=v2"], r"need image\.repository"),
         (["restore.from=s3://b/old"], r"needs restore\.identitySecret"),

@@ -65,6 +65,15 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{- /* The nodes' storage class. One that the chart creates is cluster-wide, so it names the namespace. */}}
+{{- define "stele.storageClass" -}}
+{{- if .Values.storage.provisioner }}
+{{- printf "%s.%s" (include "stele.fullname" .) .Release.Namespace }}
+{{- else }}
+{{- .Values.storage.class | default "" }}
+{{- end }}
+{{- end }}
+
 {{- /* The name of a service account. Takes (list ROOT SUFFIX). */}}
 {{- define "stele.serviceAccount" -}}
 {{- $root := first . }}

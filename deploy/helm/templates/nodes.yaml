@@ -32,7 +32,7 @@ spec:
         labels: {{- include "stele.selector" . | nindent 10 }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.class }}
+        {{- with include "stele.storageClass" . }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources: {requests: {storage: {{ quote .Values.storage.size }}}}

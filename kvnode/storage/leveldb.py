@@ -42,9 +42,9 @@ from kvnode.storage.database import (
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.notes import DiskFullNote, read_disk_full_notes, write_disk_full_note
 from kvnode.storage.places import places_outside_database, still_exists
+from kvnode.storage.recovery.logcheck import Table
 from kvnode.storage.recovery.replacement import truncate_torn_writes
 from kvnode.storage.tables import (
-    Table,
     file_numbers,
     manifest_and_info_log_bytes,
     tables_in_range,
@@ -297,9 +297,7 @@ class LevelDBEngine(Engine):
         raise DiskErasureFailed("LevelDB did not rewrite its tables: check the disk's free space")
 
     async def _remove_obsolete_tables(self) -> None:
-        def list_unused_tables() -> set[int]:
-            return unused_table_numbers(self._database, self._directory)
-
+        list_unused_tables = partial(unused_table_numbers, self._directory)
         files = await self.run_in_background(list_unused_tables)
         for _ in range(_DISK_ERASURE_ATTEMPTS_MAX):
             if not files:
@@ -320,7 +318,7 @@ class LevelDBEngine(Engine):
             self.put(key, value)
 
     async def _tables_in_range(self, start: bytes, stop: bytes) -> list[Table]:
-        return await self.run_in_background(partial(tables_in_range, self._database, start, stop))
+        return await self.run_in_background(partial(tables_in_range, self._directory, start, stop))
 
     async def _wait_for_commits(self) -> None:
         self._require_writable()

@@ -117,9 +117,9 @@ def test_disk_erasure_does_not_rewrite_tables_outside_its_range(bench):
         bench.engine.put(key, b"value")
         bench.settle()
         bench.run(bench.engine.erase_deleted_from_disk(key, key + b"\x00"))
-    (before,) = [one for one in live_tables(bench.engine._database) if one.last_key == b"x"]
+    (before,) = [one for one in live_tables(bench.directory) if one.last_key == b"x"]
     bench.run(bench.engine.erase_deleted_from_disk(b"a", b"b"))
-    assert before in live_tables(bench.engine._database)
+    assert before in live_tables(bench.directory)
 
 
 def test_table_listing_parses_keys_that_contain_any_bytes(bench):
@@ -128,7 +128,7 @@ def test_table_listing_parses_keys_that_contain_any_bytes(bench):
     for key in keys:
         bench.engine.put(key, b"")
     bench.reopen()
-    assert keys in [(one.first_key, one.last_key) for one in live_tables(bench.engine._database)]
+    assert keys in [(one.first_key, one.last_key) for one in live_tables(bench.directory)]
 
 
 @pytest.mark.parametrize("name", [*(f"{kind.value}1" for kind in SetAside), "unknown"])
@@ -139,6 +139,18 @@ def test_engine_names_an_old_database_until_it_is_removed(bench, name):
     assert bench.engine.old_database_directories() == [str(aside)]
     shutil.rmtree(aside)
     assert bench.engine.old_database_directories() == []
+
+
+@pytest.mark.parametrize("position", [10, -3])
+def test_disk_erasure_does_not_trust_a_corrupt_manifest(bench, position):
+    replace_secret(bench)
+    bench.reopen()
+    (path,) = bench.directory.glob("MANIFEST-*")
+    with path.open("r+b") as manifest:
+        manifest.seek(position, os.SEEK_SET if position > 0 else os.SEEK_END)
+        manifest.write(b"??")
+    with pytest.raises(DiskErasureFailed):
+        bench.run(bench.engine.erase_deleted_from_disk(b"a", b"z"))
 
 
 def test_engine_reports_that_it_could_not_search_for_old_databases(bench):

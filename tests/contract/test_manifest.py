@@ -81,11 +81,12 @@ def test_the_manifest_stays_in_use_if_its_replacement_cannot_be_written(tmp_path
 
 @needs_core
 def test_a_corrupt_manifest_is_not_given_a_valid_checksum(tmp_path):
-    chance = Random(0)
     with closing(LevelDBBench(tmp_path)) as bench:
         with manifest_of(bench).open("r+b") as manifest:
             manifest.seek(10)
             manifest.write(b"?")
         for _ in range(20):
-            rewrite_a_long_key(bench, chance)
+            bench.engine.put(b"r" * 33_333, b"")
+            bench.settle()
+            bench.run(bench.engine.compact(b"r", b"s"))
         assert manifest_of(bench).stat().st_size > 2 * MIB

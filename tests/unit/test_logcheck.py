@@ -65,7 +65,7 @@ def test_manifest_parser_agrees_with_leveldb(batches):
         logs = [int(log.stem) for log in directory.glob("*.log")]
         tables = parse_manifest(manifest.read_bytes())
         assert tables.oldest_unflushed_log_number in logs
-        assert tables.table_numbers <= {int(table.stem) for table in directory.glob("*.ldb")}
+        assert tables.tables.keys() <= {int(table.stem) for table in directory.glob("*.ldb")}
 
 
 #: Batch sizes that fit in one page, span several pages, or span several 32 KiB blocks.

@@ -65,6 +65,8 @@ _MANIFEST_FIELDS_BY_TAG: Final = {
     9: "v",
 }
 _LOG_NUMBER_TAG, _TABLE_REMOVED_TAG, _TABLE_ADDED_TAG = 2, 6, 7
+#: LevelDB appends a sequence number and a type to each key.
+_KEY_TRAILER_BYTES: Final = 8
 
 
 class InvalidBatch(NamedTuple):
@@ -254,38 +256,48 @@ def _has_unwritten_sector(block: bytes, position: int) -> bool:
     )
 
 
+class Table(NamedTuple):
+    """The number, level and key range of one LevelDB table (SSTable)."""
+
+    file_number: int
+    level: int
+    first_key: bytes
+    last_key: bytes
+
+
 class FilesListedInManifest(NamedTuple):
     """The files that a LevelDB manifest lists, after all its edits have been applied."""
 
     #: The number of the oldest log that has not been flushed to tables; None if there is none.
     oldest_unflushed_log_number: int | None
-    #: The numbers of the tables.
-    table_numbers: frozenset[int]
+    #: The tables, by their numbers.
+    tables: dict[int, Table]
 
 
 def parse_manifest(manifest: bytes) -> FilesListedInManifest | None:
     """Parse the intact part of a manifest. Returns None if the file is not a manifest."""
-    log_number, live = None, set()
+    log_number, live = None, dict[int, Table]()
     try:
         for change in _valid_batches(manifest):
             position = 0
             while position < len(change):
                 tag, position = _decode_varint(change, position)
-                values = []
+                values, keys = [], []
                 for field in _MANIFEST_FIELDS_BY_TAG[tag]:
                     value, position = _decode_varint(change, position)
                     if field == "s":
                         position += value
+                        keys.append(change[position - value : position - _KEY_TRAILER_BYTES])
                     values.append(value)
                 if tag == _LOG_NUMBER_TAG:
                     log_number = values[0]
                 elif tag == _TABLE_REMOVED_TAG:
-                    live.discard(values[1])
+                    live.pop(values[1], None)
                 elif tag == _TABLE_ADDED_TAG:
-                    live.add(values[1])
+                    live[values[1]] = Table(values[1], values[0], *keys)
     except (ValueError, LookupError):
         return None
-    return FilesListedInManifest(log_number, frozenset(live))
+    return FilesListedInManifest(log_number, live)
 
 
 class SequenceRange(NamedTuple):

@@ -74,7 +74,7 @@ def find_corruption_and_torn_writes(
             batches may be torn, so the first torn batch and all later ones are marked for
             truncation (see rule 2 in the module docstring).
     """
-    manifest = _current_manifest(directory)
+    manifest = current_manifest(directory)
     if manifest is None:
         return DatabaseIntegrityReport("its CURRENT file does not name a manifest")
     content = manifest.read_bytes()
@@ -126,9 +126,9 @@ def table_files_in_manifest(directory: Path) -> Sequence[Path]:
 
     The directory may hold further tables that were being written when the process died.
     """
-    manifest = _current_manifest(directory) if (directory / "CURRENT").is_file() else None
+    manifest = current_manifest(directory) if (directory / "CURRENT").is_file() else None
     tables = parse_manifest(manifest.read_bytes()) if manifest is not None else None
-    live = tables.table_numbers if tables is not None else frozenset()
+    live = tables.tables if tables is not None else {}
     return [
         table
         for table in sorted(directory.glob("*.ldb"))
@@ -150,7 +150,7 @@ def _continues_in_next_log(log: Path, later: Sequence[Path]) -> bool:
     return before is not None and (after is None or after.first == before.stop)
 
 
-def _current_manifest(directory: Path) -> Path | None:
+def current_manifest(directory: Path) -> Path | None:
     """Return the manifest that ``CURRENT`` refers to; None if there is no such file."""
     name = (directory / "CURRENT").read_bytes().decode(errors="replace")
     known = name.startswith("MANIFEST-") and name.endswith("\n")
@@ -163,7 +163,7 @@ def _describe_missing_file(directory: Path, tables: FilesListedInManifest) -> st
     log = f"{tables.oldest_unflushed_log_number:06d}.log"
     if tables.oldest_unflushed_log_number and not (directory / log).exists():
         return f"the log {log}"
-    for table in sorted(tables.table_numbers):
+    for table in sorted(tables.tables):
         if not any((directory / f"{table:06d}{end}").exists() for end in (".ldb", ".sst")):
             return f"the table {table:06d}.ldb"
     return None

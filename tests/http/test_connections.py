@@ -217,6 +217,55 @@ async def test_client_disconnect_does_not_cancel_its_write(served, resets):
     assert len(served.store.records) == 1
 
 
+async def start_slow_create(served, wire, sent_meanwhile=b""):
+    """Send a create that waits at the store's gate, and then further bytes."""
+    served.store.gate = asyncio.Event()
+    wire.send(request("POST", "/documents", BODY))
+    await until_arrived(served, 1)
+    wire.send(sent_meanwhile)
+    (parser,) = (client._parser for client in served.listener.connections)
+    async with asyncio.timeout(PATIENCE_S):
+        while sent_meanwhile and parser.is_between_requests:  # noqa: ASYNC110 - as above
+            await asyncio.sleep(0)
+
+
+async def test_request_that_arrives_during_another_is_served_after_it(served):
+    async with await served.connect() as wire:
+        await start_slow_create(served, wire)
+        (client,) = served.listener.connections
+        wire.send(GET)
+        async with asyncio.timeout(PATIENCE_S):
+            while not client._request_queue:  # noqa: ASYNC110 - as above
+                await asyncio.sleep(0)
+        served.store.gate.set()
+        assert [(await wire.receive()).status for _ in range(2)] == [201, 404]
+
+
+async def test_head_that_starts_to_arrive_during_a_request_times_out(served):
+    async with await served.connect() as wire:
+        await start_slow_create(served, wire, GET[:-2])
+        served.store.gate.set()
+        assert (await wire.receive()).status == 201
+        served.let_pass(served.listener.http.header_timeout_s + 1)
+        assert (await wire.receive()).status == 408
+
+
+async def test_connection_is_closed_if_shedding_starts_during_its_request(served):
+    async with await served.connect() as wire:
+        await start_slow_create(served, wire)
+        served.listener._should_shed_clients = lambda: True
+        served.let_pass(0)
+        served.store.gate.set()
+        assert (await wire.receive()).headers["connection"] == "close"
+
+
+async def test_response_to_head_leaves_no_body_on_its_connection(served):
+    async with await served.connect() as wire:
+        wire.send(request("HEAD", TARGET))
+        assert (await wire.receive(head=True)).status == 404
+        assert (await wire.ask(GET)).status == 404
+
+
 # Deadlines. Where a client has to be in time, no time passes but what the test lets pass.
 
 

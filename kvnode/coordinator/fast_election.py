@@ -11,7 +11,7 @@ Rules
    then completes the majority, so it stores the record in place of a vote.
 3. The other replicas get the record only once the coordinator's copy is durable. If that copy were
    lost in a crash, no majority would have voted for the record.
-4. If the peer fails, or is slower than usual, the other peer gets the same request.
+4. If the peer fails, or is much slower than usual, the other peer gets the same request.
 5. Each key that meets any objection continues in a full election (``kvnode.coordinator.election``).
 """
 
@@ -43,6 +43,9 @@ from kvnode.tracing import CURRENT_SPAN
 
 #: With more replicas, the coordinator and one peer are not a majority.
 _REPLICAS_MAX: Final = 3
+#: A second request costs another vote and fsync, and is most likely under overload. So an election
+#: waits this many times as long for a slow peer as a read would.
+_HEDGE_DELAY_FACTOR: Final = 2
 
 
 def allows_fast_election(plan: WritePlan) -> bool:
@@ -199,7 +202,8 @@ class KeyElections:
                 wait.finish(None)
 
         for peer in peers:
-            hedge_s = inf if peer == peers[-1] else now_s() + self._latencies.hedge_delay_s(peer)
+            delay_s = _HEDGE_DELAY_FACTOR * self._latencies.hedge_delay_s(peer)
+            hedge_s = inf if peer == peers[-1] else now_s() + delay_s
             wait = _Wait(context, min(hedge_s, until_s))
             pending.add(peer)
             may_have_voted.add(peer)

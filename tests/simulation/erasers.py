@@ -30,7 +30,7 @@ from kvnode.views.former_disks import GONE, LEFT
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
 from tests.simulation.checker.receipts import ReceiptWatch
 from tests.simulation.clients import TIMEOUT_S, ignore_late_answer
-from tests.simulation.labels import SUBJECTS, TENANTS, hasher_of, masked
+from tests.simulation.labels import SUBJECTS, TENANTS, Label, hasher_of, masked
 from tests.simulation.plan import Trouble
 
 _MIX = {"set": 4, "subject": 4, "application": 3, "tenant": 1}
@@ -48,6 +48,8 @@ _RECENT = 60
 _COMPLETE_S = 40.0
 #: An application's erasure is polled only if the regular pass comes within this time.
 _DEADLINE_MAX_S = 30.0
+#: Every clock has passed an order's cutoff by then.
+_CUTOFF_AHEAD_S = 15.0
 _FAILURES = (StoreError, AdminRequestRefused, NoAnswer)
 
 
@@ -137,6 +139,19 @@ class Erasers(Trouble):
                 what = f"{erasure} does not complete: {erasure.status}"
                 cluster.watch.violations.append(Violation("I46", what))
         cluster.watch.violations += self.receipts.judge_repeats()
+        labels = (Label(one.tenant, (one.subject or SUBJECTS[0],)) for one in self.all)
+        await asyncio.gather(*map(self._create_later_document, dict.fromkeys(labels)))
+
+    async def _create_later_document(self, label):
+        """Check that an erased subject or tenant can store documents again."""
+        cluster, content = self._cluster, f"a later document of {label}"
+        cluster.labels.by_content[content], give_up_s = label, cluster.now_s() + _CUTOFF_AHEAD_S
+        while cluster.now_s() < give_up_s:
+            with contextlib.suppress(StoreError, NoAnswer):
+                await cluster.create(next(iter(cluster.rings.nodes)), content, write=3)
+                return
+            await asyncio.sleep(_RETRY_S)
+        cluster.watch.violations.append(Violation("I46", f"{content} cannot be created"))
 
     def _unexecuted_orders(self):
         """List the copies that acknowledged orders have yet to remove."""

@@ -20,6 +20,7 @@ from tests.simulation.ablations import (
     keys,
     layouts,
     lifetimes,
+    receipts,
     regions,
     requests,
     sessions,
@@ -31,7 +32,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(exports, subject_api, format5, keys),
+    *(exports, subject_api, format5, keys, receipts),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )

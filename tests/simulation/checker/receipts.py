@@ -12,7 +12,8 @@ I44  If an erasure reports that it certainly found nothing, no row has a documen
 I45  An erasure removes no other document. Each document that it may remove gets an *implied delete*
      with an unknown outcome, and all other checks then apply. A repeated erasure of a key removes
      no document that was sent after the first.
-I46  After the faults, every node carries out every order without a further request (``erasers``).
+I46  After the faults, every node carries out every order without a further request, every
+     receipt completes, and erased subjects and tenants can store documents again (``erasers``).
 
 Exceptions
 ----------

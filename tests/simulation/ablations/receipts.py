@@ -1,0 +1,246 @@
+"""Ablations for the erasure of sets, subjects and tenants."""
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from kvnode.erasure_order import ErasureOrder
+from kvnode.replica.conflicts import IdempotencyConflictLog
+from kvnode.replica.erasure_filter import ErasureFilter
+from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES, ErasureMarks
+from kvnode.replica.erasure_orders import ErasureOrders
+from kvnode.replica.replica import Replica
+from kvnode.replica.subject_index import SubjectIndex
+from kvnode.services.removal import order_execution, receipts, subject_search
+from kvnode.services.removal.erasures import ErasureCoordinator, Search
+from kvnode.services.removal.order_execution import OrderExecutor
+from kvnode.services.removal.order_sync import OrderSync
+from kvnode.services.removal.receipts import SetEraser
+from kvnode.services.removal.rewrites import UrgentRewriter
+from tests.simulation import test_erasure_orders, test_receipts
+from tests.simulation.ablations import ablation, instead, played
+from tests.simulation.histories import random_history
+
+_FALSE_RECEIPT = "I43"
+#: Any of the checks that notice a document's unexplained removal.
+_OTHER_DOCUMENT_REMOVED = "I1: |I41: |I15: "
+
+
+def _erasing(seed):
+    return played(partial(random_history, erasures=True), seed)
+
+
+def _scenario(test, *arguments):
+    return partial(test, 0, *arguments)
+
+
+def _in_a_hint(kind):
+    return _scenario(test_receipts.test_document_is_erased_from_a_hint, kind)
+
+
+_ON_A_CUT_OFF_NODE = _scenario(
+    test_receipts.test_node_that_was_cut_off_erases_its_only_copy_without_a_further_request
+)
+
+# What an order covers ---------------------------------------------------------------------
+
+
+@instead(ErasureOrders, "covering", "I46: .* cannot be created", _erasing(0))
+def order_covers_later_documents(self, original, create):
+    return original(self, create and replace(create, created_at_ms=0))
+
+
+@instead(ErasureOrders, "covers_new_document", _OTHER_DOCUMENT_REMOVED, _erasing(0))
+def create_from_a_slow_clock_is_accepted(*_):
+    return False
+
+
+@instead(
+    ErasureOrder,
+    "_digest",
+    _OTHER_DOCUMENT_REMOVED,
+    _scenario(test_receipts.test_subject_whose_hash_starts_alike_is_not_erased),
+)
+def order_compares_only_the_prefix(*_):
+    return b""
+
+
+@instead(
+    ErasureCoordinator,
+    "new_order",
+    _FALSE_RECEIPT,
+    _scenario(test_receipts.test_cutoff_covers_a_document_from_a_node_with_a_fast_clock, "tenant"),
+)
+def cutoff_is_the_coordinators_time(self, original, search, **options):
+    order = original(self, search, **options)
+    return replace(order, created_until_ms=order.requested_at_ms)
+
+
+# The search before an order ---------------------------------------------------------------
+
+
+@instead(SubjectIndex, "update", "I43|I44|I46", _erasing(0))
+def records_are_not_indexed(*_):
+    pass
+
+
+@ablation("I44", _ON_A_CUT_OFF_NODE)
+def unresponsive_node_counts_as_searched(patch):
+    is_empty = property(lambda search: not search.ids)
+    patch.setattr(Search, "has_certainly_no_documents", is_empty)
+
+
+@instead(
+    subject_search, "_other_rows", "I44", _in_a_hint("subject")
+)
+def search_covers_only_records(_):
+    return iter(())
+
+
+# Spreading orders -------------------------------------------------------------------------
+
+
+@instead(OrderSync, "_is_behind", "I46", _erasing(0))
+def orders_are_not_offered(*_):
+    return False
+
+
+@instead(
+    OrderSync,
+    "peer_connected",
+    "I46",
+    _scenario(test_receipts.test_node_that_lost_its_disk_gets_an_order_again),
+)
+def orders_are_not_offered_again_after_a_restart(*_):
+    pass
+
+
+@instead(
+    OrderSync,
+    "_active_members",
+    r"\[0, 0\] == \[1, 1\]",
+    _scenario(test_erasure_orders.test_order_expires_only_once_every_node_has_it),
+)
+def order_expires_while_a_node_lacks_it(_):
+    return []
+
+
+# Carrying out orders ----------------------------------------------------------------------
+
+
+@instead(order_execution, "pages_of_pending_document_copies", _FALSE_RECEIPT, _in_a_hint("subject"))
+def order_leaves_hints_and_outbox(_):
+    return ()
+
+
+@instead(
+    Replica,
+    "_erased_by_order",
+    r"== \[|in \(\[\]",
+    _scenario(
+        test_erasure_orders.test_only_copy_on_a_node_that_was_down_never_reaches_a_node_that_has_confirmed
+    ),
+)
+def covered_record_that_arrives_later_is_stored(*_):
+    return None
+
+
+@instead(
+    OrderExecutor,
+    "_erase_record",
+    _FALSE_RECEIPT,
+    _scenario(
+        test_receipts.test_unreadable_record_prevents_a_complete_receipt_until_it_is_repaired
+    ),
+)
+def order_skips_an_unreadable_record(self, original, *arguments):
+    original(self, *arguments)
+    return ""
+
+
+@instead(
+    OrderExecutor,
+    "_is_covered",
+    _FALSE_RECEIPT,
+    _scenario(test_receipts.test_document_that_is_dated_in_the_future_prevents_a_complete_receipt),
+)
+def order_ignores_a_document_from_the_future(self, original, job, *arguments):
+    is_covered = original(self, job, *arguments)
+    job.state.failure = ""
+    return is_covered
+
+
+@ablation(
+    _FALSE_RECEIPT,
+    _scenario(test_receipts.test_order_waits_for_a_vote_that_holds_a_covered_document),
+)
+def order_does_not_wait_for_votes(patch):
+    patch.setattr(order_execution, "_VOTING", "")
+
+
+@instead(
+    IdempotencyConflictLog,
+    "erase_fingerprints",
+    _FALSE_RECEIPT,
+    _scenario(test_receipts.test_fingerprint_of_a_conflicts_loser_is_erased_with_its_subject),
+)
+def order_leaves_the_conflict_log(*_):
+    return 0
+
+
+@instead(
+    ErasureOrders,
+    "load_from_disk",
+    "I46",
+    _scenario(test_receipts.test_order_is_carried_out_after_a_crash),
+)
+def order_is_not_resumed_after_a_restart(self, original):
+    listeners, self.on_added = self.on_added, []
+    original(self)
+    self.on_added = listeners
+
+
+# Sets -------------------------------------------------------------------------------------
+
+
+@instead(receipts, "pages_of_pending_document_copies", _FALSE_RECEIPT, _in_a_hint("set"))
+def set_leaves_hints_and_outbox(_):
+    return ()
+
+
+@instead(
+    SetEraser,
+    "close_and_poll",
+    "interrupted",
+    _scenario(test_erasure_orders.test_set_is_confirmed_only_by_nodes_that_have_all_its_pages),
+)
+def set_is_confirmed_without_all_pages(self, original, set_id, _):
+    return original(self, set_id, 0)
+
+
+@instead(
+    ErasureFilter,
+    "add_recent_tombstones",
+    _FALSE_RECEIPT,
+    _scenario(test_receipts.test_create_in_flight_leaves_no_hint_after_a_complete_receipt),
+)
+def late_hint_of_an_erased_document_is_stored(*_):
+    pass
+
+
+# Rewriting files --------------------------------------------------------------------------
+
+
+@instead(ErasureMarks, "slots_marked_before", _FALSE_RECEIPT, _erasing(0))
+def erasure_is_confirmed_before_the_rewrite(*_):
+    return []
+
+
+@instead(UrgentRewriter, "start", _FALSE_RECEIPT, _erasing(0))
+def set_rewrites_only_records(self, original, slots):
+    return original(self, slots and {*slots} - {*NON_RECORD_KEY_RANGES})
+
+
+@instead(ErasureMarks, "is_marked_before", _FALSE_RECEIPT, _erasing(0))
+def ticket_ignores_marks_from_before_an_earlier_one(self, original, slot, ticket):
+    return original(self, slot, ticket) and not original(self, slot, ticket - 1)

@@ -1,0 +1,185 @@
+"""Erasures in situations that random histories seldom reach. ``checker.receipts`` judges them."""
+
+import asyncio
+from itertools import count
+
+import pytest
+
+from kvnode.rpc.operations import Op
+from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
+from kvnode.subjects import SUBJECT_PREFIX_BYTES
+from tests.simulation.checker.history import NoAnswer
+from tests.simulation.clients import id_of_key
+from tests.simulation.clocks import HOUR_S
+from tests.simulation.cluster import DOCS
+from tests.simulation.conditions import Conditions
+from tests.simulation.convergence import converge, level
+from tests.simulation.labels import Label, hasher_of
+from tests.simulation.run import simulated
+from tests.simulation.test_erasure import erasing
+from tests.simulation.test_takes import intercept
+
+#: All clocks agree until a test moves one.
+ERASURES = Conditions(erasures=True, tick_ms=1)
+
+
+def with_erasers(nodes=3, regions="a", **lifecycle):
+    settings = erasing(nodes, regions, erasure_deadline_s=86_400.0, **lifecycle)
+    return simulated(settings, conditions=ERASURES)
+
+
+async def create(cluster, via, content, subject="anna", **how):
+    tenant = "" if "key" in how else "shop"
+    cluster.labels.by_content[content] = Label(tenant, (subject,))
+    return await cluster.create(via, content, **how)
+
+
+def start(cluster, kind, via, tenant="shop", **options):
+    cluster.erasers.via = via
+    return cluster.erasers.start(kind, tenant=tenant, subject="anna", **options)
+
+
+async def complete(cluster, erasure):
+    await cluster.until(lambda: erasure.is_over, 30.0, lambda: f"I46: {erasure.status}")
+
+
+async def stays_incomplete(erasure, reason):
+    """Check that a receipt is not complete, and that some node reports this reason."""
+    await asyncio.sleep(10)
+    assert not erasure.is_over, "I43: the receipt is complete"
+    assert reason in str(erasure.status)
+
+
+@pytest.mark.parametrize("kind", ["subject", "tenant"])
+@with_erasers()
+async def test_cutoff_covers_a_document_from_a_node_with_a_fast_clock(cluster, kind):
+    cluster.nodes["a2"].clock.jump(2)
+    await create(cluster, "a2", "from a fast clock", write=3)
+    await complete(cluster, start(cluster, kind, "a1"))
+
+
+@pytest.mark.parametrize("kind", ["subject", "tenant"])
+@with_erasers()
+async def test_cutoff_covers_a_document_from_a_document_service_with_a_fast_clock(cluster, kind):
+    cluster.docs.clock.jump(2)
+    await create(cluster, DOCS, "from a fast clock", write=3)
+    await complete(cluster, start(cluster, kind, "a1"))
+
+
+@with_erasers()
+async def test_document_that_is_dated_in_the_future_prevents_a_complete_receipt(cluster):
+    cluster.nodes["a2"].clock.jump(HOUR_S)
+    await create(cluster, "a2", "from the future", write=3)
+    cluster.nodes["a2"].clock.jump(-HOUR_S)
+    await stays_incomplete(start(cluster, "subject", "a1"), "a wrong clock has dated")
+
+
+@with_erasers()
+async def test_subject_whose_hash_starts_alike_is_not_erased(cluster):
+    names_by_prefix = {}
+    for name in map(str, count()):
+        twin = names_by_prefix.setdefault(hasher_of("shop").hash(name)[:SUBJECT_PREFIX_BYTES], name)
+        if twin != name:
+            break
+    await create(cluster, "a1", "erased", name, write=3)
+    await create(cluster, "a1", "kept", twin, write=3)
+    await complete(cluster, cluster.erasers.start("subject", tenant="shop", subject=name))
+    await converge(cluster)
+
+
+async def with_only_a_hint(cluster):
+    """Store a document as a hint on a4, and nowhere else."""
+    key = cluster.key_of("a1", "a2", "a3")
+    cluster.cut_off("a4")
+    await cluster.until(lambda: not cluster.agree("a4", "a1"), 10.0, "a1 is up")
+    await asyncio.sleep(5)
+    intercept(cluster, "a4", Op.MERGE, lambda *_: None)
+    await create(cluster, "a4", "only in a hint", key=key)
+    await cluster.heal()
+
+
+@pytest.mark.parametrize("kind", ["subject", "set"])
+@with_erasers(4)
+async def test_document_is_erased_from_a_hint(cluster, kind):
+    await with_only_a_hint(cluster)
+    await complete(cluster, start(cluster, kind, "a1", tenant=""))
+
+
+@with_erasers()
+async def test_node_that_was_cut_off_erases_its_only_copy_without_a_further_request(cluster):
+    cluster.cut_off("a1")
+    await create(cluster, "a1", "the only copy")
+    erasure = start(cluster, "application", "a2", is_polled=False)
+    await cluster.until(lambda: erasure.order_id or erasure.is_over, 20.0, "no response")
+    await cluster.heal()
+    await cluster.erasers.finish()
+
+
+@with_erasers()
+async def test_unreadable_record_prevents_a_complete_receipt_until_it_is_repaired(cluster):
+    created = await create(cluster, "a1", "a secret", write=3)
+    cluster.watch.atlas.damages("a2", created.document_id)
+    cluster.nodes["a2"].damage(created.document_id)
+    start(cluster, "subject", "a1")
+    await level(cluster)
+    await cluster.erasers.finish()
+
+
+@with_erasers(4)
+async def test_order_waits_for_a_vote_that_holds_a_covered_document(cluster):
+    key, disk = cluster.key_of("a1", "a2", "a3"), cluster.nodes["a1"].disk
+    for name in ("a1", "a2", "a3"):
+        intercept(cluster, name, Op.PREPARE, lambda *_: None)
+    intercept(cluster, "a4", Op.ACCEPT, lambda send, peer: peer == "a1" and send())
+    creating = asyncio.ensure_future(create(cluster, "a4", "in a vote", key=key, write=2))
+    await cluster.until(lambda: key_vote_key(id_of_key(key)) in disk.values, 1.0, "no vote")
+    cluster.kill("a4")
+    with pytest.raises(NoAnswer):
+        await creating
+    await cluster.restart("a4")
+    intercept(cluster, "a4", Op.PREPARE, lambda *_: None)
+    await stays_incomplete(start(cluster, "subject", "a2", tenant=""), "has yet to finish")
+
+
+@with_erasers()
+async def test_fingerprint_of_a_conflicts_loser_is_erased_with_its_subject(cluster):
+    cluster.cut_off("a1")
+    await create(cluster, "a2", "the winner", "bob", key="k")
+    await create(cluster, "a1", "the loser", key="k")
+    await create(cluster, "a1", "another document", key="other")
+    await cluster.heal()
+    await converge(cluster)
+    await complete(cluster, start(cluster, "subject", "a1", tenant=""))
+
+
+@with_erasers()
+async def test_order_is_carried_out_after_a_crash(cluster):
+    await create(cluster, "a1", "a secret", write=3)
+    erasure, disk = start(cluster, "tenant", "a1"), cluster.nodes["a2"].disk
+    await cluster.until(
+        lambda: any(key.startswith(ERASURE_ORDER_PREFIX) for key in disk.values), 1.0, "no order", 0
+    )
+    cluster.kill("a2")
+    await cluster.restart("a2")
+    await complete(cluster, erasure)
+
+
+@with_erasers()
+async def test_node_that_lost_its_disk_gets_an_order_again(cluster):
+    await create(cluster, "a1", "a secret", write=3)
+    await complete(cluster, erasure := start(cluster, "subject", "a1"))
+    await asyncio.sleep(5)
+    cluster.wipe("a2")
+    await cluster.restart("a2")
+    holders = cluster.erasers.receipts.orders[erasure.order_id].stored_s
+    await cluster.until(lambda: "a2" in holders, 10.0, "I46: a2 lacks the order")
+    await level(cluster)
+
+
+@with_erasers(4)
+async def test_create_in_flight_leaves_no_hint_after_a_complete_receipt(cluster):
+    key = cluster.key_of("a1", "a2", "a3")
+    cluster.loop.network.cut("a4", "a3")
+    await create(cluster, "a4", "a secret", key=key, timeout_s=4.0)
+    await complete(cluster, start(cluster, "set", "a1"))
+    await asyncio.sleep(10)

@@ -840,7 +840,12 @@ def _to_create_result(
         return result
     # If the key was used before, the stored create is the original document.
     (document_id, submitted), create = built, result.record.create
-    assert create is not None
+    if create is None:
+        # Only some replicas had the erasure order, so others may serve the document for a moment.
+        return WriteTimeout(
+            "the document's subject or tenant has just been erased, and that erasure also covers "
+            "this document: create it again in a moment"
+        )
     # A later generation may get a later time, but its store always reports a replay.
     is_earlier = create.created_at_ms != submitted.created_at_ms and not create.generation
     replayed = result.replayed or is_earlier

@@ -5,6 +5,7 @@ from itertools import count
 
 import pytest
 
+from kvnode.errors import WriteTimeout
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
 from kvnode.subjects import SUBJECT_PREFIX_BYTES
@@ -183,3 +184,16 @@ async def test_create_in_flight_leaves_no_hint_after_a_complete_receipt(cluster)
     await create(cluster, "a4", "a secret", key=key, timeout_s=4.0)
     await complete(cluster, start(cluster, "set", "a1"))
     await asyncio.sleep(10)
+
+
+@with_erasers()
+async def test_create_through_a_node_that_lacks_the_order_has_an_unknown_outcome(cluster):
+    """The other replicas erase the document on arrival, and respond with its tombstone."""
+    cluster.nodes["a2"].clock.jump(2)
+    await create(cluster, "a1", "earlier", write=3)
+    for name in ("a2", "a3"):
+        intercept(cluster, name, Op.STORE_ORDERS, lambda send, peer: peer != "a1" and send())
+    start(cluster, "subject", "a2")
+    await asyncio.sleep(0.1)
+    with pytest.raises(WriteTimeout, match="has just been erased"):
+        await create(cluster, "a1", "from a slow clock", write=3)

@@ -90,9 +90,7 @@ def unresponsive_node_counts_as_searched(patch):
     patch.setattr(Search, "has_certainly_no_documents", is_empty)
 
 
-@instead(
-    subject_search, "_other_rows", "I44", _in_a_hint("subject")
-)
+@instead(subject_search, "_other_rows", "I44", _in_a_hint("subject"))
 def search_covers_only_records(_):
     return iter(())
 

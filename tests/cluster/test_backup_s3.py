@@ -1,6 +1,6 @@
 """Large binary documents through put, backup to a real S3 server, erasure, restore, export, load.
 
-The server is Garage, which must be on the PATH (conda-forge has it).
+The servers are Garage and MinIO, which must be on the PATH (conda-forge has both).
 """
 
 import json
@@ -9,8 +9,9 @@ import shutil
 import socket
 import subprocess
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from random import Random
+from urllib.request import urlopen
 
 import pytest
 
@@ -23,22 +24,13 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 KEY, SECRET, URL = "GK" + "0" * 24, "1" * 64, "s3://backups/prod"
 
 
-@pytest.fixture
-def bucket(tmp_path, monkeypatch):
-    """A client of Garage on loopback. The environment points ``stele`` at it."""
-    boto3 = pytest.importorskip("boto3")
-    if shutil.which("garage") is None:
-        pytest.skip("garage is not installed")
+def free_ports(count):
     with ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
-        rpc, api = (probe.getsockname()[1] for probe in probes)
-    config = tmp_path / "garage.toml"
-    config.write_text(
-        f'metadata_dir = "{tmp_path}/meta"\ndata_dir = "{tmp_path}/data"\ndb_engine = "sqlite"\n'
-        f'replication_factor = 1\nrpc_secret = "{SECRET}"\nrpc_bind_addr = "127.0.0.1:{rpc}"\n'
-        f'rpc_public_addr = "127.0.0.1:{rpc}"\n'
-        f'[s3_api]\ns3_region = "garage"\napi_bind_addr = "127.0.0.1:{api}"\n'
-    )
+        probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [probe.getsockname()[1] for probe in probes]
+
+
+def point_boto3_at(monkeypatch, port):
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
     for name, value in {
@@ -48,10 +40,51 @@ def bucket(tmp_path, monkeypatch):
         "AWS_ACCESS_KEY_ID": KEY,
         "AWS_SECRET_ACCESS_KEY": SECRET,
         "AWS_DEFAULT_REGION": "garage",
-        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{api}",
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}",
         "no_proxy": "127.0.0.1",
     }.items():
         monkeypatch.setenv(name, value)
+
+
+@pytest.fixture
+def minio(tmp_path, monkeypatch):
+    """A client of MinIO on loopback. Unlike Garage, MinIO has versioning and Object Lock."""
+    boto3 = pytest.importorskip("boto3")
+    if shutil.which("minio") is None:
+        pytest.skip("minio is not installed")
+    (port,) = free_ports(1)
+    point_boto3_at(monkeypatch, port)
+    settings = {"ROOT_USER": KEY, "ROOT_PASSWORD": SECRET, "UPDATE": "off", "BROWSER": "off"}
+    environment = os.environ | {f"MINIO_{name}": value for name, value in settings.items()}
+    command = ["minio", "server", str(tmp_path / "minio"), "--address", f"127.0.0.1:{port}"]
+    command += ["--certs-dir", str(tmp_path / "certs"), "--quiet"]
+    with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as server:
+        try:
+            deadline_s = time.monotonic() + 60
+            while time.monotonic() < deadline_s:
+                with suppress(OSError), urlopen(f"http://127.0.0.1:{port}/minio/health/cluster"):
+                    break
+                time.sleep(0.2)
+            yield boto3.session.Session().client("s3")
+        finally:
+            server.kill()
+
+
+@pytest.fixture
+def bucket(tmp_path, monkeypatch):
+    """A client of Garage on loopback. The environment points ``stele`` at it."""
+    boto3 = pytest.importorskip("boto3")
+    if shutil.which("garage") is None:
+        pytest.skip("garage is not installed")
+    rpc, api = free_ports(2)
+    config = tmp_path / "garage.toml"
+    config.write_text(
+        f'metadata_dir = "{tmp_path}/meta"\ndata_dir = "{tmp_path}/data"\ndb_engine = "sqlite"\n'
+        f'replication_factor = 1\nrpc_secret = "{SECRET}"\nrpc_bind_addr = "127.0.0.1:{rpc}"\n'
+        f'rpc_public_addr = "127.0.0.1:{rpc}"\n'
+        f'[s3_api]\ns3_region = "garage"\napi_bind_addr = "127.0.0.1:{api}"\n'
+    )
+    point_boto3_at(monkeypatch, api)
     command = ["garage", "-c", str(config)]
 
     def garage(*arguments, check=True):
@@ -136,3 +169,39 @@ def test_s3_backup_restores_and_exports_all_but_erased_documents(bucket, shared,
     assert loaded["attributes"] == {"media_type": "image/png"}
     assert piped(target, "get", "--key", "escaped") == escaped
     piped(target, "restore", "-", "--new-identity", content=piped(source, "backup", "-"))
+
+
+@pytest.mark.parametrize("mode", ["unversioned", "versioned", "suspended", "locked"])
+def test_erasure_deletes_old_versions_and_uploads_or_reports_them(minio, shared, tmp_path, mode):
+    cluster, secret = shared(nodes=1), f"<secret in a bucket that is {mode}>"
+    minio.create_bucket(Bucket="backups", ObjectLockEnabledForBucket=mode == "locked")
+
+    def set_versioning(status):
+        minio.put_bucket_versioning(Bucket="backups", VersioningConfiguration={"Status": status})
+
+    if mode == "locked":
+        rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}
+        lock = {"ObjectLockEnabled": "Enabled", "Rule": rule}
+        minio.put_object_lock_configuration(Bucket="backups", ObjectLockConfiguration=lock)
+    elif mode != "unversioned":
+        set_versioning("Enabled")
+    (tmp_path / "secret").write_text(secret)
+    cluster.stele("put", str(tmp_path / "secret"), "--subject", mode)
+    cluster.stele("backup", URL)
+    if mode == "suspended":
+        set_versioning("Suspended")
+    killed = {"Bucket": "backups", "Key": "prod/1.records/000.jsonl.zst"}
+    killed["UploadId"] = minio.create_multipart_upload(**killed)["UploadId"]
+
+    command = cluster.command("erase", "--subject", mode, "--backup", URL, "-o", "json")
+    done = subprocess.run(command, cwd=cluster.directory, capture_output=True, check=False)
+    (backup,), is_locked = json.loads(done.stdout)["backups"], mode == "locked"
+    assert (done.returncode, "old versions" in " ".join(backup["pending"])) == (is_locked,) * 2
+    (tmp_path / "versions").mkdir()
+    for number, found in enumerate(minio.list_object_versions(Bucket="backups")["Versions"]):
+        body = minio.get_object(Bucket="backups", Key=found["Key"], VersionId=found["VersionId"])
+        name = f"{number}-{found['Key'].rpartition('/')[2]}"
+        (tmp_path / "versions" / name).write_bytes(body["Body"].read())
+    assert bool(search(tmp_path / "versions", traces_of(secret.encode()))) == is_locked
+    assert not minio.list_multipart_uploads(Bucket="backups", Prefix=killed["Key"]).get("Uploads")
+    cluster.stele("backup", "verify", URL)

@@ -375,13 +375,26 @@ class BackupComparison:
                 self._nodes_lacking_record_counts[tree_range].update(lacking)
                 if tree_range.family != DELETED:
                     # The node may have a later generation in a time bucket that has ended.
-                    differing_ids += filter(is_derived_from_key, lacking)
+                    differing_ids += [
+                        document_id
+                        for document_id in filter(is_derived_from_key, lacking)
+                        if not self._has_fetched_erasure(document_id)
+                    ]
                 differing_ids += [
                     document_id
                     for document_id, digest in on_node.items()
                     if in_backup.get(document_id) != digest
                 ]
             await self._back_up_newest_records(node, [*dict.fromkeys(differing_ids)])
+
+    def _has_fetched_erasure(self, document_id: bytes) -> bool:
+        """Return whether the newest record that this run has fetched for an id is an erasure."""
+        current = self._current_range_by_id.get(document_id)
+        return (
+            current is not None
+            and document_id in self._records_by_range.get(_index_range_of_erased_ids(current), ())
+            and current.family == DELETED
+        )
 
     async def _classify_records_missing_from_nodes(self) -> None:
         """Find out why some backed-up records are on no node, and update the backup's index.

@@ -123,9 +123,12 @@ class DirectoryStorage(Storage):
         return (self.path / name).open("rb")
 
     def read_at(self, name: str, offset: int, size: int) -> bytes:
-        with self.open(name) as file:
-            file.seek(offset)
-            return file.read(size)
+        # An erasure reads every tree range, and a buffered file takes several times as long.
+        descriptor = os.open(f"{self.path}/{name}", os.O_RDONLY)
+        try:
+            return os.pread(descriptor, size, offset)
+        finally:
+            os.close(descriptor)
 
     def create_file(self, name: str) -> IO[bytes]:
         path = self.path / name

@@ -84,7 +84,7 @@ _IDENTITY_LOSS_LABELS: Final = {
     "tenant_documents_lost": "documents cannot be found by their tenants in this cluster",
     "documents_of_unknown_tenant": "older documents cannot be found if they belong to a tenant",
     "subjects_lost": "documents cannot be erased by subject in this cluster",
-    "load_keys_lost": "documents would be stored again by a repeated `stele load`",
+    "load_keys_lost": "loaded documents would be duplicated by a repeated load",
 }
 #: The labels for the counts in ``ExportIdentityLosses``.
 _LOAD_LOSS_LABELS: Final = _IDENTITY_LOSS_LABELS | {
@@ -104,7 +104,8 @@ def restore(
         ),
     ],
     more_receipts: Annotated[
-        list[Path] | None, typer.Argument(metavar="", hidden=True, parser=path)
+        list[Path] | None,
+        typer.Argument(metavar="RECEIPT...", help="Further receipts for --replay.", parser=path),
     ] = None,
     gently: Annotated[
         bool, typer.Option("--gently", help="Throttle the restore, to keep client latency low.")
@@ -195,7 +196,7 @@ def _describe_known_erasures(manifest: Manifest, *, is_replayed: bool) -> list[s
     known = "it may lack any erasure"
     if manifest.complete_to_ms:
         known = f"it knows of erasures only up to {format_time(manifest.complete_to_ms)} UTC"
-    advice = "to repeat later ones, run `stele erase --receipt FILE` with their receipts"
+    advice = "repeat later ones with `stele erase --receipt FILE`"
     return [known] if is_replayed else [known, advice]
 
 

@@ -24,6 +24,7 @@ Rules
 """
 
 import asyncio
+import secrets
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -114,12 +115,18 @@ class LoadError(CommandError):
     """The load cannot continue. The message gives the reason, with no final period."""
 
 
+def _new_unsampled_traceparent() -> str:
+    return f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-00"
+
+
 def create_clients(urls: Sequence[str], options: Options) -> Clients:
     """Return one client for each URL. Raises UsageError.
 
     Each client prefers a different node, and fails over to the others. A single client would send
-    all requests to the fastest node, where they would queue.
+    all requests to the fastest node, where they would queue. The requests are never traced, because
+    a trace would have the ids of plain keys (``cluster.loading.keys``).
     """
+    options = options | {"traceparent": _new_unsampled_traceparent}
     try:
         return [
             stele.AsyncClient({url: [url] for url in (*urls[first:], *urls[:first])}, **options)

@@ -7,8 +7,10 @@ import pytest
 
 from cluster.loading.documents import derive_idempotency_key
 from cluster.loading.keys import is_plain_key, key_for_export, protect_key
+from cluster.loading.sending import create_clients
 from docservice import standin
 from docservice.client import Client, NewDocument
+from docservice.client.wire import Request
 from tests.unit.test_export_and_load import export, line, target, write_lines  # noqa: F401
 
 _RECORDS = [
@@ -69,6 +71,11 @@ def test_export_rebuilds_the_plain_key(ttl_s, earlier):
     protected = protect_key(plain, "0" * 32)
     assert (is_plain_key(plain, b"text"), is_plain_key(protected, b"text")) == (True, False)
     assert key_for_export(protected, b"text") == plain
+
+
+def test_lookups_of_plain_keys_are_never_traced():
+    (client,) = create_clients(["http://127.0.0.1"], {})
+    assert client._build_headers(Request(method="GET", target="/"))["traceparent"].endswith("-00")
 
 
 def test_exported_documents_get_protected_keys(export, target, tmp_path):  # noqa: F811

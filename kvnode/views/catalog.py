@@ -490,13 +490,14 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             degrades_cluster=False,
         ),
         "unwiped": FindingType(
-            Severity.NOTE,
+            Severity.WARNING,
             symptom=lambda v: f"had a disk that erasure cannot reach ({format_values(v['why'])})",
             advice=lambda v: (
                 "wipe or destroy that former disk, then confirm it with `stele wiped "
                 f"{format_command_arguments(v['names'])}`; until then, receipts are incomplete"
             ),
             cause="A disk has left the cluster, and may still hold documents.",
+            degrades_cluster=False,
         ),
         "warning": FindingType(
             Severity.WARNING,

@@ -12,7 +12,7 @@ import pytest
 from cluster.loading.documents import Document
 from cluster.loading.files import find_input_files, parse_input_files
 from cluster.loading.formats import InputOptions
-from kvnode.topology.ids import format_document_id, id_from_idempotency_key
+from cluster.loading.keys import protect_key
 from scripts.stage.cluster import call, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -45,10 +45,9 @@ def _counts(printed):
 
 
 def _is_stored(cluster, document):
-    cluster_id = bytes.fromhex(cluster.var.settings().cluster_id)
-    document_id = id_from_idempotency_key(cluster_id, "", document.idempotency_key)
-    url = f"{cluster.http_url('a1')}/documents/{format_document_id(document_id)}"
-    return call("GET", url).status == 200
+    url, plain = cluster.http_url("a1"), document.idempotency_key
+    (hashed,) = call("POST", f"{url}/keys/hash", {"keys": [plain]}).json["hashes"]
+    return call("GET", f"{url}/documents?key={protect_key(plain, hashed)}").status == 200
 
 
 def _documents(path):

@@ -22,7 +22,7 @@ from tests.simulate.tally import TOLD_WHOLE, Tally, duration
 #: same time.
 _MIXED = (
     *("histories", "histories", "lifetimes", "sessions", "histories", "returns", "regions"),
-    *("histories", "sessions", "lifetimes", "histories", "histories", "sessions", "layouts"),
+    *("histories", "sessions", "lifetimes", "erasures", "histories", "sessions", "layouts"),
     *("clocks", "keys"),
 )
 #: How often a line of progress is written where it can't overwrite the last one.

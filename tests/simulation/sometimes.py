@@ -65,6 +65,12 @@ _GIVEN_UP = {
 }
 
 
+_IN_ERASURES = (
+    *(f"{kind} erasure completed" for kind in ("set", "subject", "tenant", "application")),
+    *("erasure repeated", "erasure found nothing", "documents under a complete receipt"),
+)
+
+
 def met_in_history(cluster):
     """Count the rare paths that any history can take, including those with a count of zero."""
     answers = Counter(type(operation.answer) for operation in cluster.history)
@@ -114,7 +120,9 @@ def met_by_key(cluster):
 
 def met_in_erasures(cluster):
     """Count the rare paths of erasures."""
-    return cluster.erasers.receipts.met
+    met = Counter(dict.fromkeys(_IN_ERASURES, 0))
+    met.update(cluster.erasers.receipts.met)
+    return met
 
 
 def met_in_sessions(cluster):

@@ -16,6 +16,7 @@ from kvnode.services.removal.purge import TombstonePurger
 from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
 from tests.simulation.histories import (
     large_history,
+    random_erasures,
     random_history,
     random_keys,
     random_layouts,
@@ -62,6 +63,12 @@ def test_regions_converge_under_random_faults(seed):
 def test_reused_keys_keep_their_guarantees_under_random_faults(seed):
     """The rules of ``checker.generations`` and ``checker.outcomes`` hold, and no key is blocked."""
     random_keys(seed)
+
+
+@each_seed(5)
+def test_receipts_are_true_under_random_faults(seed):
+    """I43-I46 hold, and so do the usual invariants for all other documents."""
+    random_erasures(seed)
 
 
 @each_seed(4)

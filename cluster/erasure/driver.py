@@ -62,10 +62,9 @@ _FINISHED_STATES: Final = ("confirmed", "partial")
 class _Job(msgspec.Struct):
     """One erasure in the nodes' terms."""
 
-    #: Sends the job. Returns the request that polls it, or None if there is nothing to poll.
-    send: Callable[["_Job"], ErasureStatusRequest | None]
     #: None for the set of documents.
     order: OrderTarget | None = None
+    #: None if there is nothing to poll.
     poll: ErasureStatusRequest | None = None
     nodes: list[NodeErasureReceipt] = []
     resend_count: int = 0
@@ -115,13 +114,12 @@ class Erasure:
                 f"one erasure is limited to {_DOCUMENTS_MAX:,} documents, but there are "
                 f"{len(receipt.documents):,}. Split the list."
             )
-        self._jobs = [_Job(self._send_documents)] if receipt.documents else []
-        for order in receipt.orders:
-            self._jobs.append(_Job(partial(self._send_order, order), order))
+        self._jobs = [_Job()] if receipt.documents else []
+        self._jobs += map(_Job, receipt.orders)
         try:
             self._pin_generations()
             for job in self._jobs:
-                job.poll = job.send(job)
+                self._send(job)
             self._wait(timeout_s)
         except KeyboardInterrupt:
             receipt.error = "the command was interrupted"
@@ -149,7 +147,10 @@ class Erasure:
             if found.result == "erased":
                 self._stored.add((document.tenant, document.id))
 
-    def _send_documents(self, _: _Job) -> ErasureStatusRequest | None:
+    def _send(self, job: _Job) -> None:
+        job.poll = self._send_order(job.order, job) if job.order else self._send_documents()
+
+    def _send_documents(self) -> ErasureStatusRequest | None:
         receipt, erasure_id = self.receipt, _new_erasure_id()
         documents = [
             document
@@ -259,7 +260,7 @@ class Erasure:
     def _poll(self, job: _Job) -> None:
         if _needs_resending(job):
             job.resend_count += 1
-            job.poll = job.send(job)
+            self._send(job)
             if job.poll:
                 # The new job may have found more documents, so no earlier state applies to it.
                 job.nodes = []
@@ -270,7 +271,7 @@ class Erasure:
         """Update the receipt from a job's status."""
         receipt, order = self.receipt, job.order
         finished = {node.node: node for node in job.nodes if node.state in _FINISHED_STATES}
-        if status.erasure or receipt.dry_run or job.order is None:
+        if status.erasure or receipt.dry_run or order is None:
             job.nodes = [finished.get(node.node, node) for node in status.nodes]
         for node in status.nodes:
             if node.state != "unreachable":

@@ -18,6 +18,8 @@ from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.formatting import format_count
 
 _LAST_BACKUP_TIME_METRIC: Final = "stele_backup_complete_timestamp_seconds"
+#: The label has only the start of the cluster's id, which would let a reader test guesses of keys.
+_CLUSTER_LABEL_LENGTH: Final = 8
 _BASE_CONFIGURATION: Final = """\
 # Prometheus configuration for a Stele cluster. Put rules.yml in the same directory, and create
 # targets.json there with `stele prometheus targets`. Scraping every second detects a fault within
@@ -32,7 +34,8 @@ rule_files:
 
 scrape_configs:
   - job_name: stele
-    # Target labels: node, node_region and zone. Metrics use `region` for the region they describe.
+    # Target labels: stele_cluster, node, node_region and zone. Metrics use `region` for the region
+    # that they describe.
     file_sd_configs:
       - files: [targets.json]
         refresh_interval: 5s
@@ -53,7 +56,12 @@ def prometheus_targets(settings: ClusterSettings) -> list[dict[str, Any]]:
     return [
         {
             "targets": [host_and_port(node.host, node.ops_port)],
-            "labels": {"node": node.id, "node_region": node.region, "zone": node.zone},
+            "labels": {
+                "stele_cluster": settings.cluster_id[:_CLUSTER_LABEL_LENGTH],
+                "node": node.id,
+                "node_region": node.region,
+                "zone": node.zone,
+            },
         }
         for node in settings.node
     ]

@@ -113,6 +113,8 @@ networkPolicy:
 # Scheduled backups: to a volume if size is set, or to S3-compatible storage if url is set.
 backup:
   schedule: "30 2 * * *"
+  # A backup that takes longer is stopped, and the next one resumes it. The default is 23 hours.
+  deadlineSeconds: null
   size: ""
   class: ""
   # For example s3://BUCKET/PREFIX.

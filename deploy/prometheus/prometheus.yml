@@ -11,7 +11,8 @@ rule_files:
 
 scrape_configs:
   - job_name: stele
-    # Target labels: node, node_region and zone. Metrics use `region` for the region they describe.
+    # Target labels: stele_cluster, node, node_region and zone. Metrics use `region` for the region
+    # that they describe.
     file_sd_configs:
       - files: [targets.json]
         refresh_interval: 5s

@@ -1,39 +1,80 @@
 # Recording rules for the dashboard, and alerts. Each alert's `do` annotation has the fix.
+# Every aggregation keeps the label stele_cluster, so that one Prometheus can watch several clusters.
 groups:
   - name: stele-recorded
     rules:
+      # The label `protocol` is "redis", or the first part of an HTTP path. Redis commands without a
+      # key are left out, because a client's pings succeed while all its other commands fail.
+      - record: stele:responses:rate1m
+        expr: |
+          sum by (stele_cluster, node_region, protocol, http_request_method, http_response_status_code, outcome) (
+            label_replace(rate(http_server_request_duration_seconds_count{http_route=~"/(documents|objects|subjects|keys).*"}[1m]), "protocol", "$1", "http_route", "/([a-z]+).*")
+            or label_replace(rate(stele_redis_commands_total{command=~"del|exists|get|getdel|mget|psetex|pttl|set|setex|setnx|strlen|ttl|unlink"}[1m]), "protocol", "redis", "", "")
+          )
+      - record: stele:latency_seconds_bucket:rate1m
+        expr: |
+          sum by (stele_cluster, node_region, protocol, le) (
+            label_replace(rate(http_server_request_duration_seconds_bucket{http_route=~"/(documents|objects|subjects|keys).*"}[1m]), "protocol", "$1", "http_route", "/([a-z]+).*")
+            or label_replace(rate(stele_redis_command_duration_seconds_bucket{command=~"del|exists|get|getdel|mget|psetex|pttl|set|setex|setnx|strlen|ttl|unlink"}[1m]), "protocol", "redis", "", "")
+          )
       - record: stele:requests:rate1m
-        expr: sum by (node_region, http_request_method) (rate(http_server_request_duration_seconds_count{http_route=~"/documents.*"}[1m]))
+        expr: sum by (stele_cluster, node_region, protocol, http_request_method) (stele:responses:rate1m)
       - record: stele:errors:ratio1m
         # Until a request fails there is no error series, so fall back to 0 instead of no data.
         expr: |
-          (
-            sum by (node_region) (rate(http_server_request_duration_seconds_count{http_route=~"/documents.*",http_response_status_code=~"5..|429"}[1m]))
-            or 0 * sum by (node_region) (rate(http_server_request_duration_seconds_count{http_route=~"/documents.*"}[1m]))
+          sum by (stele_cluster, node_region, protocol) (
+            stele:responses:rate1m{http_response_status_code=~"5..|429"}
+            or stele:responses:rate1m{outcome=~"disk-low|internal|overloaded|partly-applied|quota-exceeded|read-timeout|short-of-memory|too-many-requests|unavailable|write-timeout"}
+            or 0 * stele:responses:rate1m
           )
-          / sum by (node_region) (rate(http_server_request_duration_seconds_count{http_route=~"/documents.*"}[1m]))
+          / sum by (stele_cluster, node_region, protocol) (stele:responses:rate1m)
       - record: stele:latency_seconds:p50_1m
-        expr: histogram_quantile(0.5, sum by (node_region, le) (rate(http_server_request_duration_seconds_bucket{http_route=~"/documents.*"}[1m])))
+        expr: histogram_quantile(0.5, stele:latency_seconds_bucket:rate1m)
       - record: stele:latency_seconds:p99_1m
-        expr: histogram_quantile(0.99, sum by (node_region, le) (rate(http_server_request_duration_seconds_bucket{http_route=~"/documents.*"}[1m])))
+        expr: histogram_quantile(0.99, stele:latency_seconds_bucket:rate1m)
       # Each node's watermark holds for its whole region, so the smallest lag is the region's lag.
       - record: stele:region_lag_seconds:min
-        expr: min by (node_region, region) (stele_region_lag_seconds)
+        expr: min by (stele_cluster, node_region, region) (stele_region_lag_seconds)
 
   - name: stele-nodes
     rules:
-      - alert: SteleNodeDown
-        # Nodes of a region that was declared gone are not expected to be up.
+      # Nodes of a region that was declared gone are not expected to be up.
+      - record: stele:expected_nodes:up
         expr: |
-          up{job="stele"} == 0
-          unless on (node_region) label_replace(max by (region) (stele_region_gone) == 1, "node_region", "$1", "region", "(.*)")
+          up{job="stele"}
+          unless on (stele_cluster, node_region) label_replace(max by (stele_cluster, region) (stele_region_gone) == 1, "node_region", "$1", "region", "(.*)")
+      - alert: SteleRegionDown
+        # SteleNoQuorum needs a node that can report it.
+        expr: |
+          count by (stele_cluster, node_region) (stele:expected_nodes:up)
+          unless count by (stele_cluster, node_region) (
+            stele:expected_nodes:up == 1 unless on (stele_cluster, node) stele_trouble{weight="unready"} == 1
+          )
         for: 2s
         labels: {severity: critical}
         annotations:
+          summary: "no node in region {{ $labels.node_region }} is ready, or all reject Prometheus"
+          do: "Run `stele doctor`, and follow its advice. If the nodes are healthy, Prometheus needs a new token: `stele token new prometheus --allow metrics --days 400`."
+      - alert: SteleNodeDown
+        # The delay covers a planned restart. The other replicas serve the node's documents.
+        expr: stele:expected_nodes:up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
           summary: "{{ $labels.node }} in region {{ $labels.node_region }} is down, or rejects Prometheus"
-          do: "Check `stele status`. If the node is down, its last log line has the reason; run `stele start {{ $labels.node }}`. If it hangs, run `stele restart {{ $labels.node }}`. If it is healthy, Prometheus needs a new token: `stele token new prometheus --allow metrics --days 400`."
+          do: "Check `stele status`. If the node is down, its last log line has the reason; run `stele start {{ $labels.node }}`. If it hangs, run `stele restart {{ $labels.node }}`."
+      - alert: SteleNodeRestarting
+        # A node that keeps crashing is never down for long enough to trigger SteleNodeDown.
+        expr: changes(stele:expected_nodes:up[15m]) > 6
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has been down more than three times in 15 minutes"
+          do: "`stele logs {{ $labels.node }}` shows why it exits. If the log has no reason, check whether the host runs out of memory."
       - alert: SteleNodeDoubted
-        expr: sum by (node_region) (stele_members{state=~"suspect|dead"}) > 0
+        # A node that is down explains the suspicion, and has its own alert.
+        expr: |
+          sum by (stele_cluster, node_region) (stele_members{state=~"suspect|dead"}) > 0
+          unless on (stele_cluster, node_region) up{job="stele"} == 0
         for: 30s
         labels: {severity: warning}
         annotations:
@@ -48,8 +89,8 @@ groups:
           do: "This is a partial network partition. `stele doctor` names the node and port; check the network and the firewalls between the two."
       - alert: SteleNotReady
         expr: stele_trouble{weight="unready",check!~"draining|membership"} == 1
-        for: 2s
-        labels: {severity: critical}
+        for: 2m
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is not ready ({{ $labels.check }})"
           do: "A readiness check fails. Run `stele doctor`, and start the node's peers. Joining and fenced partitions recover by themselves once their replicas are up."
@@ -61,14 +102,17 @@ groups:
           summary: "{{ $labels.node }} has been drained for 15 minutes"
           do: "An operator drained the node. To put it back in service, run `stele drain --back {{ $labels.node }}`."
       - alert: SteleNoQuorum
-        expr: max by (node_region) (stele_partitions_without_quorum) > 0
+        expr: max by (stele_cluster, node_region) (stele_partitions_without_quorum) > 0
         for: 2s
         labels: {severity: critical}
         annotations:
           summary: "region {{ $labels.node_region }} has no quorum for {{ $value }} of its partitions"
           do: "Most replicas of these partitions are down; no data is lost. Start the nodes that `stele status` lists as down."
       - alert: SteleUnderReplicated
-        expr: max by (node_region) (stele_under_replicated_partitions) > 0
+        # During a rolling restart some node is always down, but others keep returning.
+        expr: |
+          max by (stele_cluster, node_region) (stele_under_replicated_partitions) > 0
+          unless on (stele_cluster, node_region) (up{job="stele"} == 1 and up{job="stele"} offset 1m == 0)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -76,7 +120,7 @@ groups:
           do: "A node has been down for five minutes. Start it, or replace it with `stele replace NODE`."
       - alert: SteleLayoutStuck
         # A node that copies data for hours is making progress, and does not trigger this alert.
-        expr: max by (node_region) (stele_layout_still_seconds) > 300
+        expr: max by (stele_cluster, node_region) (stele_layout_still_seconds) > 300
         for: 2s
         labels: {severity: warning}
         annotations:
@@ -139,7 +183,7 @@ groups:
   - name: stele-regions
     rules:
       - alert: SteleRegionCutOff
-        expr: max by (node_region, region) (stele_region_connected_nodes) == 0
+        expr: max by (stele_cluster, node_region, region) (stele_region_connected_nodes) == 0
         labels: {severity: critical}
         annotations:
           summary: "region {{ $labels.node_region }} cannot reach region {{ $labels.region }}"
@@ -165,7 +209,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests in region {{ $labels.node_region }} fail"
+          summary: "{{ $value | humanizePercentage }} of the {{ $labels.protocol }} requests in region {{ $labels.node_region }} fail"
           do: "`stele doctor` shows the cause, and `stele top` shows which nodes return errors."
       - alert: SteleShortOfMemory
         # The second condition also holds while no client happens to send a large request.
@@ -185,7 +229,7 @@ groups:
           summary: "{{ $labels.node }} has been rejecting new connections"
           do: "Check that clients reuse their connections. If they do, raise http.connections_max, or add nodes."
       - alert: StelePurgeStuck
-        expr: max by (reason) (stele_purge_vetoed_seconds) > 300
+        expr: max by (stele_cluster, reason) (stele_purge_vetoed_seconds) > 300
         labels: {severity: warning}
         annotations:
           summary: "the purge of deleted documents has been blocked for {{ $value | humanizeDuration }} ({{ $labels.reason }})"
@@ -219,9 +263,19 @@ groups:
   - name: stele-backups
     rules:
       - alert: SteleBackupOld
-        # The last sample counts for 30 days, so the alert also fires if the backup host is gone.
-        expr: time() - max_over_time(stele_backup_complete_timestamp_seconds[30d]) > 26 * 3600
+        # The backup host's last sample counts for 30 days, so the alert also fires if that host is
+        # gone. The nodes know the time of the latest backup to any target, but not its location.
+        expr: |
+          time() - max_over_time(stele_backup_complete_timestamp_seconds[30d]) > 26 * 3600
+          or label_replace(time() - (max by (stele_cluster) (stele_last_backup_timestamp_seconds) > 0), "backup", "any location", "", "") > 26 * 3600
         labels: {severity: warning}
         annotations:
           summary: "the last complete backup in {{ $labels.backup }} is {{ $value | humanizeDuration }} old"
           do: "Check `journalctl -u stele-backup` on the backup host. An interrupted backup resumes where it stopped."
+      - alert: SteleBackupMissing
+        expr: max by (stele_cluster) (stele_last_backup_timestamp_seconds) == 0
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster has had no complete backup since it was created"
+          do: "Schedule `stele backup TARGET`. If it is scheduled, check its log. Silence this alert for a cluster that needs no backups."

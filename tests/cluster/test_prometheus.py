@@ -9,6 +9,7 @@ from typing import Any, Final
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from docservice.redis.metrics import RedisMetrics
 from scripts.stage.cluster import ClusterError, call, wait_until
 from tests.cluster.test_metrics import exposed
 from tests.prometheus.deployed import (
@@ -125,6 +126,8 @@ def test_rules_and_dashboard_use_only_exported_metrics(two):
     # age of a backup.
     others = ("certificate_expires", "backup_complete")
     known |= {*recorded(), *(f"stele_{name}_timestamp_seconds" for name in others)}
+    # The Redis port is off in this cluster.
+    known |= {f"{one.name}{suffix}" for one in RedisMetrics().collect() for suffix in suffixes}
     asked = {name for text in [*expressions(), *dashboard_expressions()] for name in names_in(text)}
     assert len(asked) > 20
     assert sorted(asked - known) == []
@@ -138,7 +141,8 @@ def test_every_dashboard_query_returns_data(prometheus):
         "stele_antientropy_last",
         "stele_layout_partitions_left",
     )
-    asked = dashboard_expressions()
+    cluster = prometheus.query("up")[0]["metric"]["stele_cluster"]
+    asked = [text.replace("$cluster", cluster) for text in dashboard_expressions()]
     empty = [text for text in asked if not any(name in text for name in rests)]
 
     def all_show_something():

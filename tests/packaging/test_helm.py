@@ -1,6 +1,7 @@
 """The Helm chart's rendered manifests. `make kubernetes` tests the chart on a cluster."""
 
 import json
+import re
 import shutil
 from functools import cache
 
@@ -8,6 +9,7 @@ import pytest
 
 from deploy.helm.stele_chart.release import Release
 from scripts.package import ROOT, run
+from tests.prometheus.deployed import alerts
 
 # Both are development dependencies, which `make test` does not install.
 kubernetes_validate = pytest.importorskip("kubernetes_validate")
@@ -85,6 +87,38 @@ def test_the_charts_own_storage_class_mounts_the_volumes_with_discard():
     storage_class = manifests["StorageClass", claim["spec"]["storageClassName"]]
     kubernetes_validate.validate(storage_class, "1.34", strict=True)
     assert storage_class["mountOptions"] == ["discard"]
+
+
+def test_alerts_advise_only_commands_that_work_in_a_pod():
+    groups = rendered(*ADDED)["PrometheusRule", "docs"]["spec"]["groups"]
+    rules = [rule for group in groups for rule in group["rules"] if "alert" in rule]
+    advice = {rule["alert"]: rule["annotations"]["do"] for rule in rules}
+    assert list(advice) == list(alerts())
+    assert advice.items() >= yaml.safe_load((CHART / "prometheus-advice.yml").read_text()).items()
+    for text in advice.values():
+        assert not re.search(r"`(stele (start|restart|replace|renew|logs)|journalctl)", text)
+
+
+def test_regions_of_one_cluster_share_their_prometheus_label():
+    def label(*values):
+        monitor = rendered("serviceMonitor.enabled=true", *values)["ServiceMonitor", "docs"]
+        rules = monitor["spec"]["endpoints"][0]["relabelings"]
+        return next(rule["replacement"] for rule in rules if rule["targetLabel"] == "stele_cluster")
+
+    assert label() == "prod/docs"
+    regions = ("regions.eu.namespace=first", "regions.us.namespace=prod")
+    assert label("existingSecret=identity", "region=us", *regions) == "first/docs"
+
+
+def test_failed_backup_keeps_its_pod_and_a_stuck_one_does_not_block_the_next():
+    backup, restore = (
+        rendered(*ADDED)["CronJob", f"docs-{name}"]["spec"]["jobTemplate"]["spec"]
+        for name in ("backup", "restore")
+    )
+    pod = backup["template"]["spec"]
+    assert pod["restartPolicy"] == restore["template"]["spec"]["restartPolicy"] == "Never"
+    assert 0 < pod["activeDeadlineSeconds"] < backup["activeDeadlineSeconds"] < 24 * 3600
+    assert "activeDeadlineSeconds" not in restore | restore["template"]["spec"]
 
 
 def test_helm_lint_passes():

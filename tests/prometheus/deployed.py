@@ -38,7 +38,7 @@ def dashboard_expressions():
 def names_in(expression):
     """Return the names of the metrics that an expression uses."""
     # Labels and their values are no metrics.
-    bare = re.sub(r"\"[^\"]*\"|\bby \([^)]*\)|\{[^}]*\}", "", expression)
+    bare = re.sub(r"\"[^\"]*\"|\b(?:by|on) \([^)]*\)|\{[^}]*\}", "", expression)
     return _NAME.findall(bare)
 
 

@@ -4,31 +4,49 @@ import json
 import re
 import shutil
 import subprocess
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.commands.prometheus import prometheus_configuration, prometheus_targets
 from cluster.planner import plan_cluster
+from docservice.redis.dispatch import _key_commands
+from docservice.redis.metrics import _SERVER_ERROR_CODES, RedisMetrics
 from kvnode.topology.settings import AuthSettings
-from tests.prometheus.deployed import DIRECTORY, alerts
+from tests.prometheus.deployed import (
+    DIRECTORY,
+    alerts,
+    dashboard_expressions,
+    expressions,
+    names_in,
+)
 
+CLUSTER = "stele_cluster"
 #: Labels of every series, unless it has others.
-NODE = {"node": "a1", "node_region": "a", "zone": "z1"}
+NODE = {CLUSTER: "c1", "node": "a1", "node_region": "a", "zone": "z1"}
 #: For each alert: the interval between samples, when it must be inactive and when it must fire, its
-#: severity, and its labels unless it has all of them. Below it are the series that trigger it.
+#: severity, and its labels unless it has all of them. NAME=VALUE is a label that the rule adds.
+#: Below it are the series that trigger it.
 CAUSES = """
-SteleNodeDown 1s 9s 13s critical
+SteleRegionDown 1s 9s 13s critical node_region
+    up{job="stele"} 1x5 0x99
+    up{job="stele",node="a2"} 1x109
+    stele_trouble{node="a2",check="quorum",weight="unready"} 0x9 1x99
+SteleNodeDown 10s 200s 230s warning
     up{job="stele"} 1x9 0x99
-SteleNodeDown 1s 25s 15s critical
+SteleNodeDown 10s 260s 230s warning
     up{job="stele",node="b1",node_region="b"} 1x9 0x99
-    stele_region_gone{region="b"} 0x19 1x99
+    stele_region_gone{region="b"} 0x24 1x99
     stele_region_gone{region="a"} 0x99
+    stele_region_gone{region="b",stele_cluster="other"} 1x99
+SteleNodeRestarting 1m 6m 7m warning
+    up{job="stele"} 1 0 1 0 1 0 1 0
 SteleNodeDoubted 1s 9s 41s warning node_region
     stele_members{state="suspect",region="a"} 0x9 1x99
 SteleNodesApart 1s 9s 13s warning
     stele_trouble{check="links",weight="note"} 0x9 1x99
-SteleNotReady 1s 9s 13s critical
+SteleNotReady 10s 200s 230s warning
     stele_trouble{check="quorum",weight="unready"} 0x9 1x99
     stele_trouble{check="draining",weight="unready"} 0x9 1x99
     stele_trouble{check="membership",weight="unready"} 0x9 1x99
@@ -65,9 +83,18 @@ SteleRegionLags 1s 9s 42s warning region node_region
     stele_region_lag_seconds{region="b",node="a2"} 1x9 99x99
 SteleOutboxDropped 1s 9s 12s warning
     stele_outbox_dropped_total 0x9 5x99
-SteleErrors 1s 9s 60s critical node_region
+SteleErrors 1s 9s 60s critical node_region protocol=documents
     http_server_request_duration_seconds_count{http_route="/documents/{id}",http_response_status_code="503"} 0x9 0+10x99
     http_server_request_duration_seconds_count{http_route="/documents/{id}",http_response_status_code="200"} 0+10x9 100+10x99
+SteleErrors 1s 9s 60s critical node_region protocol=objects
+    http_server_request_duration_seconds_count{http_route="/objects/{key}",http_response_status_code="503"} 0x9 0+1x99
+    http_server_request_duration_seconds_count{http_route="/documents",http_response_status_code="201"} 0+1000x109
+SteleErrors 1s 9s 60s critical node_region protocol=subjects
+    http_server_request_duration_seconds_count{http_route="/subjects/erase",http_response_status_code="503"} 0x9 0+1x99
+SteleErrors 1s 9s 60s critical node_region protocol=redis
+    stele_redis_commands_total{command="set",outcome="unavailable"} 0x9 0+1x99
+    stele_redis_commands_total{command="ping",outcome="ok"} 0+1000x109
+    stele_redis_commands_total{command="set",outcome="ok",stele_cluster="other"} 0+1000x109
 SteleShortOfMemory 10s 300s 420s warning node node_region zone
     stele_refused_total{missing="memory"} 0x9 1+1x50
     stele_refused_total{missing="memory",node="a2"} 0x9 1+1x12 13x40
@@ -88,6 +115,12 @@ SteleOrphans 1s 9s 12s warning
     stele_orphans_total 0x9 2x99
 SteleBackupOld 10s 0s 400s warning
     stele_backup_complete_timestamp_seconds{backup="/backup/stele",instance="b1"} -93590x9
+SteleBackupOld 1h 26h 27h warning backup=any_location
+    stele_last_backup_timestamp_seconds 30x30
+    stele_last_backup_timestamp_seconds{node="a2"} 0x30
+    stele_last_backup_timestamp_seconds{stele_cluster="other"} 90000x30
+SteleBackupMissing 1h 25h 27h warning stele_cluster
+    stele_last_backup_timestamp_seconds 0x30
 """  # noqa: E501 (a series is one line)
 
 if shutil.which("promtool") is None:
@@ -144,7 +177,8 @@ def _case(head, *causes):
         series.append({"series": metric + _braced(labels[-1]), "values": values})
     about = {"alertname": name, "alertstate": "firing"}
     alert = about | {"severity": severity}
-    alert |= {key: value for key, value in labels[0].items() if not by or key in by}
+    alert |= {key: value for key, value in labels[0].items() if not by or key in (*by, CLUSTER)}
+    alert |= dict(label.replace("_", " ").split("=") for label in by if "=" in label)
     firing = {"expr": f"ALERTS{_braced(about)}", "eval_time": fires}
     sample = {"labels": f"ALERTS{_braced(alert)}", "value": 1}
     return {
@@ -163,15 +197,34 @@ def _braced(labels):
 
 
 def test_each_alert_fires_only_on_its_condition(tmp_path):
-    """The input series have one sample per second or per minute."""
+    """The input series have between one sample per second and one per hour."""
     cases = [_case(*block.splitlines()) for block in re.split(r"\n(?=\w)", CAUSES.strip())]
-    for interval in ("1s", "10s", "1m"):
+    for interval in ("1s", "10s", "1m", "1h"):
         # JSON is YAML as well.
         its = [one for one in cases if one["interval"] == interval]
         every = {"rule_files": [str(DIRECTORY / "rules.yml")], "evaluation_interval": interval}
         (tmp_path / f"{interval}.yml").write_text(json.dumps(every | {"tests": its}))
-    assert promtool("test", "rules", *map(str, tmp_path.iterdir())).count("SUCCESS") == 3
+    assert promtool("test", "rules", *map(str, tmp_path.iterdir())).count("SUCCESS") == 4
     assert list(dict.fromkeys(case["name"] for case in cases)) == list(alerts())
+
+
+def test_every_aggregation_and_panel_keeps_clusters_apart():
+    for expression in expressions():
+        assert not re.search(r"\b(sum|min|max|count)\(", expression)
+        for labels in re.findall(r"\b(?:by|on) \(([^)]*)\)", expression):
+            assert CLUSTER in labels, expression
+    for expression in dashboard_expressions():
+        assert expression.count(f'{CLUSTER}="$cluster"') == max(1, len(names_in(expression)))
+
+
+def test_rules_count_the_same_redis_commands_and_errors_as_the_console():
+    def listed(label):
+        found = re.findall(rf'{label}=~"([^"]*)"', " ".join(expressions()))
+        return {frozenset(names.split("|")) for names in found}
+
+    commands = _key_commands(Mock(), RedisMetrics())
+    assert listed("command") == {frozenset(command.name for command in commands)}
+    assert listed("outcome") == {_SERVER_ERROR_CODES}
 
 
 def test_each_alert_has_a_summary_remedy_and_severity():
@@ -189,7 +242,7 @@ def test_every_node_is_a_labelled_scrape_target():
     assert [one["labels"]["node"] for one in targets] == ["a1", "a2", "a3", "b1", "b2", "b3"]
     assert targets[3] == {
         "targets": ["127.0.0.1:10201"],
-        "labels": {"node": "b1", "node_region": "b", "zone": "z1"},
+        "labels": {CLUSTER: "abababab", "node": "b1", "node_region": "b", "zone": "z1"},
     }
     moved = replace(settings, node=(replace(settings.node[0], host="fd00::1"),))
     assert prometheus_targets(moved)[0]["targets"] == ["[fd00::1]:10101"]

@@ -35,11 +35,14 @@ from kvnode.views.findings import describe_finding, group_findings, make_finding
 from kvnode.views.nodes import NodeStatusSnapshot
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
-from tests.prometheus.deployed import DIRECTORY, alerts
+from tests.prometheus.deployed import DIRECTORY, alerts, expressions, names_in
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.run import simulate
 
 pytestmark = pytest.mark.xdist_group("stories")
+needs_promtool = pytest.mark.skipif(
+    shutil.which("promtool") is None, reason="no Prometheus here: `apt-get install prometheus`"
+)
 
 WITHIN_S = 5.0
 #: The last second is for the reader: a scrape with its rules, or a command that asks all nodes.
@@ -144,7 +147,6 @@ class Look(NamedTuple):
 def look(cluster):
     """Query every node, and render every operator view."""
     poller = Poller([machine.own for machine in cluster.nodes.values()])
-    metrics = {}
     for name, machine in cluster.nodes.items():
         polled = poller.nodes[name]
         polled.discard_snapshot(make_finding("down", name))
@@ -154,13 +156,6 @@ def look(cluster):
             polled.record_snapshot(
                 msgspec.json.decode(msgspec.json.encode(said), type=NodeStatusSnapshot), 0.0
             )
-            registry = CollectorRegistry()
-            registry.register(MetricCollector(partial(node_metrics, node)))
-            metrics[name] = {
-                (sample.name, tuple(sample.labels.items())): sample.value
-                for family in registry.collect()
-                for sample in family.samples
-            }
     shown = build_overview(cluster.settings, cluster.rings, poller, 0.0)
     history = SimpleNamespace(plot_points=[])
     page = render_sections(SimpleNamespace(overview=shown, history=history, now_s=0.0, events=[]))
@@ -174,7 +169,22 @@ def look(cluster):
         "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR, screen)),
         "console": unescape("\n".join(page.values())),
     }
-    return Look(cluster.loop.time(), said, texts, metrics)
+    return Look(cluster.loop.time(), said, texts, scrape(cluster))
+
+
+def scrape(cluster):
+    """Return the metrics of each running node, by name and labels."""
+    metrics = {}
+    for name, machine in cluster.nodes.items():
+        if machine.process.running:
+            registry = CollectorRegistry()
+            registry.register(MetricCollector(partial(node_metrics, machine.serving)))
+            metrics[name] = {
+                (sample.name, tuple(sample.labels.items())): sample.value
+                for family in registry.collect()
+                for sample in family.samples
+            }
+    return metrics
 
 
 def printed(show):
@@ -216,6 +226,21 @@ def stories():
         return {name: tell(name) for name in NAMES}
 
 
+async def _synchronize_clocks(cluster):
+    for machine in cluster.nodes.values():
+        machine.clock.jump(-machine.clock.ahead_s)
+    # Nodes learn of each other's clocks when they happen to gossip.
+    await cluster.until(
+        lambda: (
+            not any(
+                machine.serving.state.clock_guard.skewed_peers for machine in cluster.nodes.values()
+            )
+        ),
+        60.0,
+        "clocks are taken for wrong",
+    )
+
+
 def tell(name):
     """Inject a fault into a healthy cluster, and take a snapshot each second."""
     fault = FAULTS[name]
@@ -224,19 +249,7 @@ def tell(name):
 
     async def scenario(cluster):
         nonlocal struck_s
-        for machine in cluster.nodes.values():
-            machine.clock.jump(-machine.clock.ahead_s)
-        # Nodes learn of each other's clocks when they happen to gossip.
-        await cluster.until(
-            lambda: (
-                not any(
-                    machine.serving.state.clock_guard.skewed_peers
-                    for machine in cluster.nodes.values()
-                )
-            ),
-            60.0,
-            "clocks are taken for wrong",
-        )
+        await _synchronize_clocks(cluster)
         for number in range(8):
             created = await cluster.create("a1", f"document {number}", write=3)
             await cluster.delete("a1", created.document_id, write=3)
@@ -278,19 +291,17 @@ def test_healthy_cluster_is_reported_healthy_in_every_view(stories):
         assert "All 6 nodes are healthy" in sound.shown["console"]
 
 
-@pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="no Prometheus here: `apt-get install prometheus`"
-)
+@needs_promtool
 def test_alerts_fire_on_the_metrics_of_simulated_faults(stories, tmp_path):
-    """Each alert is silent before its fault, fires within five seconds, and says what to do."""
+    """Each alert is inactive before its fault, is active within five seconds, and has advice."""
     tests = [
         {
             "name": name,
             "interval": "1s",
-            "input_series": _series(story),
+            "input_series": _series([each.metrics for each in story.looks], _ALERTED),
             "promql_expr_test": [
                 {
-                    "expr": f"clamp_max(count({_firing(story)}), 1) or vector(0)",
+                    "expr": f"clamp_max(count({_active(story)}), 1) or vector(0)",
                     "eval_time": at,
                     "exp_samples": [{"labels": "{}", "value": fires}],
                 }
@@ -299,44 +310,85 @@ def test_alerts_fire_on_the_metrics_of_simulated_faults(stories, tmp_path):
         }
         for name, story in stories.items()
     ]
+    _check_rules(tests, tmp_path)
+    for story in stories.values():
+        assert story.fault.do in alerts()[story.fault.alert]
+
+
+@needs_promtool
+@pytest.mark.parametrize(("regions", "down_s", "interval_s"), [("ab", 3, 1), ("a", 110, 15)])
+def test_rolling_restart_fires_no_alert(tmp_path, regions, down_s, interval_s):
+    """The slow restarts together take longer than SteleUnderReplicated waits."""
+    scrapes = []
+
+    async def keep_scraping(cluster):
+        while True:
+            scrapes.append(scrape(cluster))
+            await asyncio.sleep(interval_s)
+
+    async def scenario(cluster):
+        await _synchronize_clocks(cluster)
+        scraping = asyncio.create_task(keep_scraping(cluster))
+        for name in cluster.nodes:
+            await cluster.create(name, f"through {name}")
+            cluster.request_stop(name)
+            await asyncio.sleep(down_s)
+            await cluster.restart(name)
+            await cluster.ready()
+        await asyncio.sleep(2 * interval_s)
+        scraping.cancel()
+
+    simulate(scenario, 0, settings := settings_of(regions=regions, partitions=4))
+    total = f"{len(scrapes) * interval_s}s"
+    assert sum(len(metrics) < len(settings.node) for metrics in scrapes) >= len(settings.node)
+    fired = {"expr": f'count_over_time(ALERTS{{alertstate="firing"}}[{total}])', "eval_time": total}
+    test = {
+        "interval": f"{interval_s}s",
+        "input_series": _series(scrapes, ("up", *names_in(" ".join(expressions())))),
+        "promql_expr_test": [fired | {"exp_samples": []}],
+    }
+    _check_rules([test], tmp_path, interval_s)
+
+
+def _check_rules(tests, directory, interval_s=1):
     rules = (DIRECTORY / "rules.yml").read_text()
     usual, here = (
         f"_vetoed_seconds) > {each:g}\n" for each in (health.PURGE_STUCK_AFTER_S, STUCK_S)
     )
     assert usual in rules
-    (tmp_path / "rules.yml").write_text(rules.replace(usual, here))
-    given = {"rule_files": ["rules.yml"], "evaluation_interval": "1s", "tests": tests}
+    (directory / "rules.yml").write_text(rules.replace(usual, here))
+    given = {"rule_files": ["rules.yml"], "evaluation_interval": f"{interval_s}s", "tests": tests}
     # JSON is YAML.
-    (tmp_path / "seen.yml").write_bytes(msgspec.json.encode(given))
+    (directory / "seen.yml").write_bytes(msgspec.json.encode(given))
     done = subprocess.run(
         ["promtool", "test", "rules", "seen.yml"],
-        cwd=tmp_path,
+        cwd=directory,
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    for story in stories.values():
-        assert story.fault.do in alerts()[story.fault.alert]
 
 
-def _firing(story):
-    return f'ALERTS{{alertname="{story.fault.alert}",alertstate="firing"}}'
+def _active(story):
+    """A node that is down may be restarting, so its alert is only pending at first."""
+    state = "pending" if story.fault.alert == "SteleNodeDown" else "firing"
+    return f'ALERTS{{alertname="{story.fault.alert}",alertstate="{state}"}}'
 
 
-def _series(story):
+def _series(scrapes, prefixes):
     """Return the series that Prometheus would store: one sample per snapshot, plus ``up``."""
     values = {}
-    for number, one in enumerate(story.looks):
-        for name in story.looks[0].metrics:
-            samples = dict(one.metrics.get(name, {}))
-            samples["up", ()] = float(name in one.metrics)
+    for number, metrics in enumerate(scrapes):
+        for name in scrapes[0]:
+            samples = dict(metrics.get(name, {}))
+            samples["up", ()] = float(name in metrics)
             for (metric, its), value in samples.items():
-                if not metric.startswith(_ALERTED):
+                if not metric.startswith(prefixes):
                     continue
                 labels = {**dict(its), "job": "stele", "node": name, "node_region": name[0]}
                 words = ",".join(f'{key}="{text}"' for key, text in labels.items())
-                series = values.setdefault(f"{metric}{{{words}}}", ["_"] * len(story.looks))
+                series = values.setdefault(f"{metric}{{{words}}}", ["stale"] * len(scrapes))
                 series[number] = f"{value:g}"
     return [{"series": series, "values": " ".join(taken)} for series, taken in values.items()]

@@ -57,6 +57,7 @@ restartPolicy, and optionally:
   claim     a volume claim to mount at /backup
   env       more variables, as a map
   probe     a readiness probe
+  deadline  the seconds after which the pod fails
   bare      whether to omit the extra volumes and variables, which a hook cannot rely on
 */}}
 {{- define "stele.jobPod" -}}
@@ -77,6 +78,9 @@ spec:
   {{- end }}
   automountServiceAccountToken: {{ eq .component "controller" }}
   restartPolicy: {{ .restartPolicy }}
+  {{- with .deadline }}
+  activeDeadlineSeconds: {{ . }}
+  {{- end }}
   terminationGracePeriodSeconds: 5
   {{- with $v.jobs.affinity }}
   affinity: {{ toJson . }}

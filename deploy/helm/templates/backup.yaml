@@ -47,9 +47,18 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
+      {{- /*
+      A stuck backup would block all later ones. At a Job's deadline Kubernetes deletes the pod and
+      its log, so the pod has an earlier deadline, after which it is kept.
+      */}}
+      {{- $deadline := ternary (int ($backup.deadlineSeconds | default 82800)) 0 (eq $component "backup") }}
+      {{- with $deadline }}
+      activeDeadlineSeconds: {{ . }}
+      {{- end }}
       template:
         {{- include "stele.jobPod" (dict
-          "root" $ "component" $component "restartPolicy" "OnFailure" "account" "backup"
+          "root" $ "component" $component "restartPolicy" "Never" "account" "backup"
+          "deadline" (div (mul $deadline 9) 10)
           "operator" true "claim" $claim "s3" (not $claim)
           "env" (dict "TARGET" ($backup.url | default "/backup/stele"))
           "command" (list "sh" "-c" $command)

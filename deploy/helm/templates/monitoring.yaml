@@ -1,6 +1,12 @@
 {{- include "stele.defaults" . }}
 {{- $name := include "stele.fullname" . }}
 {{- if .Values.serviceMonitor.enabled }}
+{{- /* The releases of one cluster share a label, which names the release of its first region. */}}
+{{- $first := dict }}
+{{- with .Values.regions }}
+{{- $first = get . (keys . | sortAlpha | first) }}
+{{- end }}
+{{- $cluster := printf "%s/%s" ($first.namespace | default .Release.Namespace) ($first.name | default $name) }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata: {{- include "stele.metadata" (dict "root" . "component" "monitoring" "labels" .Values.serviceMonitor.labels) | nindent 2 }}
@@ -18,6 +24,7 @@ spec:
       # The labels that the alert rules and the dashboard expect.
       relabelings:
         - {action: replace, targetLabel: job, replacement: stele}
+        - {action: replace, targetLabel: stele_cluster, replacement: {{ quote $cluster }}}
         - {action: replace, targetLabel: node_region, replacement: {{ .Values.region | default "a" | quote }}}
         - action: replace
           targetLabel: node
@@ -30,5 +37,14 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {{- include "stele.metadata" (dict "root" . "component" "monitoring" "labels" .Values.prometheusRule.labels) | nindent 2 }}
-spec: {{- .Files.Get "prometheus-rules.yml" | nindent 2 }}
+{{- $rules := .Files.Get "prometheus-rules.yml" | fromYaml }}
+{{- $advice := .Files.Get "prometheus-advice.yml" | fromYaml }}
+{{- range $rules.groups }}
+{{- range $rule := .rules }}
+{{- with get $advice ($rule.alert | default "") }}
+{{- $_ := set $rule.annotations "do" . }}
+{{- end }}
+{{- end }}
+{{- end }}
+spec: {{- toYaml $rules | nindent 2 }}
 {{- end }}

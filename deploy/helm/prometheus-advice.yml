@@ -1,0 +1,10 @@
+# Replaces the advice of the alerts in prometheus-rules.yml whose commands do not work in a pod.
+SteleRegionDown: "Check the pods with `kubectl get pods`, and run `stele doctor` in a running one. If the nodes are healthy, check the controller's log, because the controller renews the token for Prometheus."
+SteleNodeDown: "Run `kubectl --namespace {{ $labels.namespace }} describe pod {{ $labels.pod }}`. If the node hangs, delete its pod."
+SteleNodeRestarting: "`kubectl --namespace {{ $labels.namespace }} logs --previous {{ $labels.pod }}` shows why it exits. If the pod's last state is OOMKilled, raise the chart's `resources`."
+SteleUnderReplicated: "A node has been down for five minutes. Check the pods with `kubectl get pods`. If a volume is lost, delete its claim and its pod."
+SteleLayoutStuck: "Every member must be up, and nothing is purged meanwhile. `stele doctor` names the blocking node. If its volume is lost, delete its claim and its pod."
+SteleCertificateEnds: "The controller renews the nodes' certificates, so check its log. For the certificate that clients see, renew the Secret that `tls.existingSecret` names."
+SteleCorruption: "Keep the other replicas up so that the records can be repaired. If it recurs, delete the claim data-{{ $labels.pod }} and the pod {{ $labels.pod }}."
+SteleBackupOld: "Find the failed backup with `kubectl get pods --all-namespaces -l app.kubernetes.io/component=backup`, and read its log. An interrupted backup resumes where it stopped."
+SteleBackupMissing: "Set the chart's `backup.url` or `backup.size`. If one is set, read the log of the latest backup Job. Silence this alert for a cluster that needs no backups."

@@ -23,6 +23,7 @@ everything that their base classes do only for debugging is left out, and names 
 """
 
 import asyncio
+import inspect
 from contextvars import Context, ContextVar, copy_context
 from enum import Enum, auto
 from typing import Any
@@ -150,6 +151,11 @@ class SimTask(asyncio.Task[Any]):
         """
         self._log_destroy_pending = False
         coroutine = self.get_coro()
+        if inspect.iscoroutine(coroutine):
+            # A task that never started has not awaited the coroutines among its arguments.
+            for local in inspect.getcoroutinelocals(coroutine).values():
+                if inspect.iscoroutine(local) and inspect.getcoroutinestate(local) == _NOT_STARTED:
+                    local.close()
         # Each ``await`` in a ``finally`` block refuses one attempt.
         for _ in range(_CLOSE_ATTEMPTS):
             try:
@@ -160,3 +166,4 @@ class SimTask(asyncio.Task[Any]):
 
 
 _CLOSE_ATTEMPTS = 8
+_NOT_STARTED = inspect.CORO_CREATED

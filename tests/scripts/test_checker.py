@@ -259,7 +259,9 @@ def test_one_value_rule_accepts_conflicts_between_regions_and_finds_a_second_win
 def test_old_election_is_excused_until_its_requests_have_timed_out(monkeypatch):
     monkeypatch.setattr(time, "time", lambda: 100.0)
     load = Load(msgspec.structs.replace(TARGET, release=(0, 2)), None)
+    monkeypatch.setattr(load, "run", (commands := []).append)
     load.note_finalized(HttpSettings(request_timeout_ms=2000))
+    assert [command.at_s for command in commands] == [102]
     assert [load.target.has_generations_at(at_s) for at_s in (101, 103)] == [False, True]
 
 

@@ -18,7 +18,9 @@ def test_checker_tolerates_early_expiry_only_on_a_node_with_a_wrong_clock(kind, 
     operation.answered_s, operation.answer = 2.1, DocumentDeleted(record=expiring)
     machines = {via: SimpleNamespace(log=[], starts_s=[0.0])}
     faults = SimpleNamespace(
-        _cluster=SimpleNamespace(history=[operation], machines=machines),
+        _cluster=SimpleNamespace(
+            history=[operation], operations=lambda: [operation], machines=machines
+        ),
         _spans=[("a1", 1.0, 5.0)],
     )
     faults._is_misjudged = lambda op: ClockFaults._is_misjudged(faults, op)

@@ -193,8 +193,8 @@ async def test_a_node_that_starts_with_a_wrong_clock_is_never_ready(cluster, sec
     assert holders(cluster, expiring.document_id) == ["a1", "a2", "a3"]
     jump(cluster, -seconds, "a2")
     await asyncio.sleep(NOTICED_S)
-    assert (unready(cluster), codes(cluster, "a2")) == ([], ["probation"] * wiped)
-    await cluster.until_none(lambda: codes(cluster, "a2"), 30.0)
+    assert (unready(cluster), codes(cluster, "a2")) == ([], ["probation", "unwiped"] * wiped)
+    await cluster.until_none(lambda: set(codes(cluster, "a2")) - {"unwiped"}, 30.0)
 
 
 @BOTH_WAYS
@@ -222,7 +222,8 @@ async def test_forward_jump_of_all_clocks_removes_no_data(cluster, restarts):
         await cluster.restart(*cluster.nodes)
     await asyncio.sleep(6.0)
     assert unready(cluster) == []
-    assert codes(cluster, "a1") == ["downtime" if restarts else "clock-ahead"]
+    # If the new time is right, the expired content has outlived its deadline.
+    assert codes(cluster, "a1") == ["downtime" if restarts else "clock-ahead", "erasure-overdue"]
     jump(cluster, -YEAR_S)
     await asyncio.sleep(NOTICED_S)
     assert (unready(cluster), codes(cluster, "a1")) == ([], [])
@@ -425,7 +426,7 @@ async def test_clocks_of_peers_on_an_older_release_reveal_skew_but_cannot_confir
     await cluster.restart("a2", "a3")
     jump(cluster, YEAR_S)
     await asyncio.sleep(NOTICED_S)
-    assert (unready(cluster), codes(cluster, "a1")) == ([], ["clock-ahead"])
+    assert (unready(cluster), codes(cluster, "a1")) == ([], ["clock-ahead", "erasure-overdue"])
     jump(cluster, -YEAR_S, "a2", "a3")
     await asyncio.sleep(NOTICED_S)
     assert unready(cluster) == ["a1"]

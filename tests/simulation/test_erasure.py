@@ -115,10 +115,12 @@ async def test_erasure_removes_content_from_hints_and_outbox_while_targets_are_d
     await erasing_delete(cluster, owner, created.document_id, sloppy=False)
     await asyncio.sleep(DEADLINE_S)
     assert traces(cluster.alive(), created) == []
-    assert overdue_s(cluster) == 0
+    # Only the delivery to the nodes that are away is late.
+    assert not any(machine.serving.background.own_erasure_overdue_s for machine in cluster.alive())
     await cluster.calm()
     await asyncio.sleep(DEADLINE_S)
     assert traces(cluster.alive(), created) == []
+    assert overdue_s(cluster) == 0
     with pytest.raises(DocumentDeleted):
         await cluster.read("b1", created.document_id)
 

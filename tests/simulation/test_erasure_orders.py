@@ -11,6 +11,7 @@ from kvnode.admin.recovery import recover_deleted_document
 from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.errors import Unavailable
 from kvnode.record import Create, Record
+from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.removal.messages import ProgressQuery, SearchRequest
 from kvnode.services.removal.progress import summarize_order
 from kvnode.store import WriteOptions, single_result_or_raise
@@ -303,3 +304,27 @@ async def test_search_that_takes_several_slices_needs_no_task(cluster):
         return await result
 
     assert (await on(cluster, "a1", erase_without_task)).document_count == 70
+
+
+@simulated(erasing(3))
+async def test_throttled_background_work_does_not_delay_the_next_subject(cluster, monkeypatch):
+    # A request would otherwise wait for the fastest clock.
+    for machine in cluster.nodes.values():
+        machine.clock.jump(-machine.clock.ahead_s)
+    subjects = ["ann", "bob", "eve"]
+    for subject in subjects:
+        await create(cluster, "a1", subject, subject, quorum=3)
+    monkeypatch.setattr(
+        BackgroundThrottle, "required_pause_s", lambda *_, more: 2.0 if more else 0.0
+    )
+    for subject in subjects:
+        started_s = cluster.loop.time()
+        erasure = await on(
+            cluster,
+            "a1",
+            lambda node, subject=subject: node.erasures.erase_subject(
+                "", node.subject_hasher("").hash(subject), node.clock.monotonic_s() + 10
+            ),
+        )
+        assert erasure.document_count == 1
+        assert cluster.loop.time() - started_s < 0.5

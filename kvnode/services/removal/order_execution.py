@@ -144,6 +144,9 @@ class OrderExecutor(ServiceBase):
         # arrived. The replica's filter checks all later rows.
         searches, self._subject_searches = self._subject_searches, deque()
         await self._replica.wait_until_durable()
+        # The throttle pauses a busy service for up to seconds, during which callers would wait. So
+        # only an unfinished scan counts as busy.
+        outcome = RunOutcome.IDLE
         if searches:
             await run_slices(_chain(searches))
             self._subject_searches.extendleft(reversed(searches))
@@ -151,8 +154,9 @@ class OrderExecutor(ServiceBase):
             self._scans.popleft()
         else:
             self._scans.rotate(-1)
+            outcome = RunOutcome.BUSY
         await self._replica.wait_until_durable()
-        return RunOutcome.BUSY
+        return outcome
 
     def _start(self, state: OrderState) -> None:
         if state.confirmed_at_ms is None:

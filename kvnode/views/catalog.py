@@ -36,7 +36,7 @@ FindingCode = Literal[
     "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
-    "erasure-undelivered", "unwiped",
+    "erasure-undelivered", "unwiped", "few-copies",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -662,6 +662,19 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=lambda v: f"correct its cluster file, then run `stele restart {v['nodes']}`",
             cause="The cluster file was edited on some hosts only, or a node was not restarted.",
+            degrades_cluster=False,
+        ),
+        "few-copies": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"have a replication factor of {format_numbers(v['copies'], ',')} on "
+                f"{format_counts(v['count'], 'host')}, so some requests fail while any node is down"
+            ),
+            advice=(
+                "to get three copies, take a backup and restore it into a new cluster of at least "
+                "three hosts; see docs/backup.md"
+            ),
+            cause="The cluster was created with fewer than three nodes, or with fewer copies.",
             degrades_cluster=False,
         ),
         "backup": FindingType(

@@ -20,14 +20,15 @@ Rules
 """
 
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from math import inf
 from typing import Any, Final
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
-from kvnode.topology.settings import ClusterSettings
+from kvnode.topology.settings import ClusterSettings, ReplicationSettings
 from kvnode.views.catalog import FindingCode
 from kvnode.views.cluster import (
     REPLICATION_LAG_WARNING_S,
@@ -127,10 +128,11 @@ def diagnose(
         *_failed_handshake_findings(views),
         *(make_finding("returned", name, host=host) for name, host in returned),
         *fenced,
-        *_node_findings(views, stuck),
+        *_with_tolerated_outages_as_warnings(settings, views, _node_findings(views, stuck)),
         *cross_region_findings(settings, views),
         *ongoing_layout_change_findings(views),
         *_zone_redundancy_findings(settings, views),
+        *_replication_factor_findings(settings, views),
         *_pending_hint_findings(views),
         # A local cluster is for experiments, and needs no backups.
         *_backup_findings(views if settings.secure else []),
@@ -225,6 +227,37 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
                 (finding.code, *finding.nodes, str(finding.values.get("why"))), finding
             )
     yield from distinct.values()
+
+
+def _with_tolerated_outages_as_warnings(
+    settings: ClusterSettings, views: Sequence[NodeView], findings: Iterable[Finding]
+) -> Iterator[Finding]:
+    """Lower the severity of unavailable nodes that are too few to be a majority of any replicas."""
+    unavailable = [
+        view for view in views if view.state not in (NodeState.READY, NodeState.NOT_MEMBER)
+    ]
+    count_by_region = Counter(view.node.region for view in unavailable)
+    tolerated = [
+        view.problem
+        for view in unavailable
+        if 2 * count_by_region[view.node.region] < settings.replication.copies
+    ]
+    for finding in findings:
+        is_lowered = finding.severity is Severity.CRITICAL and finding in tolerated
+        yield replace(finding, severity=Severity.WARNING) if is_lowered else finding
+
+
+def _replication_factor_findings(
+    settings: ClusterSettings, views: Sequence[NodeView]
+) -> Iterator[Finding]:
+    """Report a cluster that cannot lose a node, although it has the hosts for more copies."""
+    hosts_by_region: dict[str, set[str]] = {}
+    for view in views:
+        if view.state is not NodeState.NOT_MEMBER:
+            hosts_by_region.setdefault(view.node.region, set()).add(view.node.host)
+    host_count = min(map(len, hosts_by_region.values()), default=0)
+    if (copies := settings.replication.copies) < min(host_count, ReplicationSettings().copies):
+        yield make_finding("few-copies", "documents", copies=copies, count=host_count)
 
 
 def _fenced_partition_findings(

@@ -32,7 +32,8 @@ is not ready, if a member suspects or cannot reach another member of its region,
 reports a warning or a critical finding. These findings never change the state by themselves:
 {tolerated}.
 Neither do broken links between single nodes of different regions, nor the problems of nodes that
-are not members. Use `stele doctor` to see them all.
+are not members. Use `stele doctor` to see them all. A node that is down or not ready is only a
+warning while so few nodes of its region are out that every document keeps a majority of replicas.
 """
 _COMMON_SITUATIONS: Final = (
     ("a node, disk or host is lost", "[Replacing a disk, node or host](lost-disk.md)"),

@@ -71,7 +71,7 @@ def test_doctor_reports_the_right_findings_as_a_node_is_stopped_repaired_and_rep
     cluster.stele("stop", "a3")
     wait_until(lambda: cluster.status("a1")["ready"] and cluster.status("a2")["ready"])
     create(cluster, 20)
-    down, _ = found(cluster, ["critical", "note"])  # the note: a3 is owed a comparison
+    down, _ = found(cluster, ["warning", "note"])  # the note: a3 is owed a comparison
     assert down["about"] == "a3"
     assert "stele start a3" in down["do"]
 

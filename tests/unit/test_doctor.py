@@ -112,8 +112,8 @@ ALL = ("a1", "a2", "a3")
 @pytest.mark.parametrize(
     ("fault", "severity", "code", "about", "values"),
     [
-        (lambda views: silent(views, "a2", code="down"), CRITICAL, "down", "a2", {}),
-        (unready("no quorum"), CRITICAL, "not-ready", "a2", {"reasons": ["no quorum"]}),
+        (lambda views: silent(views, "a2", code="down"), WARNING, "down", "a2", {}),
+        (unready("no quorum"), WARNING, "not-ready", "a2", {"reasons": ["no quorum"]}),
         (unready("draining", drain_state=DrainState.DRAINING), WARNING, "draining", "a2", {}),
         (unready("drained", drain_state=DrainState.DRAINED), WARNING, "drained", "a2", {}),
         (
@@ -125,7 +125,7 @@ ALL = ("a1", "a2", "a3")
                 drain_state=DrainState.DRAINED,
                 reasons=["drained", "2 wait"],
             ),
-            *(CRITICAL, "not-ready", "a2", {}),
+            *(WARNING, "not-ready", "a2", {}),
         ),
         (unready("draining", drain_state=DrainState.STOPPING), NOTE, "stopping", "a2", {}),
         (
@@ -324,7 +324,7 @@ STORIES = {
     ),
     "a node that only others reach runs": (
         {"a1": {"disconnected_s_by_peer": {"a3": 60.0}}, "a3": "unreachable"},
-        ["unreachable a3", "links a1, a3"],
+        ["links a1, a3", "unreachable a3"],
     ),
     "a connection that has just ended is nothing": (
         {"a1": {"disconnected_s_by_peer": {"a3": 1.0}}},
@@ -532,3 +532,27 @@ def test_status_limited_to_some_nodes_is_degraded_if_they_report_a_problem_with_
     assert diagnose_node_subset([views["a1"]]) == []
     says(views, "a1", **changes)
     assert assess_cluster_health([views["a1"]]) is ClusterHealth.DEGRADED
+
+
+@pytest.mark.parametrize(
+    ("copies", "down", "severity"),
+    [(3, "a1", WARNING), (3, "a1 b2", WARNING), (3, "a1 a2", CRITICAL), (2, "a1", CRITICAL)],
+)
+def test_node_that_is_down_is_critical_only_if_a_majority_may_be_lost(copies, down, severity):
+    settings = replace(TWO, replication=replace(TWO.replication, copies=copies))
+    views = sound(settings)
+    silent(views, *down.split(), code="down")
+    assert {f.severity for f in findings(views, settings) if f.code == "down"} == {severity}
+    assert assess_cluster_health(list(views.values())) is ClusterHealth.DEGRADED
+
+
+@pytest.mark.parametrize(
+    ("copies", "hosts", "is_reported"),
+    [(1, "abc", True), (2, "abc", True), (1, "aab", True), (1, "aaa", False), (3, "abc", False)],
+)
+def test_fewer_copies_than_the_hosts_could_hold_are_reported(copies, hosts, is_reported):
+    nodes = tuple(replace(n, host=host) for n, host in zip(SETTINGS.node, hosts, strict=True))
+    replication = replace(SETTINGS.replication, copies=copies)
+    settings = replace(SETTINGS, node=nodes, replication=replication)
+    codes = [finding.code for finding in findings(sound(settings), settings)]
+    assert codes == ["few-copies"] * is_reported

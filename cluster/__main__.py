@@ -40,20 +40,30 @@ class _CommandGroup(NamedTuple):
 #: The commands by help section, each as MODULE.FUNCTION in ``cluster.commands``. A module is
 #: imported only when it is needed, because importing all of them doubles the time of a command.
 _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
-    "Local cluster": {
+    "Everyday commands": {
         "up": "nodes.up",
         "down": "nodes.down",
+        "status": "status.show_status",
+        "doctor": "status.show_doctor",
+        "logs": "logs.show_logs",
+        "put": "put.put",
+        "get": "documents.get",
+        "take": "documents.take",
+        "rm": "rm.rm",
+        "erase": "erase.erase",
+        "load": "load.load",
+        "backup": "backup.backup",
+        "restore": "restore.restore",
+    },
+    "Local cluster": {
         "clean": "nodes.clean",
         "start": "nodes.start",
         "stop": "nodes.stop",
         "restart": "nodes.restart",
     },
     "Monitoring": {
-        "status": "status.show_status",
-        "doctor": "status.show_doctor",
         "top": "top.show_top",
         "events": "logs.follow_events",
-        "logs": "logs.show_logs",
         "ring": "inspection.show_ring",
         "hints": "inspection.show_hints",
         "owners": "inspection.show_owners",
@@ -61,16 +71,8 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         "trace": "inspection.show_trace",
     },
     "Documents": {
-        "put": "put.put",
-        "get": "documents.get",
-        "rm": "rm.rm",
-        "take": "documents.take",
         "recover": "repair.recover",
-        "erase": "erase.erase",
-        "load": "load.load",
         "export": "export.export",
-        "backup": "backup.backup",
-        "restore": "restore.restore",
     },
     "Repair and membership": {
         "repair": "repair.repair",

@@ -6,6 +6,7 @@ cluster, it holds these files:
 
     cluster.toml                  the nodes and every setting
     cluster.secret                the cluster secret, mode 0600
+    cluster.credentials/          the keys of a secure cluster (``cluster.local.credentials``)
     nodes/<id>/                   a node's database
     nodes/<id>/replaced-<time>/   its old database, after the node was replaced; older releases
                                   called it nodes/<id>.replaced-<time>/
@@ -39,6 +40,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from cluster.admin import api
 from cluster.errors import UsageError
 from kvnode.config.clusterfile import read_cluster_file
@@ -58,10 +61,10 @@ from kvnode.views.pasting import (
 
 _CLUSTER_FILE: Final = "cluster.toml"
 _CLUSTER_FILE_CREATION_TEMP_NAME: Final = "cluster.toml.unfinished"
-#: The temporary file that ``update_nodes_in_cluster_file`` writes, and then renames to
-#: cluster.toml.
+#: The temporary file for a change of cluster.toml.
 _CLUSTER_FILE_REWRITE_TEMP_NAME: Final = "cluster.toml.rewritten"
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
+_CREDENTIALS_DIRECTORY: Final = "cluster.credentials"
 OPERATOR_CREDENTIALS_FILE: Final = "operator.stele"
 #: Suffixes of the files that ``--var`` accepts in place of a directory: an operator file, or
 #: cluster.toml for a cluster without TLS.
@@ -72,6 +75,7 @@ _FILE_NAMES_CREATED_BY_STELE: Final = (
         _CLUSTER_FILE_CREATION_TEMP_NAME,
         _CLUSTER_FILE_REWRITE_TEMP_NAME,
         _SECRET_FILE,
+        _CREDENTIALS_DIRECTORY,
     ),
     *("nodes", "log", "run"),
 )
@@ -125,6 +129,15 @@ class ClusterDirectory:
     @property
     def secret_file(self) -> Path:
         return self.root / _SECRET_FILE
+
+    @property
+    def credentials(self) -> "ClusterDirectory":
+        """The directory with a secure cluster's node files, operator files and CA key."""
+        return self if self.is_remote else ClusterDirectory(self.root / _CREDENTIALS_DIRECTORY)
+
+    def node_file(self, node: str) -> Path:
+        """Return the file from which a node of a secure local cluster runs."""
+        return self.credentials.root / f"{node}.stele"
 
     def node_directory(self, node: str) -> Path:
         return self.root / "nodes" / node
@@ -190,30 +203,47 @@ class ClusterDirectory:
     def has_cluster(self) -> bool:
         return self.cluster_file.exists()
 
-    def settings(self) -> ClusterSettings:
-        """Read the cluster's settings, with the credentials for reaching its nodes."""
+    def settings(self, *, allow_expired: bool = False) -> ClusterSettings:
+        """Read the cluster's settings, with the credentials for reaching its nodes.
+
+        With ``allow_expired``, expired node certificates are accepted.
+        """
         if not self.has_cluster():
             raise UsageError(self._no_cluster_message())
-        return api.open_cluster_file(self.cluster_file)
+        operator_file = self.credentials.cluster_file if self.credentials.has_cluster() else None
+        return api.open_cluster_file(self.cluster_file, operator_file, allow_expired=allow_expired)
 
     def update_nodes_in_cluster_file(self, settings: ClusterSettings) -> None:
         """Update the nodes in the cluster file, preserving the rest of its text."""
         from kvnode.config.template import replace_node_tables
-        from kvnode.storage.disk import write_synced
 
         before = read_cluster_file(self.cluster_file).node
         text = replace_node_tables(read_text(self.cluster_file), before, settings.node)
+        self._replace_cluster_file(text, settings, "its nodes are not written as [[node]] tables")
+
+    def set_secure_in_cluster_file(self) -> None:
+        """Set ``secure = true`` in the cluster file, preserving the rest of its text."""
+        from kvnode.config.template import with_secure_mode
+
+        settings = replace(read_cluster_file(self.cluster_file), secure=True, insecure=False)
+        text = with_secure_mode(read_text(self.cluster_file))
+        self._replace_cluster_file(text, settings, "cluster_id is not on a line of its own")
+
+    def _replace_cluster_file(self, text: str, expected: ClusterSettings, cause: str) -> None:
+        """Write an edited cluster file. ``cause`` explains why an edit may have had no effect."""
+        from kvnode.storage.disk import sync_directory, write_synced
+
         # If the file is a symlink, for example into a repository, replace its target.
         target = self.cluster_file.resolve()
         draft = target.with_name(_CLUSTER_FILE_REWRITE_TEMP_NAME)
         write_synced(draft, text)
         try:
-            if read_cluster_file(draft) != settings:
+            if read_cluster_file(draft) != expected:
                 raise UsageError(
-                    f"cannot update {self.cluster_file}, because its nodes are not written as "
-                    "[[node]] tables. Edit the file by hand."
+                    f"cannot update {self.cluster_file}, because {cause}. Edit the file by hand."
                 )
             draft.rename(target)
+            sync_directory(target.parent)
         finally:
             draft.unlink(missing_ok=True)
 

@@ -46,7 +46,13 @@ def format_option_name(name: str) -> str:
 
 
 def plan_cluster(
-    *, cluster_id: str, nodes: int, regions: int, port_base: int, config: Path | None
+    *,
+    cluster_id: str,
+    nodes: int,
+    regions: int,
+    port_base: int,
+    config: Path | None,
+    secure: bool = False,
 ) -> ClusterSettings:
     """Return the settings of a new local cluster with ``nodes`` nodes in each region.
 
@@ -95,9 +101,10 @@ def plan_cluster(
     edge = EdgeSettings(port=port, admin_port=port + 2 * listener_offset)
     # The default accepts any host name, so that existing clusters keep working behind proxies.
     http = HttpSettings(allowed_hosts=())
-    return apply_initial_settings(
-        ClusterSettings(cluster_id=cluster_id, http=http, edge=edge, node=tuple(members)), config
+    settings = ClusterSettings(
+        cluster_id=cluster_id, secure=secure, http=http, edge=edge, node=tuple(members)
     )
+    return apply_initial_settings(settings, config)
 
 
 def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> ClusterSettings:

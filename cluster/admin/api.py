@@ -61,12 +61,17 @@ class NodeCertificateMismatch(OSError):
     """The server's certificate names a different node than the one expected at that address."""
 
 
-def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSettings:
+def open_cluster_file(
+    file: Path, operator_file: Path | None = None, *, allow_expired: bool = False
+) -> ClusterSettings:
     """Read a cluster file, and attach the credentials for reaching its nodes.
 
-    With ``allow_expired``, expired node certificates are accepted.
+    Args:
+        operator_file: The file with the credentials of a secure cluster, if ``file`` has none.
+        allow_expired: Whether expired node certificates are accepted.
     """
-    settings, bundle = read_cluster_file(file), read_trust_bundle(file)
+    settings = read_cluster_file(file)
+    bundle = read_trust_bundle(operator_file if operator_file and settings.secure else file)
     if bundle is not None:
         if bundle.credentials[0].kind != "operator":
             names = ", ".join(credentials.name for credentials in bundle.credentials)
@@ -86,7 +91,7 @@ def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSett
     elif settings.secure:
         raise UsageError(
             f"{file} has no credentials, but the cluster is secure. Use the cluster's "
-            "operator.stele file, which has the operator's credentials."
+            "operator.stele file. For a local cluster, `stele up` creates the credentials."
         )
     return settings
 

@@ -43,6 +43,7 @@ from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.config.commands import quote_path, stele_executable_command
 from kvnode.config.secret import ClusterIdentity, read_secret
+from kvnode.topology.settings import ClusterSettings, ReplicationSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
@@ -119,7 +120,8 @@ def new(
     credentials. It does not start any nodes.
 
     With --from, it converts an existing local cluster into a secure one. The nodes keep their
-    names, settings and documents. They stay on this host unless you pass --node.
+    names, settings and documents. Pass --node for each; to secure the nodes on this machine, `stele
+    up --secure` is simpler.
     """
     specs = [parse_host_spec(spec) for spec in node or ()]
     old_cluster = None if like is None or is_backup(like) else ClusterDirectory(Path(like))
@@ -154,9 +156,19 @@ def new(
         for file, host in zip(files, hosts, strict=True)
     ]
     lines = _describe_new_cluster(directory, files, hosts, None if specs else source)
+    lines += [f"\n{warning}" for warning in _too_few_copies_warnings(settings)]
     if like is not None:
         lines.append(_describe_restore(ClusterDirectory(directory), old_cluster is not None))
     call.print_final_result({"directory": str(directory), "files": entries}, *lines)
+
+
+def _too_few_copies_warnings(settings: ClusterSettings) -> list[str]:
+    if (copies := settings.replication.copies) >= ReplicationSettings().copies:
+        return []
+    return [
+        f"The replication factor is {copies}, so some requests fail while any node is down. Adding "
+        "hosts does not raise it; that needs a new cluster, into which you restore a backup."
+    ]
 
 
 def _describe_restore(cluster: ClusterDirectory, has_old_secret: bool) -> str:
@@ -263,6 +275,8 @@ def add(
         )
     with call.var.lock_cluster_files():
         file, names = members.add_host(call.var, spec, per_host, call.console)
+    for warning in _too_few_copies_warnings(call.settings):
+        call.report(warning)
     _print_deploy_steps(call, file, spec.host)
     if not wait:
         call.report("once the node runs, admit it with `stele layout commit`")
@@ -326,8 +340,8 @@ def renew(
     names = None if name is None else parse_certificate_names(name)
     if not nodes:
         cluster_files.renew_operator_certificate()
-        call.report(f"{call.var.cluster_file} has a new certificate")
-    settings = api.open_cluster_file(call.var.cluster_file, allow_expired=True)
+        call.report(f"{call.var.credentials.cluster_file} has a new certificate")
+    settings = call.var.settings(allow_expired=True)
     members.sync_config_files_from_nodes(call.var, settings.node, call.console)
     candidates = settings.region_nodes(region) if region else settings.node
     selected = nodes_by_name(call.var, nodes) if nodes else candidates

@@ -11,7 +11,7 @@ import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Final
@@ -54,9 +54,8 @@ from cluster.terminal import escape_control_characters, print_stderr, progress_b
 from docservice.client import Options
 from kvnode.attributes import Attributes
 from kvnode.config.encodings import UnreadableFileError
-from kvnode.errors import ConfigError
 from kvnode.record import CONTENT_BYTES_MAX
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, LISTED_NAMES_MAX, format_count
+from kvnode.views.formatting import LISTED_NAMES_MAX, format_count
 
 _SEPARATORS_BY_NAME: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
 _FORMATS_WITHOUT_FIELDS: Final = (
@@ -341,7 +340,7 @@ def _choose_nodes(
     call: Invocation, urls: list[str] | None, tenant: str, patience_s: float
 ) -> tuple[list[str], Options]:
     """Return the URLs to load through, and the client options with any token that is needed."""
-    if urls and not call.var.is_remote and not tenant:
+    if urls and not call.var.credentials.has_cluster() and not tenant:
         return urls, client_options(patience_s)
     nodes, options = find_usable_nodes(call.var, tenant, patience_s)
     return urls or list(nodes), options
@@ -515,12 +514,8 @@ def _advise_on_size_limit(call: Invocation, scan: InputFileScanner) -> None:
         return
     file, restart = "the cluster file", "restart each node"
     # A dry run needs no cluster.
-    with suppress(CommandError, ConfigError):
-        nodes = [node.id for node in call.var.settings().node]
-        if not call.var.is_remote:
-            file = str(call.var.cluster_file)
-            if len(nodes) <= LARGE_CLUSTER_THRESHOLD:
-                restart = f"run `stele restart {' '.join(nodes)}`"
+    if call.var.has_cluster() and not call.var.is_remote:
+        file, restart = str(call.var.cluster_file), "run `stele restart --all`"
     print_stderr(
         call.var.add_cluster_option_to_commands(
             f"To allow larger documents, set content_bytes_max = {CONTENT_BYTES_MAX} under "

@@ -1,27 +1,50 @@
 """Commands that start and stop a local cluster: up, down, clean, start, stop and restart."""
 
 from collections.abc import Sequence
-from typing import Annotated
+from pathlib import Path
+from typing import Annotated, Final, NamedTuple
 
 import typer
 
 from cluster import directory
-from cluster.admin import api
+from cluster.admin import api, routes
+from cluster.admin.fanout import first_response
 from cluster.commands.like import read_identity
 from cluster.commands.options import (
     Invocation,
     ProcessNamesArgument,
     ReuseClusterIdentityOption,
     SettingsFileOption,
+    autocomplete_node_id,
 )
 from cluster.commands.status import print_start_or_stop_result
 from cluster.commands.tables import AutoFitTable, Printable, http_api_url
-from cluster.errors import translate_keyboard_interrupt
-from cluster.local import balancer, launch, survey
+from cluster.errors import UsageError, translate_keyboard_interrupt
+from cluster.local import balancer, credentials, launch, survey
+from cluster.local.rolling import plan_restart_steps
 from cluster.local.startup import StartingProcess
+from kvnode.config.commands import quote_path
+from kvnode.security.tokens import Scope
 from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView
-from kvnode.views.formatting import format_count
+from kvnode.views.formatting import format_count, format_list
+
+_TOKEN_NAME: Final = "local"  # noqa: S105 (only its name)
+_TOKEN_SCOPES: Final = [Scope.CREATE, Scope.READ, Scope.DELETE]
+_TOKEN_DAYS: Final = 90
+
+
+class ClientAccess(NamedTuple):
+    """What the example commands for a secure cluster need."""
+
+    #: A token, or a shell expression that issues one.
+    token: str
+    authority_file: Path | None
+
+    @property
+    def authority_option(self) -> str:
+        """The option of curl and redis-cli that trusts the cluster's certificate authority."""
+        return f" --cacert {quote_path(self.authority_file)}" if self.authority_file else ""
 
 
 def up(
@@ -43,6 +66,14 @@ def up(
     ] = None,
     config: SettingsFileOption = None,
     like: ReuseClusterIdentityOption = None,
+    secure: Annotated[
+        bool,
+        typer.Option(
+            "--secure",
+            help="Require TLS and tokens, and print a token. An existing cluster is stopped and "
+            "secured, and keeps its documents.",
+        ),
+    ] = False,
 ) -> None:
     """Start a local cluster, creating it if necessary.
 
@@ -50,13 +81,20 @@ def up(
     """
     given = {"nodes": nodes, "regions": regions, "port_base": port_base}
     identity = read_identity(like) if like is not None else None
-    settings = launch.up(call.var, given, config, identity, call.console)
+    settings = launch.up(call.var, given, config, identity, call.console, secure=secure)
     core = describe_native_core_use(survey.query_nodes(call.var, settings.node))
-    print_start_or_stop_result(
-        call,
-        *describe_endpoints(settings, balancer.fetch_load_balancer_state(call.var, settings)),
-        *core,
-    )
+    access = None
+    if settings.secure:
+        # Only an explicit --secure prints a token, because scripts may log the output of `up`.
+        token = f"$({call.var.rewrite_command(f'stele token new {_TOKEN_NAME}').strip('`')})"
+        if secure and not call.is_json:
+            request = routes.new_token_request(_TOKEN_NAME, _TOKEN_SCOPES, "", _TOKEN_DAYS)
+            token = first_response(settings.node, request).token
+        # Clients trust a certificate under [tls] by themselves.
+        authority = None if settings.tls.certificate else credentials.authority_file(call.var)
+        access = ClientAccess(token, authority)
+    edge = balancer.fetch_load_balancer_state(call.var, settings)
+    print_start_or_stop_result(call, *describe_endpoints(settings, edge, access), *core)
 
 
 def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
@@ -76,7 +114,9 @@ def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
     )
 
 
-def describe_endpoints(settings: ClusterSettings, edge: LoadBalancerView | None) -> list[Printable]:
+def describe_endpoints(
+    settings: ClusterSettings, edge: LoadBalancerView | None, access: ClientAccess | None = None
+) -> list[Printable]:
     """Return the URLs of a started cluster, and example commands to paste."""
     output: list[Printable] = []
     first, last = http_api_url(settings.node[0]), http_api_url(settings.node[-1])
@@ -92,20 +132,28 @@ def describe_endpoints(settings: ClusterSettings, edge: LoadBalancerView | None)
         (node.id, node.region, node.zone, http_api_url(node), api.base_url(node, node.ops_port))
         for node in settings.node
     ]
+    curl, token_lines = "curl -i", []
+    if access:
+        curl += f'{access.authority_option} --oauth2-bearer "$TOKEN"'
+        token_lines = [f"Requests need a token. This one lasts {_TOKEN_DAYS} days:"]
+        token_lines += [f"  TOKEN={access.token}\n"]
     return [
         *output,
         AutoFitTable(head, rows, optional_columns=("region", "zone")),
         f"\nInteractive API documentation: {first}/docs",
         f"Console: {rows[0][-1]}/ui\n",
+        *token_lines,
         f"Create a document, then read it{where} by the id in the response:",
-        f"  curl -i {first}/documents -H 'Content-Type: application/json' "
+        f"  {curl} {first}/documents -H 'Content-Type: application/json' "
         """-d '{"content": "Hello, Stele"}'""",
-        f"  curl -i {last}/documents/ID",
-        *_describe_redis_endpoints(settings),
+        f"  {curl} {last}/documents/ID",
+        *_describe_redis_endpoints(settings, access),
     ]
 
 
-def _describe_redis_endpoints(settings: ClusterSettings) -> list[Printable]:
+def _describe_redis_endpoints(
+    settings: ClusterSettings, access: ClientAccess | None
+) -> list[Printable]:
     scheme = "rediss" if settings.secure else "redis"
     urls = {
         node.id: f"{scheme}://{host_and_port(node.host, port)}"
@@ -114,11 +162,12 @@ def _describe_redis_endpoints(settings: ClusterSettings) -> list[Printable]:
     }
     if not urls:
         return []
+    cli = f"REDISCLI_AUTH=$TOKEN redis-cli{access.authority_option}" if access else "redis-cli"
     return [
         "\nA write-once subset of the Redis protocol:",
         AutoFitTable(("node", "Redis URL"), list(urls.items())),
-        f"\n  redis-cli -u {urls[settings.node[0].id]} SET greeting 'Hello, Stele'",
-        f"  redis-cli -u {urls[settings.node[-1].id]} GET greeting",
+        f"\n  {cli} -u {urls[settings.node[0].id]} SET greeting 'Hello, Stele'",
+        f"  {cli} -u {urls[settings.node[-1].id]} GET greeting",
     ]
 
 
@@ -154,11 +203,52 @@ def stop(
     print_start_or_stop_result(call)
 
 
-def restart(call: Invocation, nodes: ProcessNamesArgument) -> None:
-    """Restart the named nodes, for example to apply changes to cluster.toml."""
-    nodes = _local_process_names(call, "restart", nodes)
-    stop_for_restart(call, nodes)
-    _start_nodes_and_print_status(call, nodes)
+def restart(
+    call: Invocation,
+    nodes: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[NODE...]",
+            help="Node ids, such as a2. Use `edge` for the load balancer.",
+            autocompletion=autocomplete_node_id,
+        ),
+    ] = None,
+    every_node: Annotated[
+        bool, typer.Option("--all", help="Restart all nodes, but not the load balancer.")
+    ] = False,
+    at_once: Annotated[
+        bool,
+        typer.Option(
+            "--at-once",
+            help="Stop the nodes together. Use this for a change after which restarted nodes "
+            "cannot connect to the others, such as a new secret.",
+        ),
+    ] = False,
+) -> None:
+    """Restart nodes one at a time, for example to apply changes to cluster.toml.
+
+    If a restarted node does not become ready, the remaining nodes keep running as they are.
+    """
+    if not nodes and not every_node:
+        raise UsageError("no nodes given. Name them, as in `stele restart a1`, or pass --all.")
+    named = [node.id for node in call.settings.node] if every_node else []
+    names = _local_process_names(call, "restart", [*named, *(nodes or ())])
+    *steps, last = [names] if at_once else plan_restart_steps(call.var, names)
+    remaining = list(names)
+    for step in steps:
+        stop_for_restart(call, step)
+        unready = launch.start(call.var, step, call.console, has_peers_up=True)
+        report_readiness(call, unready, f"{', '.join(step)} ready")
+        remaining = [name for name in remaining if name not in step]
+        if unready:
+            call.report(
+                f"not restarted: {format_list(remaining)}. To restart these nodes although "
+                f"requests may fail, run `stele restart --at-once {' '.join(remaining)}`"
+            )
+            print_start_or_stop_result(call, is_unfinished=True)
+            return
+    stop_for_restart(call, last)
+    _start_nodes_and_print_status(call, last, has_peers_up=bool(steps))
 
 
 def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready: str) -> None:
@@ -189,8 +279,10 @@ def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:
         launch.stop(call.var, nodes, call.console, kill=False)
 
 
-def _start_nodes_and_print_status(call: Invocation, nodes: Sequence[str]) -> None:
-    unready = launch.start(call.var, nodes, call.console)
+def _start_nodes_and_print_status(
+    call: Invocation, nodes: Sequence[str], *, has_peers_up: bool = False
+) -> None:
+    unready = launch.start(call.var, nodes, call.console, has_peers_up=has_peers_up)
     report_readiness(call, unready, f"{', '.join(nodes)} ready")
     if unready and (reason := survey.explain_stuck_startup(call.var, call.settings)):
         call.report(reason)

@@ -34,7 +34,6 @@ from cluster.errors import UsageError
 from cluster.hosts.plan import Host
 from cluster.planner import reapply_host_overrides
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.commands import stele_executable_command
 from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credentials, read_trust_bundle
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.tomlfile import parse_toml, read_text
@@ -75,6 +74,13 @@ class CaKeyFile(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields
         hosts, now_s = [node.host, *names], time.time()
         return self._certificate_authority.issue_credentials(
             "node", settings.cluster_id, node.id, hosts, now_s=now_s, listen=listen
+        )
+
+    def issue_service_credentials(
+        self, settings: ClusterSettings, name: str, host: str
+    ) -> TlsCredentials:
+        return self._certificate_authority.issue_credentials(
+            "service", settings.cluster_id, name, [host], now_s=time.time()
         )
 
     def issue_operator_bundle(self, settings: ClusterSettings, name: str) -> TrustBundle:
@@ -172,12 +178,12 @@ class ClusterFiles:
     def __init__(self, var: ClusterDirectory) -> None:
         if not var.settings().secure:
             raise UsageError(
-                f"{var.root} is not a secure cluster, so it has no certificates. Convert a local "
-                f"cluster with `{stele_executable_command()} cluster new NAME --from DIR`."
+                f"{var.root} is not a secure cluster, so it has no certificates. Secure a local "
+                "cluster with `stele up --secure`."
             )
-        self._directory = var
+        self._directory = var.credentials
         #: The directory that holds the node files, the operator files and the CA key.
-        self.root = var.cluster_file.parent
+        self.root = self._directory.cluster_file.parent
 
     def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:
         """Return one warning if the operator's certificate expires soon, or else an empty list."""

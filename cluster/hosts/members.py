@@ -238,6 +238,9 @@ def sync_config_files_from_nodes(
     settings. Returns whether the files were rewritten.
     """
     files = ClusterFiles(var)
+    if not var.is_remote:
+        # A local cluster's nodes get their settings from this machine's cluster file.
+        return False
     settings = var.settings()
     try:
         nodes = _nodes_with_current_addresses(settings, responding)
@@ -340,11 +343,13 @@ def remove_nodes_from_cluster_files(
         updated = replace(settings, node=tuple(remaining))
         # Remove all nodes in one write: a partly removed region would have too few nodes to be
         # valid.
-        if settings.secure:
+        if settings.secure and var.is_remote:
             for gone in ClusterFiles(var).write_settings_to_all_files(updated):
                 print_text(console, f"removed {gone}, which had no other nodes")
         else:
             var.update_nodes_in_cluster_file(updated)
+            for name in names if settings.secure else ():
+                var.node_file(name).unlink(missing_ok=True)
         for name in names:
             var.pid_file(name).unlink(missing_ok=True)
             print_text(console, f"removed {name} from {var.cluster_file}")

@@ -12,10 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from cluster.admin.api import NoResponse, get, open_response
+from cluster.admin.api import NoResponse, copy_node_settings, get, open_response
 from cluster.directory import ClusterDirectory
 from cluster.edge.envoy import envoy_configuration, envoy_endpoint_discovery_config
-from cluster.edge.policy import READY_PATH, backend_name
+from cluster.edge.policy import READY_PATH, LoadBalancerTlsFiles, backend_name
 from cluster.local import processes
 from kvnode.config.commands import quote_path
 from kvnode.config.ports import load_balancer_listeners
@@ -53,7 +53,8 @@ def find_envoy() -> Path | None:
 
 def load_balancer_url(settings: ClusterSettings, port: int | None = None) -> str:
     """Return the load balancer's URL, with ``port`` if given and otherwise its main port."""
-    return f"http://{host_and_port(settings.edge.host, port or settings.edge.port)}"
+    scheme = "https" if settings.secure else "http"
+    return f"{scheme}://{host_and_port(settings.edge.host, port or settings.edge.port)}"
 
 
 def region_urls(settings: ClusterSettings) -> dict[str, str]:
@@ -62,7 +63,9 @@ def region_urls(settings: ClusterSettings) -> dict[str, str]:
     return {listener.region: load_balancer_url(settings, listener.port) for listener in regional}
 
 
-def write_load_balancer_config(var: ClusterDirectory, settings: ClusterSettings) -> None:
+def write_load_balancer_config(
+    var: ClusterDirectory, settings: ClusterSettings, tls_files: LoadBalancerTlsFiles | None = None
+) -> None:
     """Write Envoy's configuration files. The nodes need not be running yet."""
     var.load_balancer_config_file.parent.mkdir(exist_ok=True)
     _write_envoy_node_lists(var, settings)
@@ -70,7 +73,7 @@ def write_load_balancer_config(var: ClusterDirectory, settings: ClusterSettings)
         region: str(var.load_balancer_endpoints_file(region).resolve())
         for region in settings.region_names
     }
-    configuration = json.dumps(envoy_configuration(settings, files), indent=2)
+    configuration = json.dumps(envoy_configuration(settings, files, tls_files), indent=2)
     var.load_balancer_config_file.write_text(configuration, encoding="utf-8")
 
 
@@ -152,7 +155,7 @@ def fetch_load_balancer_state(
 
 def nodes_in_rotation(settings: ClusterSettings) -> list[str]:
     """Return the nodes that Envoy routes to, in the cluster file's order. Raises NoResponse."""
-    edge = _load_balancer_as_dummy_node(settings, settings.edge.admin_port)
+    edge = _statistics_port_as_dummy_node(settings)
     request = get("/clusters?format=json", dict[str, list[dict[str, Any]]])
     first = backend_name(settings.region_names[0])
     # Envoy sets a flag for each reason not to use a node.
@@ -170,15 +173,20 @@ def nodes_in_rotation(settings: ClusterSettings) -> list[str]:
 
 def fetch_load_balancer_readiness(settings: ClusterSettings, timeout_s: float) -> Readiness:
     """Query whether the load balancer can serve requests. Raises NoResponse."""
-    edge = _load_balancer_as_dummy_node(settings, load_balancer_listeners(settings)[0].port)
+    host, port = settings.edge.host, load_balancer_listeners(settings)[0].port
+    # The copy keeps the TLS contexts. An address as its id accepts a service's certificate.
+    edge = copy_node_settings(
+        settings.node[0], id=host_and_port(host, port), host=host, http_port=port, ops_port=port
+    )
     with open_response(edge, READY_PATH, timeout_s) as response:
         ready = response.status == http.HTTPStatus.OK
     return Readiness(ready=ready, reasons=[] if ready else ["no node accepts requests"])
 
 
-def _load_balancer_as_dummy_node(settings: ClusterSettings, port: int) -> NodeSettings:
-    """Return dummy node settings with the load balancer's address, for the admin API client."""
-    host = settings.edge.host
+def _statistics_port_as_dummy_node(settings: ClusterSettings) -> NodeSettings:
+    """Return dummy node settings with the statistics' address, for the admin API client."""
+    host = "127.0.0.1" if settings.secure else settings.edge.host
+    port = settings.edge.admin_port
     return NodeSettings(
         id=LOAD_BALANCER_NAME,
         region="",

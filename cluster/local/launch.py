@@ -24,13 +24,13 @@ from cluster.admin.api import AccessDenied, NoResponse
 from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import CommandError, translate_keyboard_interrupt
-from cluster.local import balancer, processes, startup
+from cluster.local import balancer, credentials, processes, startup
 from cluster.local.startup import StartingProcess
 from cluster.local.supervisor import supervise
 from cluster.local.survey import check_databases_exist, explain_stuck_startup
 from cluster.planner import format_option_name, number_in_node_name, plan_cluster
 from cluster.terminal import print_text
-from kvnode.config.clusterfile import apply_config_file
+from kvnode.config.clusterfile import apply_config_file, read_cluster_file
 from kvnode.config.commands import quote_path
 from kvnode.config.ports import load_balancer_ports, node_ports, redis_ports
 from kvnode.config.secret import ClusterIdentity, read_secret
@@ -55,6 +55,8 @@ def up(
     config: Path | None,
     identity: ClusterIdentity | None,
     console: Console,
+    *,
+    secure: bool = False,
 ) -> ClusterSettings:
     """Create the cluster if necessary, start its stopped nodes, and wait until they are ready.
 
@@ -63,13 +65,18 @@ def up(
     var.require_local_cluster_for_command("up")
     with translate_keyboard_interrupt(), var.lock_local_cluster(create=True):
         if var.has_cluster():
-            settings = var.settings()
+            settings = read_cluster_file(var.cluster_file)
             _check_options_match_existing_cluster(var, settings, given, config, identity)
+            if secure and not settings.secure:
+                _secure_existing_cluster(var, settings, console)
         else:
             options = {name: value for name, value in given.items() if value is not None}
             new_identity = identity or ClusterIdentity()
             settings = plan_cluster(
-                cluster_id=new_identity.cluster_id, config=config, **_NEW_CLUSTER_DEFAULTS | options
+                cluster_id=new_identity.cluster_id,
+                config=config,
+                secure=secure,
+                **_NEW_CLUSTER_DEFAULTS | options,
             )
             edge = load_balancer_ports(settings) if balancer.find_envoy() else ()
             processes.check_ports_free(
@@ -80,6 +87,9 @@ def up(
                 initialise = partial(startup.initialise_nodes, var, settings.node)
                 var.create(settings, initialise, new_identity.secret)
             print_text(console, f"created {var.cluster_file}")
+        if credentials.create_if_missing(var):
+            print_text(console, f"created certificates in {var.credentials.root}")
+        settings = var.settings()
         with start_with_rollback(var, process_names_to_run(settings, console), console) as started:
             find_never_ready_reason = partial(explain_stuck_startup, var, settings)
             unready = startup.wait_until_ready(
@@ -97,6 +107,18 @@ def up(
                     f"command had started were stopped. Check their logs with `tail {logs}`."
                 )
     return settings
+
+
+def _secure_existing_cluster(
+    var: ClusterDirectory, settings: ClusterSettings, console: Console
+) -> None:
+    """Stop all processes, because nodes with and without TLS cannot work together."""
+    check_not_started_elsewhere(var, settings.node)
+    names = {*processes.running_processes(var), *var.process_names_with_pid_file()}
+    if stopped := _stop_processes(var, names, console):
+        print_text(console, f"stopped {stopped}")
+    var.set_secure_in_cluster_file()
+    print_text(console, f"set secure = true in {var.cluster_file}")
 
 
 def run_cluster_in_foreground(var: ClusterDirectory, console: Console) -> int:
@@ -131,14 +153,20 @@ def process_names_to_run(settings: ClusterSettings, console: Console) -> list[st
     return nodes
 
 
-def start(var: ClusterDirectory, names: Sequence[str], console: Console) -> list[StartingProcess]:
-    """Start nodes or the load balancer by name, and return the processes that are not ready yet."""
+def start(
+    var: ClusterDirectory, names: Sequence[str], console: Console, *, has_peers_up: bool = False
+) -> list[StartingProcess]:
+    """Start nodes or the load balancer by name, and return the processes that are not ready yet.
+
+    With ``has_peers_up``, the nodes can become ready, so the wait lasts while they make progress.
+    """
     with (
         translate_keyboard_interrupt(),
         var.lock_local_cluster(),
         start_with_rollback(var, names, console) as started,
     ):
-        startup.wait_until_ready(started, START_TIMEOUT_S, console)
+        timeout_s = NO_PROGRESS_TIMEOUT_S if has_peers_up else START_TIMEOUT_S
+        startup.wait_until_ready(started, timeout_s, console, extend_on_progress=has_peers_up)
         return [process for process in started if process.unready_reason is not None]
 
 
@@ -316,6 +344,8 @@ def _check_and_prepare_start(
     processes.check_ports_free(node_ports(nodes), port_advice)
     offset = f"change redis.port_offset in {var.cluster_file}"
     processes.check_ports_free(redis_ports(settings, nodes), offset)
+    if settings.secure:
+        credentials.update_node_files(var, [node.id for node in nodes])
     if LOAD_BALANCER_NAME not in names:
         return
     if not settings.edge.port:
@@ -326,7 +356,8 @@ def _check_and_prepare_start(
     if balancer.find_envoy() is None:
         raise CommandError(f"{_NO_ENVOY_MESSAGE}.")
     processes.check_ports_free(load_balancer_ports(settings), port_advice)
-    balancer.write_load_balancer_config(var, settings)
+    tls_files = credentials.prepare_load_balancer_files(var) if settings.secure else None
+    balancer.write_load_balancer_config(var, settings, tls_files)
 
 
 def _settings_of_named_nodes(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:

@@ -37,6 +37,7 @@ from typing import Final
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local.logfiles import LogFile
+from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.ports import PortAssignment
 
 #: ``struct flock``: l_type, l_whence, l_start, l_len, l_pid.
@@ -234,7 +235,9 @@ def running_processes(var: ClusterDirectory) -> dict[str, Process]:
 
 def node_command(var: ClusterDirectory, node: str) -> list[str]:
     """Return the command line that runs a node of a local cluster."""
-    files = ("--cluster-file", str(var.cluster_file.resolve()))
+    is_secure = var.node_file(node).exists() and read_cluster_file(var.cluster_file).secure
+    file = var.node_file(node) if is_secure else var.cluster_file
+    files = ("--cluster-file", str(file.resolve()))
     secret = ("--secret-file", str(var.secret_file.resolve()))
     return [*python_command("kvnode", "run"), *files, *secret, *_node_command_arguments(var, node)]
 

@@ -238,6 +238,12 @@ _NODES_COMMENT = """\
 """
 
 
+def with_secure_mode(text: str) -> str:
+    """Return a cluster file's text with ``secure = true`` in place of its previous mode."""
+    text = re.sub(r"(?m)^(in)?secure *=.*\n", "", text.replace(_INSECURE_MODE_TOML, ""))
+    return re.sub(r"(?m)^cluster_id *=.*\n", lambda line: line[0] + _SECURE_MODE_TOML, text)
+
+
 @lru_cache(maxsize=2)
 def render_cluster_file(settings: ClusterSettings) -> str:
     """Return the text of a cluster file.

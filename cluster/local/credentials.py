@@ -1,0 +1,78 @@
+"""Creates and updates the credentials of a secure local cluster.
+
+They are in a directory like that of a cluster on several hosts (``cluster.hosts.files``), in which
+each node counts as a host.
+
+Rules
+-----
+1. cluster.toml stays the only file that an operator edits. Each start copies its settings into the
+   node files, from which the nodes run.
+2. Certificates are issued once, so applications keep trusting the cluster. The load balancer gets a
+   new one at each start, because ``stele renew`` does not reach it.
+"""
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster.directory import ClusterDirectory
+from cluster.edge.policy import LoadBalancerTlsFiles
+from cluster.hosts.files import CA_CERTIFICATE_FILE, ClusterFiles, create_cluster_directory
+from cluster.hosts.plan import Host
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.nodefile import read_trust_bundle
+from kvnode.config.secret import read_secret
+from kvnode.config.writing import write_credentials_file
+from kvnode.storage.disk import replace_file, sync_directory
+from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, TlsSettings
+
+
+def create_if_missing(var: ClusterDirectory) -> bool:
+    """Create the credentials if the cluster file requires them. Returns whether they are new."""
+    settings = read_cluster_file(var.cluster_file)
+    if not settings.secure or var.credentials.root.exists():
+        return False
+    hosts = [Host(node.id, (node,)) for node in settings.node]
+    secret = read_secret(var.secret_file).hex()
+    create_cluster_directory(var.credentials.root, settings, hosts, secret)
+    sync_directory(var.root)
+    return True
+
+
+def update_node_files(var: ClusterDirectory, names: Iterable[str]) -> None:
+    """Copy the cluster file's settings into the operator's file and those of the named nodes."""
+    settings, files, names = _settings_with_absolute_paths(var), ClusterFiles(var), set(names)
+    for node in settings.node:
+        if node.id in names and not var.node_file(node.id).exists():
+            files.write_node_file(settings, Host(node.id, (node,)))
+    for path in (*map(var.node_file, names), var.credentials.cluster_file):
+        bundle = read_trust_bundle(path)
+        assert bundle is not None
+        write_credentials_file(path, settings, bundle)
+
+
+def authority_file(var: ClusterDirectory) -> Path:
+    return var.credentials.root / CA_CERTIFICATE_FILE
+
+
+def prepare_load_balancer_files(var: ClusterDirectory) -> LoadBalancerTlsFiles:
+    """Return the load balancer's TLS files. It presents the certificate in [tls], if one is set."""
+    settings, authority = _settings_with_absolute_paths(var), str(authority_file(var).resolve())
+    if settings.tls.certificate:
+        return LoadBalancerTlsFiles(authority, settings.tls.certificate, settings.tls.key)
+    signing = ClusterFiles(var).read_ca_key_file()
+    issued = signing.issue_service_credentials(settings, LOAD_BALANCER_NAME, settings.edge.host)
+    path = (var.credentials.root / f"{LOAD_BALANCER_NAME}.pem").resolve()
+    replace_file(path, issued.certificate + issued.key, private=True)
+    return LoadBalancerTlsFiles(authority, str(path), str(path))
+
+
+def _settings_with_absolute_paths(var: ClusterDirectory) -> ClusterSettings:
+    """Paths are relative to the file that has them, and the node files are in another directory."""
+    settings = read_cluster_file(var.cluster_file)
+    certificate, key = (
+        path and str(var.root.resolve() / path)
+        for path in (settings.tls.certificate, settings.tls.key)
+    )
+    return replace(settings, tls=TlsSettings(certificate=certificate, key=key))

@@ -1,0 +1,32 @@
+"""``stele restart`` with several nodes takes down at most one ready node at a time."""
+
+import re
+
+import pytest
+
+from cluster.local import launch
+from tests.cluster.conftest import QUICK
+
+pytestmark = pytest.mark.cluster
+
+
+def steps_in(printed):
+    return re.findall(r"(?m)^(stopped .*|.* ready)$", printed)
+
+
+def test_nodes_restart_in_turn_and_a_broken_one_spares_the_rest(make_cluster, monkeypatch):
+    cluster = make_cluster(nodes=3, config=QUICK)
+    cluster.up()
+    assert "--all" in cluster.stele("restart", exit_code=2).stderr
+    cluster.stele("stop", "a3")
+    printed = cluster.stele("restart", "--all").stdout
+    assert steps_in(printed) == ["a3 ready", "stopped a1", "a1 ready", "stopped a2", "a2 ready"]
+
+    cluster.var.secret_file.write_text("ab" * 32)
+    with monkeypatch.context() as patch:
+        patch.setattr(launch, "NO_PROGRESS_TIMEOUT_S", 2.0)
+        printed = cluster.stele("restart", "a1", "a2", "a3", exit_code=1).stdout
+    assert steps_in(printed) == ["stopped a1"]
+    (advice,) = re.findall(r"`\S*stele (restart --at-once a2 a3)`", printed)
+    cluster.stele(*advice.split(), exit_code=None)
+    cluster.wait_connected()

@@ -44,13 +44,13 @@ groups:
           up{job="stele"}
           unless on (stele_cluster, node_region) label_replace(max by (stele_cluster, region) (stele_region_gone) == 1, "node_region", "$1", "region", "(.*)")
       - alert: SteleRegionDown
-        # SteleNoQuorum needs a node that can report it.
+        # SteleNoQuorum needs a node that can report it. The delay covers a lone node's restart.
         expr: |
           count by (stele_cluster, node_region) (stele:expected_nodes:up)
           unless count by (stele_cluster, node_region) (
             stele:expected_nodes:up == 1 unless on (stele_cluster, node) stele_trouble{weight="unready"} == 1
           )
-        for: 2s
+        for: 30s
         labels: {severity: critical}
         annotations:
           summary: "no node in region {{ $labels.node_region }} is ready, or all reject Prometheus"

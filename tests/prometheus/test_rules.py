@@ -29,7 +29,7 @@ NODE = {CLUSTER: "c1", "node": "a1", "node_region": "a", "zone": "z1"}
 #: severity, and its labels unless it has all of them. NAME=VALUE is a label that the rule adds.
 #: Below it are the series that trigger it.
 CAUSES = """
-SteleRegionDown 1s 9s 13s critical node_region
+SteleRegionDown 1s 38s 41s critical node_region
     up{job="stele"} 1x5 0x99
     up{job="stele",node="a2"} 1x109
     stele_trouble{node="a2",check="quorum",weight="unready"} 0x9 1x99

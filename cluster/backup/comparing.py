@@ -47,7 +47,7 @@ Rules for failures
 import asyncio
 import struct
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
@@ -62,7 +62,13 @@ from cluster.backup.generations import (
     record_from_summary,
     summarise,
 )
-from cluster.backup.index import ERASED_IDS_FAMILY, KEY_SUMMARIES_FAMILY, Index, RecordDigests
+from cluster.backup.index import (
+    ERASED_IDS_FAMILY,
+    KEY_SUMMARIES_FAMILY,
+    Index,
+    RecordDigests,
+    tree_range_digest,
+)
 from cluster.backup.manifest import describe_cluster_mismatch
 from cluster.backup.nodes import NodeConnectionPool, NodeFailed
 from cluster.backup.reading import Backup, decode_backup_line
@@ -122,6 +128,8 @@ class BackupComparison:
             for partition in self.partitions
         }
         self._records_by_range: dict[MerkleTreeRange, RecordDigests] = {}
+        #: The records that nodes have listed, by tree range and its digest.
+        self._listings: dict[tuple[MerkleTreeRange, int], RecordDigests] = {}
         #: The ids of the tombstones in the loaded tree ranges.
         self._deleted_ids: set[bytes] = set()
         #: The subset of ``_deleted_ids`` that was erased.
@@ -348,11 +356,13 @@ class BackupComparison:
 
     async def _compare_with_node(self, node: str, trees: Iterable[MerkleTreeDigests]) -> None:
         differing: list[MerkleTreeRange] = []
+        digests: dict[MerkleTreeRange, int] = {}
         for tree in trees:
             node_digests, backup_digests = (
                 self._digests_by_tree_range(tree),
                 self._digests_by_partition[tree.partition],
             )
+            digests |= node_digests
             differing += [
                 tree_range
                 for tree_range in sorted({**node_digests, **backup_digests})
@@ -364,10 +374,7 @@ class BackupComparison:
                 self._load_backup_records(tree_range)
         for start in range(0, len(differing), _RANGES_PER_REQUEST_MAX):
             ranges = differing[start : start + _RANGES_PER_REQUEST_MAX]
-            listed: dict[MerkleTreeRange, RecordDigests] = {tree_range: {} for tree_range in ranges}
-            async for rows in self._fetch_pages(node, BackupPageRequest([*ranges])):
-                for row in rows:
-                    listed.setdefault(self._tree_range_of_record(row), {})[row.id] = row.digest
+            listed = await self._list_records(node, ranges, digests)
             differing_ids: list[bytes] = []
             for tree_range, on_node in listed.items():
                 in_backup = self._load_backup_records(tree_range)
@@ -386,6 +393,31 @@ class BackupComparison:
                     if in_backup.get(document_id) != digest
                 ]
             await self._back_up_newest_records(node, [*dict.fromkeys(differing_ids)])
+
+    async def _list_records(
+        self, node: str, ranges: Sequence[MerkleTreeRange], digests: Mapping[MerkleTreeRange, int]
+    ) -> dict[MerkleTreeRange, RecordDigests]:
+        """Return a node's records in tree ranges, given its digests. Raises NodeFailed.
+
+        A range that has lost records differs from the backup until all replicas have been read. It
+        is not read again from a replica with the digest of an earlier listing.
+        """
+        listed: dict[MerkleTreeRange, RecordDigests] = {}
+        unknown: list[MerkleTreeRange] = []
+        for tree_range in ranges:
+            known = self._listings.get((tree_range, digests.get(tree_range, 0)))
+            listed[tree_range] = known or {}
+            if known is None:
+                unknown.append(tree_range)
+        if unknown:
+            read: defaultdict[MerkleTreeRange, RecordDigests] = defaultdict(dict)
+            async for rows in self._fetch_pages(node, BackupPageRequest(unknown)):
+                for row in rows:
+                    read[self._tree_range_of_record(row)][row.id] = row.digest
+            for tree_range in unknown:
+                self._listings[tree_range, tree_range_digest(read[tree_range])] = read[tree_range]
+            listed |= read
+        return listed
 
     def _has_fetched_erasure(self, document_id: bytes) -> bool:
         """Return whether the newest record that this run has fetched for an id is an erasure."""

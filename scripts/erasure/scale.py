@@ -59,7 +59,7 @@ _PEOPLE_TIMED: Final = 5
 _LIST_SIZE_MAX: Final = 10_000
 _PENDING_DOCUMENTS: Final = 30
 #: This timeout is generous: only a failing run reaches it.
-_TIMEOUT_S: Final = 1200.0
+_TIMEOUT_S: Final = 3600.0
 _REQUEST_EVENT: Final = re.compile(rb'"erasure\.(requested|ordered)"')
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +27,7 @@ from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.reading import BackupReader
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from kvnode.topology.ids import format_document_id
+from kvnode.views.backup import BackupPageRequest
 from tests.simulation.ablations import instead
 from tests.simulation.checker.history import Kind
 from tests.simulation.clients import NoAnswer
@@ -204,6 +206,29 @@ async def test_incremental_backups_together_equal_the_cluster_state(cluster):
         alive = [line for line in disks.values() if line.deleted_at_ms is None]
         assert taken.manifest.documents == len(alive) > 0
         assert (await backed_up(cluster, directory)).written_record_count == 0
+
+
+@simulated(TWO)
+async def test_ranges_with_deleted_documents_are_read_from_one_replica(cluster, monkeypatch):
+    """Reading them from every replica made a backup after a tenant's erasure four times as slow."""
+    made = [await cluster.create("a1", f"document {number}", write=3) for number in range(12)]
+    await level(cluster)
+    read, query = Counter(), SimNodes.query
+
+    def counting(self, node, question, expected):
+        if isinstance(question, BackupPageRequest) and not question.after:
+            read.update(question.tree_ranges)
+        return query(self, node, question, expected)
+
+    with TemporaryDirectory() as place:
+        await backed_up(cluster, Path(place))
+        for created in made[::2]:
+            await cluster.delete("a1", created.document_id, write=3)
+        await level(cluster)
+        monkeypatch.setattr(reading, "PAGE_RECORDS", 1000)
+        monkeypatch.setattr(SimNodes, "query", counting)
+        assert (await backed_up(cluster, Path(place))).manifest.documents == 6
+    assert set(read.values()) == {1}
 
 
 @simulated(settings_of(5), seeds=2)

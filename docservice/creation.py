@@ -17,8 +17,8 @@ Rules
 
 import hashlib
 from collections.abc import Callable
-from functools import partial
-from typing import Final
+from functools import lru_cache, partial
+from typing import Any, Final
 
 import msgspec
 
@@ -107,15 +107,32 @@ def prepare_document(
         or (new.attributes is not NO_ATTRIBUTES and new.attributes != NO_ATTRIBUTES)
     ):
         nonce = entropy.random_bytes(_NONCE_BYTES) if new.fail_if_key_exists else b""
-        stored = StoredAttributes.from_client_attributes(
-            new.attributes, binary=binary, key=key, nonce=nonce, subjects=new.subject_hashes
-        )
-        attributes = hashed = encode_attributes(stored)
+        # Keys and subjects are personal data, which no cache may keep.
+        encode_all = _encode_all if key or nonce or new.subject_hashes else _encode_all_cached
+        attributes = hashed = encode_all(new.attributes, binary, key, nonce, new.subject_hashes)
         if tenant is not None and cluster_format() >= KEY_GENERATIONS_FORMAT:
-            attributes = encode_attributes(msgspec.structs.replace(stored, tenant=tenant))
+            attributes = encode_all(new.attributes, binary, key, nonce, new.subject_hashes, tenant)
     elif (key is not None or tenant is not None) and cluster_format() >= KEY_GENERATIONS_FORMAT:
         attributes = encode_attributes(StoredAttributes(key=key, tenant=tenant))
     return PreparedDocument(content, attributes, new.ttl_s or 0, key, hashed, new.expires_at_ms)
+
+
+def _encode_all(
+    given: Attributes,
+    binary: bool,
+    key: str | None,
+    nonce: bytes,
+    subjects: tuple[bytes, ...],
+    tenant: str | None = None,
+) -> bytes:
+    """Encode a client's attributes with the internal fields."""
+    # Positional arguments take half the time.
+    fields: tuple[Any, ...] = *msgspec.structs.astuple(given), binary, key, nonce, tenant, subjects
+    return encode_attributes(StoredAttributes(*fields))
+
+
+#: Most documents of an application have one of a few media types.
+_encode_all_cached: Final = lru_cache(64)(_encode_all)
 
 
 def content_as_bytes(content: str | bytes) -> bytes:

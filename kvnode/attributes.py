@@ -58,20 +58,6 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     #: The hashes of the document's subjects, sorted (``kvnode.subjects``).
     subjects: tuple[bytes, ...] = ()
 
-    @classmethod
-    def from_client_attributes(
-        cls,
-        given: Attributes,
-        *,
-        binary: bool,
-        key: str | None,
-        nonce: bytes,
-        subjects: tuple[bytes, ...] = (),
-    ) -> "StoredAttributes":
-        """Build the stored attributes from a client's attributes and the internal fields."""
-        # Positional arguments take half the time.
-        return cls(*msgspec.structs.astuple(given), binary, key, nonce, None, subjects)  # type: ignore[call-arg]
-
     @property
     def client_attributes(self) -> Attributes:
         """The attributes that clients see."""

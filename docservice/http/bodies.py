@@ -54,6 +54,7 @@ _DocumentEncoder = Callable[[bytes, Create], bytes]
 
 #: The size limit of a create's body if ``documents.content_bytes_max`` has its default value.
 SMALL_CREATE_BODY_BYTES_MAX: Final = 16 * 1024
+_ATTRIBUTES_CACHE_SIZE: Final = 64
 #: The length of the longest JSON escape for one byte of content, such as ``\u0000``.
 _JSON_ESCAPE_SEQUENCE_BYTES: Final = 6
 #: The size limit of a bulk request's body.
@@ -470,7 +471,11 @@ class JsonBodyDecoder:
             self._create_decoder, body, len(body), diagnostics.explain_invalid_create
         )
         strings = self._count_json_strings(body)
-        if strings != (2 if request.ttl_seconds is UNSET else 3):
+        # Any other field, and any duplicate, would add a string to those of the common fields.
+        strings_min = 2 if request.ttl_seconds is UNSET else 3
+        if strings != strings_min and not (
+            request.attributes and strings == strings_min + _strings_in_field(request.attributes)
+        ):
             _validate_create_request(request, body, strings)
         return request
 
@@ -629,6 +634,12 @@ def _expected_json_string_count(
             attributes = msgspec.json.decode(given)
         count += count_json_strings(encode_json(attributes))
     return count
+
+
+@lru_cache(_ATTRIBUTES_CACHE_SIZE)
+def _strings_in_field(attributes: Attributes) -> int:
+    """Return the least number of strings in the field ``attributes``, including its name."""
+    return 1 + count_json_strings(encode_json(attributes))
 
 
 def count_json_strings(body: bytes) -> int:

@@ -4,6 +4,7 @@ import json
 import math
 import time
 from datetime import UTC, datetime, timedelta
+from itertools import product
 
 import msgspec
 import pytest
@@ -157,6 +158,28 @@ def test_any_text_content_is_parsed_unchanged(content, ascii_only):
     """However content is escaped, its quotation marks must not be counted as a duplicate key."""
     body = json.dumps({"content": content, "ttl_seconds": 5}, ensure_ascii=ascii_only).encode()
     assert verdict(body) == (content, 5)
+
+
+#: Valid fields, each with whether it has a duplicate inside.
+FIELDS = {
+    '"content": "a"': False,
+    '"ttl_seconds": 5': False,
+    '"encoding": null': False,
+    '"attributes": null': False,
+    '"attributes": {}': False,
+    '"attributes": {"media_type": null}': False,
+    '"attributes": {"media_type": "a/b"}': False,
+    '"attributes": {"media_type": null, "media_type": "a/b"}': True,
+}
+
+
+def test_every_duplicate_field_is_rejected_whatever_the_other_fields():
+    for others in (found for count in range(4) for found in product(FIELDS, repeat=count)):
+        fields = ['"content": "a"', *others]
+        names = {field.partition(":")[0] for field in fields}
+        has_duplicate = len(names) < len(fields) or any(map(FIELDS.get, fields))
+        is_accepted = isinstance(verdict(f"{{{', '.join(fields)}}}".encode()), tuple)
+        assert is_accepted != has_duplicate, fields
 
 
 #: Fragments that are malformed wherever they appear.

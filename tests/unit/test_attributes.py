@@ -23,7 +23,7 @@ from kvnode.errors import CorruptRecord
 )
 def test_attributes_round_trip_and_internal_fields_stay_hidden(media_type, binary, key, nonce):
     given = Attributes(media_type)
-    stored = StoredAttributes.from_client_attributes(given, binary=binary, key=key, nonce=nonce)
+    stored = StoredAttributes(given.media_type, binary=binary, key=key, nonce=nonce)
     decoded = decode_attributes(encode_attributes(stored))
     assert (decoded, decoded.client_attributes) == (stored, given)
 

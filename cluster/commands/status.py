@@ -44,7 +44,7 @@ from kvnode.views.doctor import (
     suspected_peers,
 )
 from kvnode.views.expiry import certificate_findings
-from kvnode.views.findings import Finding, Severity, describe_finding, group_findings
+from kvnode.views.findings import Finding, Severity, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
     format_count,
@@ -155,11 +155,12 @@ def _settings_and_certificate_findings(
     var: ClusterDirectory, settings: ClusterSettings, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
     if responding := [view.node for view in views if view.status]:
-        # Nodes of older releases do not report their settings.
+        received = {}
         with suppress(ClusterUnreachable):
-            yield from settings_mismatch_findings(
-                Responses(responding, routes.fetch_node_settings).received
-            )
+            received = Responses(responding, routes.fetch_node_settings).received
+        yield from settings_mismatch_findings(received)
+        if unread := [node.id for node in responding if node.id not in received]:
+            yield make_finding("settings-unread", *unread)
     if settings.secure:
         expiring = ClusterFiles(var).expiring_certificates(time.time())
         yield from certificate_findings(str(var.cluster_file), expiring)

@@ -36,7 +36,7 @@ FindingCode = Literal[
     "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
-    "erasure-undelivered", "unwiped", "few-copies",
+    "erasure-undelivered", "unwiped", "few-copies", "settings-unread",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -663,6 +663,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice=lambda v: f"correct its cluster file, then run `stele restart {v['nodes']}`",
             cause="The cluster file was edited on some hosts only, or a node was not restarted.",
             degrades_cluster=False,
+        ),
+        "settings-unread": FindingType(
+            Severity.NOTE,
+            symptom="did not report its settings, so they were not compared with the others",
+            advice="run `stele doctor` again; if this persists, upgrade the node",
+            cause="The request failed, or the node's release does not report its settings.",
         ),
         "few-copies": FindingType(
             Severity.WARNING,

@@ -18,9 +18,14 @@ def test_nodes_restart_in_turn_and_a_broken_one_spares_the_rest(make_cluster, mo
     cluster = make_cluster(nodes=3, config=QUICK)
     cluster.up()
     assert "--all" in cluster.stele("restart", exit_code=2).stderr
+    file = cluster.var.cluster_file
+    file.write_text(file.read_text().replace("bytes_max = 2048", "bytes_max = 4096"))
+    cluster.stele("restart", "a1")
+    assert "content_bytes_max" in cluster.stele("doctor", exit_code=1).stdout
     cluster.stele("stop", "a3")
     printed = cluster.stele("restart", "--all").stdout
     assert steps_in(printed) == ["a3 ready", "stopped a1", "a1 ready", "stopped a2", "a2 ready"]
+    assert "settings" not in cluster.stele("doctor", exit_code=None).stdout
 
     cluster.var.secret_file.write_text("ab" * 32)
     with monkeypatch.context() as patch:

@@ -96,7 +96,7 @@ def test_every_command_has_json_output_and_untruncated_help(capsys):
     assert [name for name, its in options.items() if not {"-o", "--output"} <= its] == []
     told, _ = stele(capsys, "--help")
     assert "..." not in told.replace("[ARGS]...", "")
-    assert ":\n  status      Show the state of every node.\n" in told
+    assert "Everyday commands:\n  up          Start a local cluster," in told
     assert stele(capsys, "--version") == (f"stele {version('stele')}\n", "")
 
 

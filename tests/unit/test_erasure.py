@@ -101,7 +101,9 @@ class Node:
     async def run_erasures(self):
         local = self.requests
         for service in (local.sets, local.executor, local.rewriter):
-            while await service.run_once() is RunOutcome.BUSY:
+            # The executor has work until it sleeps, but counts as busy only during a scan.
+            more = list(RunOutcome) if service is local.executor else [RunOutcome.BUSY]
+            while await service.run_once() in more:
                 pass
 
     async def erase_now(self, tombstone=ERASED):

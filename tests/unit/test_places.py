@@ -21,7 +21,7 @@ MOVES = {"rename", "renames", "move", "link", "hardlink_to", "copy2", "copyfile"
 OTHER_MOVES = {
     "_replace_database": "gets its path from unused_path_for_old_database",
     "_link_or_copy": "copies one file for recover_old_databases",
-    "update_nodes_in_cluster_file": "the cluster file",
+    "_replace_cluster_file": "the cluster file",
     "create": "the cluster file",
 }
 

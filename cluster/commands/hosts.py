@@ -120,8 +120,8 @@ def new(
     credentials. It does not start any nodes.
 
     With --from, it converts an existing local cluster into a secure one. The nodes keep their
-    names, settings and documents. Pass --node for each; to secure the nodes on this machine, `stele
-    up --secure` is simpler.
+    names, settings and documents. Without --node they stay on this host, for which
+    `stele up --secure` is simpler.
     """
     specs = [parse_host_spec(spec) for spec in node or ()]
     old_cluster = None if like is None or is_backup(like) else ClusterDirectory(Path(like))

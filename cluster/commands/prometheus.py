@@ -18,7 +18,7 @@ from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.formatting import format_count
 
 _LAST_BACKUP_TIME_METRIC: Final = "stele_backup_complete_timestamp_seconds"
-#: The label has only the start of the cluster's id, which would let a reader test guesses of keys.
+#: The label has only the start of the cluster's id. The full id lets a reader test guesses of keys.
 _CLUSTER_LABEL_LENGTH: Final = 8
 _BASE_CONFIGURATION: Final = """\
 # Prometheus configuration for a Stele cluster. Put rules.yml in the same directory, and create

@@ -46,6 +46,15 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         "status": "status.show_status",
         "doctor": "status.show_doctor",
         "logs": "logs.show_logs",
+        "config": _CommandGroup(
+            help="Show, change or validate settings.",
+            commands={
+                "get": "settings.get_setting",
+                "set": "settings.set_setting",
+                "unset": "settings.unset_setting",
+                "check": "configuration.check_config",
+            },
+        ),
         "put": "put.put",
         "get": "documents.get",
         "take": "documents.take",
@@ -127,9 +136,6 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
     },
     "Planning and configuration": {
         "capacity": "capacity.capacity",
-        "config": _CommandGroup(
-            help="Validate configuration files.", commands={"check": "configuration.check_config"}
-        ),
         "edge": _CommandGroup(
             help="Generate a configuration for Envoy or HAProxy.",
             commands={"config": "configuration.configure_edge"},

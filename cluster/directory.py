@@ -14,7 +14,7 @@ cluster, it holds these files:
     run/<id>.pid                  a node's process id; exists as long as the node should run
     run/lock                      locked by the supervisor
     run/edge.json                 the load balancer's configuration
-    run/edge-nodes-<region>.json  the load balancer's node list for a region
+    run/edge-*.json               the parts of that configuration that change while it runs
 
 Rules
 -----

@@ -25,6 +25,8 @@ from kvnode.admin.listener import Route
 from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.client import ClusterClient
 from kvnode.config.credentials import ProcessCredentials, read_credentials
+from kvnode.config.overrides import read_pinned_keys
+from kvnode.config.running import RunningSettings
 from kvnode.coredumps import disable_core_dumps
 from kvnode.errors import ConfigError
 from kvnode.process import LogAndSignals, run_program
@@ -89,8 +91,7 @@ def _create_cluster_client(
         rings=build_initial_rings(settings),
         region=region,
         addresses={node.node_id: (node.host, node.rpc_port) for node in nodes},
-        lifecycle=settings.lifecycle,
-        reuses_deleted_keys=settings.documents.reuse_deleted_keys,
+        config=RunningSettings(settings, read_pinned_keys()),
         clock=process.clock,
         entropy=process.entropy,
         log=process.log,
@@ -116,6 +117,11 @@ def _health_checks(
         HealthCheckResult("time", CheckSeverity.UNREADY, client.clock_guard.wrong_clock_message),
         HealthCheckResult(
             "capacity", CheckSeverity.WARNING, process.capacity.shortage_warning_text
+        ),
+        HealthCheckResult(
+            "settings",
+            CheckSeverity.WARNING,
+            "; ".join(dict.fromkeys(client.config.problems.values())),
         ),
         HealthCheckResult("certificate", CheckSeverity.WARNING, certificate_warning),
         HealthCheckResult(
@@ -156,6 +162,7 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: LogAndSig
 
     name, peers = f"docservice-{arguments.port}", settings.region_nodes(region)
     tracer = Tracer(name, settings.trace, process.clock, process.entropy)
+    client.config.watch(lambda changed: tracer.apply_settings(changed.trace))
     try:
         async with process.serving(
             client,
@@ -165,12 +172,13 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: LogAndSig
                 client.new_rpc_requester(PEER_TIMEOUT_S),
                 lambda: [node.node_id for node in peers],
             ),
+            config=client.config,
             eraser=client,
             region=region,
             host=host,
             ports=(arguments.port, arguments.ops_port),
             checks=health_checks,
-            routes=[Route("GET", "status", status)],
+            routes=[Route("GET", "status", status), Route("GET", "settings", client.config.report)],
             home=file.parent,
             drain=draining.set,
             stop=stop.set,

@@ -169,6 +169,15 @@ class SessionUnreachable(Unavailable):
     code = "session-unreachable"
 
 
+def size_limit_remedy(size: int | None, limit: int) -> str:
+    """Return a clause with the command that would allow ``size`` bytes, or "" if none would."""
+    if max(size or 0, limit + 1) > CONTENT_BYTES_MAX:
+        return ""
+    # The next power of ten leaves room for similar documents.
+    enough = 10 ** len(str(size - 1)) if size else CONTENT_BYTES_MAX
+    return f"; to raise it, run `stele config set documents.content_bytes_max {enough}`"
+
+
 class ContentTooLarge(StoreError):
     """The content exceeds ``documents.content_bytes_max``."""
 
@@ -177,9 +186,7 @@ class ContentTooLarge(StoreError):
     def __init__(self, size: int | None, limit: int) -> None:
         """Build the message. ``size`` is None if the content was not read completely."""
         found = "too large" if size is None else f"{size:,} bytes"
-        remedy = (
-            "; documents.content_bytes_max can raise the limit" if limit < CONTENT_BYTES_MAX else ""
-        )
+        remedy = size_limit_remedy(size, limit)
         super().__init__(f"content is {found}, and the limit is {limit:,} bytes{remedy}")
 
 

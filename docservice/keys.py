@@ -47,7 +47,9 @@ from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import ClusterSettings, Quorum, resolve_quorum
 from kvnode.work import await_callback_result
 
-_REMEDY: Final = "To reuse deleted keys at once, set documents.reuse_deleted_keys = true"
+_REMEDY: Final = (
+    "To reuse deleted keys at once, run `stele config set documents.reuse_deleted_keys true`"
+)
 _REMEDY_BEFORE_FINALIZING: Final = (
     "To reuse keys at once, run `stele upgrade finalize`; deleted keys also need "
     "documents.reuse_deleted_keys = true"

@@ -1,11 +1,10 @@
 """Start-up code shared by nodes and standalone document services: listeners, limits, metrics."""
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import Final
 
 from aiohttp import web
 from prometheus_client import CollectorRegistry
@@ -14,9 +13,9 @@ from prometheus_client.core import Metric
 from docservice.authentication import Authenticator
 from docservice.http.providerkeys import open_identity_provider
 from docservice.http.server.listener import Listener
-from docservice.http.serving import serve_documents
+from docservice.http.serving import build_application, serve_documents
 from docservice.redis.metrics import RedisMetrics
-from docservice.redis.serving import serve_redis
+from docservice.redis.serving import RedisPort
 from docservice.service import Service
 from kvnode.admin.health import HealthCheckResult
 from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
@@ -36,6 +35,7 @@ from kvnode.capacity.limits import (
     overflow_connection_limit,
     raise_open_file_limit,
 )
+from kvnode.config.running import RunningSettings
 from kvnode.errors import CannotStart
 from kvnode.process import SHUTDOWN_GRACE_S, LogAndSignals
 from kvnode.replica.access import AccessRegistry
@@ -46,10 +46,8 @@ from kvnode.services.jobs import Jobs
 from kvnode.storage.commit import WRITE_BUFFER_BYTES
 from kvnode.store import DocumentStore, LocalReplica, SubjectEraser
 from kvnode.system import SystemClock, SystemEntropy, tune_garbage_collector
-from kvnode.topology.settings import ClusterSettings
+from kvnode.topology.settings import ClusterSettings, HttpSettings
 from kvnode.views.rates import Traffic
-
-_PORT_MAX: Final = 65_535
 
 
 class DocumentServiceProcess:
@@ -73,19 +71,16 @@ class DocumentServiceProcess:
         *,
         tables: bool,
     ) -> None:
-        open_files_max = raise_open_file_limit()
+        self._open_files_max = raise_open_file_limit()
         self.log, self.events, self.signals = program
         memory = MemoryMonitor()
         #: The size of LevelDB's write buffer, which is 0 if this process has no database.
         self.write_buffer_bytes = fit_write_buffer_to_memory_limit(
             WRITE_BUFFER_BYTES if tables else 0, memory.container_limit_bytes
         )
-        settings = cap_request_memory_to_limit(
-            settings, memory.container_limit_bytes, self.write_buffer_bytes, self.log
-        )
-        self.settings = cap_connections_to_file_limit(
-            settings, open_files_max, self.log, tables=tables
-        )
+        self._memory_limit_bytes, self._has_tables = memory.container_limit_bytes, tables
+        #: The settings in the file.
+        self.settings = settings
         #: The cluster secret.
         self.secret = secret
         self.certificates = certificates
@@ -98,15 +93,42 @@ class DocumentServiceProcess:
             self.settings.http,
             self.clock.monotonic_s,
             memory.available_bytes,
-            rejection_slots_max=overflow_connection_limit(
-                self.settings, open_files_max, tables=tables
-            ),
             release_free_memory=release_free_memory,
         )
+        self._fit_capacity(settings)
         #: The Prometheus registry of this process's metrics.
         self.registry = CollectorRegistry()
         self.metrics = HttpMetrics(self.registry, self.clock)
         self._redis_metrics = RedisMetrics()
+        self.registry.register(self._redis_metrics)
+
+    def _fit_capacity(self, settings: ClusterSettings) -> None:
+        """Set the limits on clients, lowered to fit this machine. Raises CannotStart."""
+        files_max, tables, capacity = self._open_files_max, self._has_tables, self.capacity
+        self._fitted_limits = _capacity_limits(settings.http)
+        settings = cap_request_memory_to_limit(
+            settings, self._memory_limit_bytes, self.write_buffer_bytes, self.log
+        )
+        capacity.reserved_bytes_max = settings.http.memory_bytes_max
+        settings = cap_connections_to_file_limit(settings, files_max, self.log, tables=tables)
+        capacity.connections_max = settings.http.connections_max
+        capacity.rejection_slots_max = overflow_connection_limit(settings, files_max, tables=tables)
+
+    def _refit_capacity(self, config: RunningSettings) -> None:
+        """Apply changed limits on clients, and report those that this machine cannot meet."""
+        http, capacity = config.settings.http, self.capacity
+        if _capacity_limits(http) == self._fitted_limits:
+            return
+        # The previous connection limit then stays, which is reported below.
+        with suppress(CannotStart):
+            self._fit_capacity(config.settings)
+        for key, fitted, wanted, limit in (
+            ("http.connections_max", capacity.connections_max, http.connections_max, "open files"),
+            ("http.memory_bytes_max", capacity.reserved_bytes_max, http.memory_bytes_max, "memory"),
+        ):
+            config.failures.pop(key, None)
+            if fitted < wanted and config.is_overridden(key):
+                config.failures[key] = f"the process's limit on {limit} allows only {fitted}"
 
     def request_counts(self) -> Traffic:
         """Return the counts of document requests, summed over all protocols."""
@@ -119,6 +141,7 @@ class DocumentServiceProcess:
         access: AccessRegistry,
         traces: TraceEndpoints,
         *,
+        config: RunningSettings,
         eraser: SubjectEraser,
         region: str,
         host: str,
@@ -138,6 +161,7 @@ class DocumentServiceProcess:
         """Serve the document and admin APIs inside a ``with`` block, then shut down gracefully.
 
         Args:
+            config: The settings that are in effect, which the listeners follow.
             ports: The port of the document API, and the port of the admin API. The Redis port is
                 derived from the document API's port.
             home: The directory of the cluster file, against which relative paths are resolved.
@@ -149,7 +173,7 @@ class DocumentServiceProcess:
             counts: The metrics for the calls to the store.
             local_replica: This process's database, for the fast path of local reads.
         """
-        settings, tracer, certificates = self.settings, traces.tracer, self.certificates
+        settings, tracer, certificates = config.settings, traces.tracer, self.certificates
         async with (
             export_spans(tracer, settings.trace, self.log) as exporter,
             open_identity_provider(settings.auth, home, self.log, directory) as provider,
@@ -190,7 +214,6 @@ class DocumentServiceProcess:
                 capacity=self.capacity,
                 tls=certificates.contexts.http_server_context if certificates else None,
             )
-            await self._serve_redis(service, listener, host)
             operations = AdminListenerConfig(
                 cluster_id=settings.cluster_id,
                 metrics_registry=self.registry,
@@ -204,6 +227,30 @@ class DocumentServiceProcess:
                 allowed_hosts=operations_port_hosts(settings, host),
                 add_console_routes=pages(operators) if pages else None,
             )
+
+            def apply_settings(changed: ClusterSettings) -> None:
+                self._refit_capacity(config)
+                operations.allowed_hosts = operations_port_hosts(changed, host)
+                if changed is not service.settings:
+                    service.apply_settings(changed)
+                    listener.apply_settings(changed.http)
+                    listener.replace_application(
+                        build_application(service, changed.http, tracer, self.metrics, self.log)
+                    )
+
+            # The settings may have changed while the port was being opened.
+            apply_settings(config.settings)
+            config.watch(apply_settings)
+            redis = RedisPort(
+                service,
+                config.settings,
+                listener,
+                host=host,
+                metrics=self._redis_metrics,
+                log=self.log,
+                tls=certificates.contexts.http_server_context if certificates else None,
+            )
+            await redis.follow(config)
             admin = await AdminListener(operations).start(
                 host, ports[1], listener.log_failed_handshake
             )
@@ -215,31 +262,13 @@ class DocumentServiceProcess:
                 reload=certificates.reload if certificates else lambda: None,
             )
             yield listener
+            redis.stop_following()
             await listener.stop(SHUTDOWN_GRACE_S)
             await admin.stop()
 
-    async def _serve_redis(self, service: Service, listener: Listener, host: str) -> None:
-        """Open the Redis port if it is enabled. Raises CannotStart or OSError."""
-        redis = self.settings.redis
-        port = redis.port(listener.port)
-        if port is None:
-            return
-        if not 1 <= port <= _PORT_MAX:
-            raise CannotStart(
-                f"the Redis port would be {port}, but it must be from 1 to {_PORT_MAX}; change the "
-                f"HTTP port ({listener.port}) or redis.port_offset ({redis.port_offset})"
-            )
-        self.registry.register(self._redis_metrics)
-        await serve_redis(
-            service,
-            self.settings,
-            listener,
-            host=host,
-            port=port,
-            metrics=self._redis_metrics,
-            log=self.log,
-            tls=self.certificates.contexts.http_server_context if self.certificates else None,
-        )
+
+def _capacity_limits(http: HttpSettings) -> tuple[int, int]:
+    return http.connections_max, http.memory_bytes_max
 
 
 def auth_and_quota_metrics(service: Service) -> Iterator[Metric]:

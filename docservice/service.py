@@ -13,6 +13,7 @@ token's signature is verified again only after the keys have changed
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -79,7 +80,6 @@ class Service:
         local_replica: LocalReplica | None = None,
     ) -> None:
         self.region = region
-        self.settings = settings
         #: This process's replica, if it has one.
         self.local_replica = local_replica
         #: The metrics of calls to the store, if they are collected.
@@ -90,28 +90,35 @@ class Service:
         self.quotas: Quotas | None = None
         self._store, self._eraser, self._secret = store, eraser, secret
         self._clock, self._wall_ms = clock, clock.wall_ms
-        #: The default tenant's documents. Adapters use the ``document_service`` of a caller.
-        self.documents = DocumentService(
+        self._log = log
+        self._new_document_service = partial(
+            DocumentService,
             store,
-            settings,
             clock=clock,
             entropy=entropy,
             region=region,
             secret=secret,
             counts=counts,
             local_replica=local_replica,
-            events=DocumentEventLogger(log, clock, settings.log.documents_per_s),
             has_tenants=authenticator is not None,
         )
-        #: The caller of all requests in a cluster without tokens; otherwise None.
-        self.anonymous_caller = self._new_caller(DEFAULT_TENANT) if authenticator is None else None
-        self._callers_by_token: ApproximateLruCache[tuple[Caller, Grant, QuotaAccount]] = (
-            ApproximateLruCache(_AUTH_CACHE_BYTES_MAX)
-        )
+        self.apply_settings(settings)
         if authenticator is not None:
             self.quotas = Quotas(authenticator.access, clock)
             authenticator.access.change_callbacks.append(self._reset_auth_cache_and_quotas)
             authenticator.verifier.key_change_callbacks.append(self._reset_auth_cache_and_quotas)
+
+    def apply_settings(self, settings: ClusterSettings) -> None:
+        """Rebuild all tenants' services. Requests in flight finish with the previous ones."""
+        self.settings = settings
+        events = DocumentEventLogger(self._log, self._clock, settings.log.documents_per_s)
+        #: The default tenant's documents. Adapters use the ``document_service`` of a caller.
+        self.documents = self._new_document_service(settings, events=events)
+        #: The caller of all requests in a cluster without tokens; otherwise None.
+        self.anonymous_caller = None if self.authenticator else self._new_caller(DEFAULT_TENANT)
+        self._callers_by_token: ApproximateLruCache[tuple[Caller, Grant, QuotaAccount]] = (
+            ApproximateLruCache(_AUTH_CACHE_BYTES_MAX)
+        )
 
     def authorize_and_charge_quota(
         self, token: str, scope: Scope | None, address: Callable[[], str]

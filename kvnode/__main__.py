@@ -23,6 +23,7 @@ from kvnode.config.clusterfile import find_node
 from kvnode.config.commands import LocalCommandRewriter
 from kvnode.config.credentials import read_credentials
 from kvnode.config.nodefile import credentials_owner_name
+from kvnode.config.overrides import read_pinned_keys
 from kvnode.coredumps import disable_core_dumps
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock
 from kvnode.log import Log
@@ -246,6 +247,7 @@ def _build_node(
         is_secure=process.is_secure,
         release=process.release,
         coalescing=TimerCoalescer(process.entropy.uniform(0.0, COALESCING_INTERVAL_S)),
+        pinned_keys=read_pinned_keys(),
     )
 
 
@@ -279,12 +281,13 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
             node.coordinator,
             node.access,
             traces,
+            config=node.config,
             eraser=node.erasures,
             region=node.region,
             host=node.listen_host,
             ports=(node.own_settings.http_port, node.own_settings.ops_port),
             checks=partial(run_checks, node),
-            routes=admin_routes(node, given.settings),
+            routes=admin_routes(node),
             home=home,
             drain=node.background.drain.mark_stopping,
             stop=node.request_stop,

@@ -20,12 +20,13 @@ Rules for layout changes
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from math import inf
 from typing import Final
 
 from kvnode.capacity.capacity import Capacity
+from kvnode.config.running import RunningSettings
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
@@ -52,7 +53,8 @@ from kvnode.rpc.transport import Transport
 from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S, Certificates
 from kvnode.security.tokens import TokenSigner
 from kvnode.services.access import AccessRegistrySync
-from kvnode.services.background import BackgroundServices, create_background_throttle
+from kvnode.services.background import BackgroundServices, background_rates
+from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.context import ServiceContext
 from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChangeService
@@ -114,6 +116,8 @@ class Node:
     """A storage node, built on the engine, disk, clock and entropy source that it is given.
 
     Args:
+        settings: The settings in this node's file.
+        pinned_keys: The settings that the cluster may not override.
         certificates: This node's TLS certificate and its trusted CAs. None disables TLS.
         listen: The address to bind to, if it differs from the address that peers connect to.
         is_secure: Whether the cluster uses TLS and tokens.
@@ -140,8 +144,9 @@ class Node:
         is_secure: bool = False,
         release: str = "",
         coalescing: TimerCoalescer | None = None,
+        pinned_keys: Collection[str] = (),
     ) -> None:
-        self.settings = settings
+        self.config = RunningSettings(settings, pinned_keys)
         self.own_settings = own
         self.region = own.region
         self.clock = clock
@@ -162,16 +167,18 @@ class Node:
         self._timer_coalescing = coalescing
         self._engine = engine
         self.disk = disk
-        self.background_throttle = create_background_throttle(settings)
+        self.background_throttle = BackgroundThrottle(background_rates(settings))
         self._service_runner = Runner(clock, entropy, coalescing)
-        # A key conflict discards a document's content, so a sample of conflicts is logged even if
-        # document logging is off.
-        self._conflict_log_sampler = LogRateLimiter(max(1, settings.log.documents_per_s))
         #: Whether this node has ever been connected to all peers of its region at once. After that,
         #: a peer without a connection is down. Before that, it may just be slow to start.
         self.has_reached_all_peers = False
         self._services_task: asyncio.Task[None] | None = None
         self._started_at_s = -inf
+
+    @property
+    def settings(self) -> ClusterSettings:
+        """The settings that are in effect now."""
+        return self.config.settings
 
     @property
     def token_signer(self) -> TokenSigner:
@@ -222,7 +229,11 @@ class Node:
         load_layouts_from_disk(self._engine, self.rings)
         # Time 0 keeps all entries. They are expired later, once the clock has been checked.
         self.access.load_from_disk(0)
+        self.config.set_overrides(self.access.setting_overrides)
+        self.config.freeze_restart_settings()
         self._build_components(identity, incarnation_id)
+        self._apply_settings(self.settings)
+        self.config.watch(self._apply_settings)
         self.state.load_from_disk()
         if not self.replica.load_from_disk():
             self.log.warning("trees.rebuilt", reason="they don't match their stored total")
@@ -367,10 +378,7 @@ class Node:
         )
         #: For each other region, the time up to which its writes have arrived here.
         self.watermarks = Watermarks(self.rings, self.own_settings.node_id)
-        slack_ms = round(settings.lifecycle.clock_skew_max_s * 1000)
-        self.other_regions = CrossRegionReader(
-            requests, self.watermarks, slack_ms + settings.http.request_timeout_ms
-        )
+        self.other_regions = CrossRegionReader(requests, self.watermarks, self._write_delay_max_ms)
         other_regions = self.other_regions if self.watermarks.regions else None
         self.coordinator = Coordinator(requests, self.entropy, other_regions)
         self.vote_settler = VoteSettler(requests, self.coordinator.elections)
@@ -379,6 +387,23 @@ class Node:
             partial(increase_incarnation, self._engine, identity, incarnation_id),
         )
         self._dispatch = self._new_rpc_dispatcher()
+
+    @property
+    def _write_delay_max_ms(self) -> int:
+        """The longest time between a document's timestamp and its write."""
+        skew_ms = round(self.settings.lifecycle.clock_skew_max_s * 1000)
+        return skew_ms + self.config.request_timeout_ms_max
+
+    def _apply_settings(self, settings: ClusterSettings) -> None:
+        """Pass the live settings to the components that keep their own copy."""
+        self.tracer.apply_settings(settings.trace)
+        self.replica.apply_settings(settings)
+        self.other_regions.slack_ms = self._write_delay_max_ms
+        self.background_throttle.rates_bytes_per_s = background_rates(settings)
+        # A key conflict discards a document's content, so a sample of conflicts is logged even if
+        # document logging is off.
+        self._conflict_log_sampler = LogRateLimiter(max(1, settings.log.documents_per_s))
+        self._service_runner.wake_rescheduled_services()
 
     def _build_services(
         self, context: ServiceContext, increase_incarnation: Callable[[int], None]
@@ -393,6 +418,9 @@ class Node:
         )
         self.access_sync = AccessRegistrySync(context, self.access)
         self.access.change_callbacks.append(self._apply_address_overrides)
+        self.access.change_callbacks.append(
+            lambda: self.config.set_overrides(self.access.setting_overrides)
+        )
         #: Records the disks that have left the cluster, and may still hold content.
         self.former_disks = FormerDisks(context, self.access, self.access_sync)
         self.upgrade = RollingUpgrade(context)
@@ -491,7 +519,7 @@ class Node:
 
     def _build_service_context(self, incarnation: Incarnation) -> ServiceContext:
         return ServiceContext(
-            settings=self.settings,
+            config=self.config,
             node_settings=self.own_settings,
             incarnation=incarnation,
             rings=self.rings,

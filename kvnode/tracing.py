@@ -177,9 +177,14 @@ class Tracer:
         )
         #: Called with every finished span.
         self.export: Callable[[Span], None] | None = None
-        self.slow_threshold_s = settings.slow_ms / 1000
         #: The wall time at which the monotonic clock read 0.
         self._wall_clock_offset_us = 0
+        self.span_count = 0
+        self.apply_settings(settings)
+
+    def apply_settings(self, settings: TraceSettings) -> None:
+        """Restart the sampling with new settings. This replaces ``should_sample``."""
+        self.slow_threshold_s = settings.slow_ms / 1000
         self._sample_ratio = settings.sample_ratio
         #: Returns whether to trace a request whose client has made no sampling decision. Every
         #: request calls this, so it runs no Python code between two sampled requests.
@@ -188,7 +193,6 @@ class Tracer:
         ).__next__
         self._trace_limiter = LogRateLimiter(settings.per_s_max)
         self._unsampled_span_limiter = LogRateLimiter(settings.per_s_max)
-        self.span_count = 0
 
     def _sampling_decisions(self) -> Iterator[Iterable[bool]]:
         """Yield whether to trace each request: a run of False values, then one True, and so on.

@@ -6,5 +6,6 @@ fanout.py     sends a request to several nodes
 findings.py   turns a connection error into a finding
 polling.py    polls nodes repeatedly, for live commands
 erasure.py    looks for a document, and erases it
+settings.py   reads the nodes' settings, and waits for a change
 jobs.py       follows repairs, drains and layout changes
 """

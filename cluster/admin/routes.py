@@ -4,8 +4,6 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote
 
-import msgspec
-
 from cluster.admin.api import NoResponse, Request, get, post
 from cluster.admin.fanout import Responses
 from kvnode.topology.settings import NodeSettings
@@ -45,18 +43,6 @@ fetch_tokens_and_quotas = get("/admin/tokens", TokensAndQuotasView)
 def fetch_node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) -> NodeStatus:
     """Fetch a node's status. With ``brief``, its list of cluster members omits healthy ones."""
     return get(f"/admin/status{'?brief' if brief else ''}", NodeStatus)(node, timeout_s)
-
-
-class _Settings(msgspec.Struct):
-    tables: dict[str, dict[str, Any]]
-
-
-def fetch_node_settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Fetch a node's settings as {TOML table: {key: value}}.
-
-    Raises NoResponse for nodes of older releases, which lack this route.
-    """
-    return get("/admin/settings", _Settings)(node, timeout_s).tables
 
 
 def fetch_former_disks(nodes: Sequence[NodeSettings]) -> dict[str, list[FormerDisk]]:

@@ -12,8 +12,8 @@
     layout.py          layout, leave, forget     regions.py      region
     hosts.py           cluster, add, renew       service.py      run, unit
     tokens.py          token, tenant, operator   upgrade.py      upgrade
-    configuration.py   config, edge              prometheus.py   prometheus
-    capacity.py        capacity
+    configuration.py   config check, edge        prometheus.py   prometheus
+    settings.py        config get, set, unset    capacity.py     capacity
 
     options.py   shared options, and the printing of results
     access.py    connects the commands for documents to the HTTP API

@@ -1,4 +1,4 @@
-"""``stele config`` validates a cluster file, and ``stele edge`` configures a load balancer."""
+"""``stele config check`` validates a file, and ``stele edge`` configures a load balancer."""
 
 from pathlib import Path
 from typing import Annotated, Final, Literal
@@ -6,16 +6,21 @@ from typing import Annotated, Final, Literal
 import typer
 from msgspec.structs import replace
 
+from cluster.admin.fanout import ClusterUnreachable
+from cluster.admin.settings import fetch_common_view, with_cluster_values
 from cluster.commands.options import Invocation, Reporter, parse_address
+from cluster.commands.settings import parse_value
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
 from cluster.edge.policy import LoadBalancerTlsFiles
 from cluster.errors import EXIT_USAGE, CommandError, UsageError
 from cluster.planner import plan_cluster
-from cluster.terminal import print_json
+from cluster.terminal import print_json, print_stderr
 from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.overrides import require_overridable, with_values
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
+from kvnode.topology.settings import ClusterSettings
 from kvnode.views.formatting import format_count
 
 _PLACEHOLDER_CLUSTER_ID: Final = "0" * 32
@@ -72,6 +77,15 @@ def check_config(
         )
 
 
+def _settings_in_effect(call: Invocation) -> ClusterSettings:
+    settings = call.settings
+    try:
+        return with_cluster_values(settings, fetch_common_view(settings.node))
+    except ClusterUnreachable:
+        print_stderr("No node responds, so this ignores any values of `stele config set`.")
+        return settings
+
+
 def configure_edge(
     call: Invocation,
     balancer: Annotated[
@@ -100,13 +114,25 @@ def configure_edge(
             metavar="FILE",
         ),
     ] = "",
+    planned: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            help="Assume a value that you are about to set with `stele config set`.",
+            metavar="KEY=VALUE",
+        ),
+    ] = None,
 ) -> None:
     """Print a load balancer configuration for this cluster.
 
     For Envoy, the output is always JSON. For HAProxy it is the text of haproxy.cfg, or with -o
-    json, a JSON object that contains that text.
+    json, a JSON object that contains that text. Without --file, the values of `stele config set`
+    are fetched from the nodes.
     """
-    settings = read_cluster_file(file) if file else call.settings
+    settings = read_cluster_file(file) if file else _settings_in_effect(call)
+    for name, _, value in (assignment.partition("=") for assignment in planned or ()):
+        require_overridable(name)
+        settings = with_values(settings, {name: parse_value(name, value)})
     if listen:
         host, port = parse_address(listen, "--listen")
         statistics = settings.edge.admin_port or _DEFAULT_LOAD_BALANCER_STATS_PORT

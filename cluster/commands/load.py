@@ -512,14 +512,10 @@ def _advise_on_size_limit(call: Invocation, scan: InputFileScanner) -> None:
         SIZE_LIMIT_SETTING in rejection.reason for rejection in scan.rejections.examples
     ):
         return
-    file, restart = "the cluster file", "restart each node"
-    # A dry run needs no cluster.
-    if call.var.has_cluster() and not call.var.is_remote:
-        file, restart = str(call.var.cluster_file), "run `stele restart --all`"
     print_stderr(
         call.var.add_cluster_option_to_commands(
-            f"To allow larger documents, set content_bytes_max = {CONTENT_BYTES_MAX} under "
-            f"[documents] in {file}, and {restart}."
+            "To allow larger documents, run "
+            f"`stele config set {SIZE_LIMIT_SETTING} {CONTENT_BYTES_MAX}`."
         )
     )
 

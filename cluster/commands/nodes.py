@@ -1,6 +1,7 @@
 """Commands that start and stop a local cluster: up, down, clean, start, stop and restart."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 
@@ -8,7 +9,8 @@ import typer
 
 from cluster import directory
 from cluster.admin import api, routes
-from cluster.admin.fanout import first_response
+from cluster.admin.fanout import ClusterUnreachable, first_response
+from cluster.admin.settings import fetch_common_view, with_cluster_values
 from cluster.commands.like import read_identity
 from cluster.commands.options import (
     Invocation,
@@ -94,6 +96,9 @@ def up(
         authority = None if settings.tls.certificate else credentials.authority_file(call.var)
         access = ClientAccess(token, authority)
     edge = balancer.fetch_load_balancer_state(call.var, settings)
+    # Nodes of release 0.1 report no settings, and use only their file.
+    with suppress(ClusterUnreachable):
+        settings = with_cluster_values(settings, fetch_common_view(settings.node))
     print_start_or_stop_result(call, *describe_endpoints(settings, edge, access), *core)
 
 

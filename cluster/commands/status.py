@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 import typer
 from rich.text import Text
 
-from cluster.admin import api, routes
+from cluster.admin import api
 from cluster.admin.fanout import ClusterUnreachable, Responses
+from cluster.admin.settings import settings_request
 from cluster.commands.options import (
     Invocation,
     NodeOption,
@@ -31,6 +32,7 @@ from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.files import ClusterFiles
 from cluster.local import balancer, survey
+from cluster.local.balancer_settings import is_outdated
 from cluster.local.survey import members_not_in_cluster_file
 from cluster.terminal import create_console, live_display, print_json, watch
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
@@ -40,7 +42,6 @@ from kvnode.views.doctor import (
     ClusterHealth,
     assess_cluster_health,
     diagnose_node_subset,
-    settings_mismatch_findings,
     suspected_peers,
 )
 from kvnode.views.expiry import certificate_findings
@@ -53,6 +54,7 @@ from kvnode.views.formatting import (
     format_size,
 )
 from kvnode.views.nodes import NodeStatus
+from kvnode.views.settings import settings_findings
 
 _WATCH_INTERVAL_S: Final = 1.0
 #: This many findings fit on one screen below the table.
@@ -157,8 +159,10 @@ def _settings_and_certificate_findings(
     if responding := [view.node for view in views if view.status]:
         received = {}
         with suppress(ClusterUnreachable):
-            received = Responses(responding, routes.fetch_node_settings).received
-        yield from settings_mismatch_findings(received)
+            received = Responses(responding, settings_request).received
+        yield from settings_findings(received)
+        if received and all(is_outdated(var, view.overrides) for view in received.values()):
+            yield make_finding("edge-settings", LOAD_BALANCER_NAME)
         if unread := [node.id for node in responding if node.id not in received]:
             yield make_finding("settings-unread", *unread)
     if settings.secure:

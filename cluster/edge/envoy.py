@@ -121,6 +121,30 @@ def envoy_endpoint_discovery_config(settings: ClusterSettings, region: str) -> J
     return {"resources": [{"@type": kind, **_cluster_endpoints_config(settings, region)}]}
 
 
+def split_reloadable_resources(
+    bootstrap: JsonObject, files: Mapping[str, str], version: str
+) -> tuple[JsonObject, dict[str, JsonObject]]:
+    """Move the listeners and clusters into files, which Envoy reloads when they are replaced.
+
+    ``files`` has the paths for "clusters" and "listeners". Returns the new bootstrap configuration,
+    and each file's content by its path. The statistics stay, so that they are always available.
+    """
+    static, sources, contents = {}, {}, {}
+    for kind, source, type_name in (
+        ("clusters", "cds_config", "cluster.v3.Cluster"),
+        ("listeners", "lds_config", "listener.v3.Listener"),
+    ):
+        *reloadable, statistics = bootstrap["static_resources"][kind]
+        static[kind], sources[source] = [statistics], _file_source(files[kind])
+        typed = [{"@type": f"{_TYPE_URL_PREFIX}.config.{type_name}", **item} for item in reloadable]
+        contents[files[kind]] = {"version_info": version, "resources": typed}
+    return bootstrap | {"static_resources": static, "dynamic_resources": sources}, contents
+
+
+def _file_source(path: str) -> JsonObject:
+    return {"path_config_source": {"path": path}, "resource_api_version": "V3"}
+
+
 def _listener(
     settings: ClusterSettings, listener: LoadBalancerListener, secure: LoadBalancerTlsFiles | None
 ) -> JsonObject:
@@ -424,8 +448,7 @@ def _service_discovery_settings(
         return {"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED", **nodes}
     if nodes_files is None:
         return {"type": "STATIC", **nodes}
-    source = {"path_config_source": {"path": nodes_files[region]}, "resource_api_version": "V3"}
-    return {"type": "EDS", "eds_cluster_config": {"eds_config": source}}
+    return {"type": "EDS", "eds_cluster_config": {"eds_config": _file_source(nodes_files[region])}}
 
 
 def _cluster_endpoints_config(settings: ClusterSettings, region: str) -> JsonObject:

@@ -137,6 +137,14 @@ _PRECONDITIONS: Final = tuple(sorted(CONDITIONAL_HEADERS))
 UNCONDITIONAL_PUT: Final = RequestPattern("PUT", forbidden_headers=_PRECONDITIONS)
 #: An attempt that waited on a paused node is assumed not to outlast a TTL of this length.
 _LONG_TTL_S: Final = 3600
+#: The settings that ``stele config set`` can change, and that a load balancer's configuration uses.
+LOAD_BALANCER_KEYS: Final = frozenset(
+    {
+        *("documents.reuse_deleted_keys", "documents.object_ttl_s"),
+        *("http.request_timeout_ms", "http.header_timeout_s", "http.body_timeout_s"),
+        *("http.idle_timeout_s", "http.connections_max", "http.cors_origins"),
+    }
+)
 
 
 def repeatable_writes(settings: ClusterSettings) -> Iterator[RequestPattern]:

@@ -26,6 +26,7 @@ from cluster.admin import api, jobs, routes
 from cluster.admin.fanout import ClusterUnreachable, Responses, first_response, send_admin_request
 from cluster.admin.jobs import fetch_current_layout, fetch_layout_views, newest_layout_view
 from cluster.admin.routes import readiness_request
+from cluster.admin.settings import settings_request
 from cluster.directory import ClusterDirectory, has_database, nodes_by_name
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles
@@ -307,14 +308,16 @@ def _changed_settings(
     """
     try:
         reports = Responses(
-            responding[:LARGE_CLUSTER_THRESHOLD], routes.fetch_node_settings
+            responding[:LARGE_CLUSTER_THRESHOLD], settings_request
         ).received.values()
     except ClusterUnreachable:
         # Nodes of older releases do not report their settings.
         return
     for table, values in settings.values_by_section.items():
         for key, value in values.items():
-            reported = [tables[table][key] for tables in reports if key in tables.get(table, {})]
+            reported = [
+                view.tables[table][key] for view in reports if key in view.tables.get(table, {})
+            ]
             if reported and (common := max(reported, key=reported.count)) != value:
                 yield table, key, common
 

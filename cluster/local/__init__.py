@@ -8,6 +8,7 @@
     credentials.py  the certificates and node files of a secure local cluster
     rolling.py      the order of a rolling restart
     balancer.py     runs Envoy as one more process
+    balancer_settings.py  reconfigures Envoy when settings change
     survey.py       combines the nodes' reports with the state of local processes and disks
 
 Invariant: a command finishes all its validation before it changes anything.

@@ -1,23 +1,31 @@
 """Runs Envoy, the load balancer, as one more process of a local cluster.
 
-Its configuration is generated from the cluster file at each start. The node lists are separate
-files that Envoy reloads when they are replaced, so nodes can join and leave while it runs.
+Its configuration is generated from the cluster file at each start. The node lists, listeners and
+clusters are separate files that Envoy reloads when they are replaced, so nodes and settings can
+change while it runs.
 """
 
 import errno
 import http
 import json
 import shutil
+import time
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from cluster.admin.api import NoResponse, copy_node_settings, get, open_response
 from cluster.directory import ClusterDirectory
-from cluster.edge.envoy import envoy_configuration, envoy_endpoint_discovery_config
+from cluster.edge.envoy import (
+    envoy_configuration,
+    envoy_endpoint_discovery_config,
+    split_reloadable_resources,
+)
 from cluster.edge.policy import READY_PATH, LoadBalancerTlsFiles, backend_name
 from cluster.local import processes
 from kvnode.config.commands import quote_path
+from kvnode.config.overrides import apply_overrides
 from kvnode.config.ports import load_balancer_listeners
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import (
@@ -36,6 +44,8 @@ _ENVOY_DEGRADED_HEALTH_FLAG: Final = "failed_active_degraded_check"
 #: Envoy's worker threads. There are few, because a local cluster shares its machine.
 _WORKER_THREADS: Final = 2
 _ADMIN_TIMEOUT_S: Final = 2.0
+#: After a reload, an old connection is closed after its next response, or after this time.
+RELOAD_DRAIN_S: Final = 10
 #: How long Envoy may keep a line before it writes it to the log.
 _LOG_FLUSH_INTERVAL_MS: Final = "200"
 
@@ -69,12 +79,61 @@ def write_load_balancer_config(
     """Write Envoy's configuration files. The nodes need not be running yet."""
     var.load_balancer_config_file.parent.mkdir(exist_ok=True)
     _write_envoy_node_lists(var, settings)
+    write_reloadable_config(var, apply_overrides(settings, read_overrides(var))[0], tls_files)
+
+
+def write_reloadable_config(
+    var: ClusterDirectory, settings: ClusterSettings, tls_files: LoadBalancerTlsFiles | None
+) -> str:
+    """Write the files that depend on the settings, and return their version."""
     files = {
         region: str(var.load_balancer_endpoints_file(region).resolve())
         for region in settings.region_names
     }
-    configuration = json.dumps(envoy_configuration(settings, files, tls_files), indent=2)
-    var.load_balancer_config_file.write_text(configuration, encoding="utf-8")
+    version = str(time.time_ns())
+    bootstrap, contents = split_reloadable_resources(
+        envoy_configuration(settings, files, tls_files),
+        {kind: str(_run_file(var, kind).resolve()) for kind in ("clusters", "listeners")},
+        version,
+    )
+    for path, content in (*contents.items(), (str(var.load_balancer_config_file), bootstrap)):
+        replace_file(Path(path), json.dumps(content, indent=2))
+    return version
+
+
+def has_reloaded(settings: ClusterSettings, version: str, *, is_drained: bool) -> bool:
+    """Return whether Envoy uses a version of its files. Raises NoResponse.
+
+    Args:
+        is_drained: Also require that no connection still uses an earlier version.
+    """
+    request = get("/stats?format=json&filter=_manager", dict[str, list[dict[str, Any]]])
+    reported = request(_statistics_port_as_dummy_node(settings), _ADMIN_TIMEOUT_S)["stats"]
+    values = {statistic.get("name"): statistic.get("value") for statistic in reported}
+    expected: dict[str, object] = {
+        "cluster_manager.cds.version_text": version,
+        "listener_manager.lds.version_text": version,
+        "cluster_manager.warming_clusters": 0,
+        "listener_manager.total_listeners_warming": 0,
+    }
+    if is_drained:
+        expected["listener_manager.total_filter_chains_draining"] = 0
+    return all(values.get(name) == value for name, value in expected.items())
+
+
+def read_overrides(var: ClusterDirectory) -> dict[str, object]:
+    """Return the load balancer's copy of the overrides, with which it starts before the nodes."""
+    file = _run_file(var, "overrides")
+    return dict(json.loads(file.read_bytes())) if file.exists() else {}
+
+
+def write_overrides(var: ClusterDirectory, overrides: Mapping[str, object]) -> None:
+    if overrides != read_overrides(var):
+        replace_file(_run_file(var, "overrides"), json.dumps(overrides))
+
+
+def _run_file(var: ClusterDirectory, kind: str) -> Path:
+    return var.load_balancer_config_file.with_name(f"edge-{kind}.json")
 
 
 def load_balancer_command(var: ClusterDirectory) -> list[str]:
@@ -115,6 +174,7 @@ def envoy_command(envoy: Path, file: Path, log: Path | None = None) -> list[str]
         *("--concurrency", str(_WORKER_THREADS)),
         *("--log-level", "warning", "--log-format", "%Y-%m-%dT%T.%eZ %l %v"),
         "--disable-hot-restart",
+        *("--drain-strategy", "immediate", "--drain-time-s", str(RELOAD_DRAIN_S)),
         *(
             ("--log-path", str(log), "--file-flush-interval-msec", _LOG_FLUSH_INTERVAL_MS)
             if log

@@ -24,7 +24,7 @@ from cluster.admin.api import AccessDenied, NoResponse
 from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import CommandError, translate_keyboard_interrupt
-from cluster.local import balancer, credentials, processes, startup
+from cluster.local import balancer, balancer_settings, credentials, processes, startup
 from cluster.local.startup import StartingProcess
 from cluster.local.supervisor import supervise
 from cluster.local.survey import check_databases_exist, explain_stuck_startup
@@ -357,6 +357,7 @@ def _check_and_prepare_start(
         raise CommandError(f"{_NO_ENVOY_MESSAGE}.")
     processes.check_ports_free(load_balancer_ports(settings), port_advice)
     tls_files = credentials.prepare_load_balancer_files(var) if settings.secure else None
+    balancer_settings.refresh_overrides(var)
     balancer.write_load_balancer_config(var, settings, tls_files)
 
 

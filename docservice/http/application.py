@@ -198,8 +198,8 @@ def _host_not_allowed(host_header: str) -> RequestRefused:
     return RequestRefused(
         "host-not-allowed",
         f"The host name {quote_safely(host_without_port(host_header) or host_header)} is not "
-        "allowed, to prevent DNS rebinding; use an IP address, or add the name to allowed_hosts "
-        "under [http] in the cluster file and restart the nodes",
+        "allowed, to prevent DNS rebinding; use an IP address, or list the allowed names with "
+        "`stele config set http.allowed_hosts NAME,NAME`",
     )
 
 

@@ -21,6 +21,21 @@ from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer
 
 
+def build_application(
+    service: Service, http: HttpSettings, tracer: Tracer, metrics: HttpMetrics, log: Log
+) -> DocumentApplication:
+    """Build the HTTP adapter for the current settings. A change of settings needs a new one."""
+    cors = Cors(http.cors_origins) if http.cors_origins else None
+    replies = ReplyWriter(
+        region=service.region,
+        tokens=service.session_tokens,
+        entropy=tracer.entropy,
+        log=log,
+        cors=cors,
+    )
+    return DocumentApplication(service, replies, http, tracer, metrics)
+
+
 async def serve_documents(
     service: Service,
     http: HttpSettings,
@@ -38,15 +53,7 @@ async def serve_documents(
     Args:
         tls: The context with the server's certificate, or None to serve without TLS.
     """
-    cors = Cors(http.cors_origins) if http.cors_origins else None
-    replies = ReplyWriter(
-        region=service.region,
-        tokens=service.session_tokens,
-        entropy=tracer.entropy,
-        log=log,
-        cors=cors,
-    )
-    app = DocumentApplication(service, replies, http, tracer, metrics)
+    app = build_application(service, http, tracer, metrics, log)
     listener = Listener(app, http, capacity, tracer.clock, log)
     new_connection = partial(Connection, asyncio.get_running_loop(), listener)
     await listener.listen(new_connection, host, port, tls, TLS_REQUIRED_RESPONSE)

@@ -28,6 +28,7 @@ from typing import Final
 import msgspec
 
 from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE
+from docservice.documents import size_limit_remedy
 from docservice.redis.client import UNAUTHENTICATED_COMMAND_BYTES_MAX, Client
 from docservice.redis.dispatch import Command, Dispatcher, KeyCommand
 from docservice.redis.keyspace import ReplyOrCoroutine
@@ -87,10 +88,8 @@ class Connection(ClientSocket):
         self._client = Client(
             client_id, self._client_address, self._reserve_memory, not dispatcher.needs_token
         )
-        self._command_bytes_max = dispatcher.content_bytes_max + COMMAND_SIZE_HEADROOM_BYTES
-        self._parser = Parser(
-            UNAUTHENTICATED_COMMAND_BYTES_MAX if dispatcher.needs_token else self._command_bytes_max
-        )
+        self._parser = Parser(UNAUTHENTICATED_COMMAND_BYTES_MAX)
+        self.apply_size_limit()
         #: A parsed command that has to wait for those in flight.
         self._blocked_command: list[bytes] | None = None
         self._reply_slots: deque[_ReplySlot] = deque()
@@ -110,6 +109,12 @@ class Connection(ClientSocket):
         self._opened_at_s = self._last_active_s = listener.now_s
         self._partial_command_since_s: float | None = None
         self._draining_since_s: float | None = None
+
+    def apply_size_limit(self) -> None:
+        """Adopt the dispatcher's current limit on the size of a value."""
+        self._command_bytes_max = self._dispatcher.content_bytes_max + COMMAND_SIZE_HEADROOM_BYTES
+        if self._client.is_authenticated:
+            self._parser.bytes_max = self._command_bytes_max
 
     # Methods that the event loop calls.
 
@@ -438,8 +443,8 @@ class Connection(ClientSocket):
         else:
             problem = (
                 f"{large.size:,} bytes; the limit is {self._dispatcher.content_bytes_max:,} for a "
-                f"value (documents.content_bytes_max) and {COMMAND_SIZE_HEADROOM_BYTES:,} "
-                "for keys"
+                f"value (documents.content_bytes_max) and {COMMAND_SIZE_HEADROOM_BYTES:,} for keys"
+                f"{size_limit_remedy(large.size, self._dispatcher.content_bytes_max)}"
             )
         return CommandError("content-too-large", f"ERR the command has {problem}")
 

@@ -85,6 +85,12 @@ class Dispatcher:
         self._service, self._log, self._now_s = service, log, clock.monotonic_s
         self.metrics = metrics
         self.needs_token = service.anonymous_caller is None
+        self._clock = clock
+        self.apply_settings(settings)
+
+    def apply_settings(self, settings: ClusterSettings) -> None:
+        """Rebuild the commands. Those in flight finish with the previous settings."""
+        service, metrics, clock = self._service, self.metrics, self._clock
         self.content_bytes_max = settings.documents.content_bytes_max
         keys = KeyCommands(settings, clock)
         #: How many commands of one connection may be in flight.

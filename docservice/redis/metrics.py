@@ -37,6 +37,8 @@ class RedisMetrics(Collector):
     """The Prometheus metrics of the Redis port."""
 
     def __init__(self) -> None:
+        #: Whether the port has ever been open. Until then, there are no metrics.
+        self.is_exported = False
         self.connection_count = 0
         self._histogram_by_command: dict[str, DurationHistogram] = {}
         #: The counts of the commands on keys, by the field of ``Traffic`` that they add to.
@@ -47,11 +49,13 @@ class RedisMetrics(Collector):
         }
 
     def create_histogram(self, command: str, kind: str = "") -> DurationHistogram:
-        """Create and register the latency histogram of a Redis command.
+        """Return the latency histogram of a Redis command, and create it if it is new.
 
         ``kind`` selects the request counter that the command counts towards: "creates", "reads" or
         "deletes". It is empty for a command without keys.
         """
+        if command in self._histogram_by_command:
+            return self._histogram_by_command[command]
         count = self._histogram_by_command[command] = DurationHistogram(
             REQUEST_DURATION_BUCKET_BOUNDS_S
         )
@@ -83,6 +87,8 @@ class RedisMetrics(Collector):
         )
 
     def collect(self) -> Iterator[Metric]:
+        if not self.is_exported:
+            return
         used = {
             command: count
             for command, count in self._histogram_by_command.items()

@@ -69,6 +69,9 @@ class Parser:
     def __init__(self, bytes_max: int) -> None:
         #: The limit on the total length of a command's arguments.
         self.bytes_max = bytes_max
+        #: The limit of a partly parsed command. If it rose after an argument was discarded, the
+        #: command would run without that argument.
+        self._partial_bytes_max = bytes_max
         #: The input that is being parsed, and the position in it.
         self._input_being_parsed, self._position = b"", 0
         #: Input that arrived after ``_input_being_parsed``. Parsing resumes only when it has
@@ -120,15 +123,16 @@ class Parser:
         )
         if missing:
             arguments, size = self._arguments, self._argument_bytes
+            size_max = self._partial_bytes_max
         elif header := _MATCH_ARRAY_HEADER(data, position):
             position, arguments, size = header.end(), [], 0
             self._argument_count = missing = int(header[1])
+            size_max = self.bytes_max if missing <= ARGUMENTS_MAX else -1
         elif data[position] != _ASTERISK:
             return self._parse_inline(data, position)
         else:
             self._buffer_partial_header(data, position, "invalid multibulk length")
             return None
-        size_max = self.bytes_max if self._argument_count <= ARGUMENTS_MAX else -1
         while (
             missing
             and not self._bytes_to_discard
@@ -143,6 +147,7 @@ class Parser:
         self._missing_argument_count = missing
         if missing:
             self._arguments, self._argument_bytes = arguments, size
+            self._partial_bytes_max = size_max
             self._handle_partial_or_bad_argument(data, position, size_max)
             return None
         self._advance_to_next_command(data, position)

@@ -9,11 +9,12 @@ from kvnode.admin.erasure import erase
 from kvnode.admin.listener import Route, RouteResult
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
+from kvnode.admin.settings import change_settings
 from kvnode.admin.stored_names import translate_to_stored_names
 from kvnode.errors import AdminRequestRefused
 from kvnode.node import Node
 from kvnode.services.jobs import Job
-from kvnode.topology.settings import ClusterSettings, host_and_port
+from kvnode.topology.settings import host_and_port
 from kvnode.views.backup import RestoreBatch, StoredNamesRequest
 from kvnode.views.erasure import (
     EraseDocumentsRequest,
@@ -28,14 +29,11 @@ from kvnode.views.layout import LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
     RegionsView,
 )
+from kvnode.views.settings import SettingsChange
 
 
-def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Route]:
-    """Return all routes of a node's admin API.
-
-    ``from_cluster_file`` holds the settings exactly as written in the cluster file. The settings in
-    effect may differ, because a node lowers some limits to fit its machine.
-    """
+def admin_routes(node: Node) -> Sequence[Route]:
+    """Return all routes of a node's admin API."""
     background, changes = node.background, node.layout_changes
 
     def report_route(path: str, build: Callable[..., RouteResult], *, brief: bool = False) -> Route:
@@ -57,7 +55,8 @@ def admin_routes(node: Node, from_cluster_file: ClusterSettings) -> Sequence[Rou
         report_route("conflicts", reports.report_key_conflicts),
         Route("GET", "former-disks", lambda: FormerDisksView(node.former_disks.all())),
         report_route("backup", reports.report_backup_info),
-        Route("GET", "settings", lambda: {"tables": from_cluster_file.values_by_section}),
+        Route("GET", "settings", node.config.report),
+        Route("POST", "settings", partial(change_settings, node), SettingsChange, True),
         Route("GET", "owners/{document_id}", partial(reports.report_document_replicas, node, "")),
         Route(
             "GET",

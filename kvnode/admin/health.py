@@ -12,6 +12,7 @@ from typing import Final, Unpack
 
 import msgspec
 
+from kvnode.config.running import RunningSettings
 from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import ConnectionRejection
@@ -64,6 +65,7 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "probation",
         "erasure",
         "unwiped",
+        "settings",
     }
 )
 _UNREADY_REASON_BY_DRAIN_STATE: Final = {
@@ -219,7 +221,16 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "probation": list(_probation_findings(node)),
         "erasure": list(_erasure_findings(node)),
         "unwiped": list(_unwiped_disk_findings(node)),
+        "settings": list(unapplied_settings_findings(own, node.config)),
     }
+
+
+def unapplied_settings_findings(name: str, config: RunningSettings) -> Iterator[Finding]:
+    """Report the overrides that are not in effect in the process ``name``."""
+    if config.keys_awaiting_restart:
+        yield make_finding("settings-restart", name, keys=config.keys_awaiting_restart)
+    for why, key in {why: key for key, why in reversed(config.problems.items())}.items():
+        yield make_finding("settings-failed", name, keys=key, why=why)
 
 
 def failed_check_messages(checks: list[HealthCheckResult], severity: CheckSeverity) -> list[str]:

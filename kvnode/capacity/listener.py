@@ -140,7 +140,6 @@ class ClientListener:
     """Accepts clients on one or more ports, which share the limits of the ``[http]`` settings."""
 
     def __init__(self, http: HttpSettings, capacity: Capacity, clock: Clock, log: Log) -> None:
-        self.http, self.requests_max = http, http.requests_max
         self.clock, self.monotonic_s = clock, clock.monotonic_s
         #: All connections in order of arrival. Each is removed once it is closed and its work is
         #: done.
@@ -169,6 +168,10 @@ class ClientListener:
         self._handshake_log_sampler = LogRateLimiter(per_s=1)
         self._servers: list[asyncio.Server | TlsServer] = []
         self._tick_timer: asyncio.TimerHandle | None = None
+        self.apply_settings(http)
+
+    def apply_settings(self, http: HttpSettings) -> None:
+        self.http, self.requests_max = http, http.requests_max
         shortest_s = min(http.header_timeout_s, http.body_timeout_s, http.idle_timeout_s)
         self._tick_interval_s = min(
             DEADLINE_CHECK_INTERVAL_S, shortest_s / _DEADLINE_CHECKS_PER_TIMEOUT
@@ -212,6 +215,12 @@ class ClientListener:
         if self._tick_timer is None:
             self._tick_timer = loop.call_later(self._tick_interval_s, self._on_timer)
         return int(server.sockets[0].getsockname()[1])
+
+    def close_port(self, port: int) -> None:
+        """Stop listening on a port. Its connections stay open."""
+        (server,) = (found for found in self._servers if found.sockets[0].getsockname()[1] == port)
+        self._servers.remove(server)
+        server.close()
 
     @property
     def port(self) -> int:

@@ -63,12 +63,7 @@ class ClockGuard:
 
     def __init__(self, clock: Clock, settings: LifecycleSettings) -> None:
         self._clock = clock
-        self._tolerance_s = max(settings.clock_skew_max_s, SKEW_TOLERANCE_MIN_S)
-        self.tolerance_ms = round(self._tolerance_s * 1000)
-        self._skew_warning_s = settings.clock_skew_warning_s
-        self._jump_wait_max_ms = round(
-            min(JUMP_CONFIRMATION_WAIT_MAX_S, settings.tombstone_retention_s) * 1000
-        )
+        self.apply_settings(settings)
         #: Both clocks at the last ``check_for_jump``.
         self._last_check_wall_ms, self._last_check_elapsed_ms = (
             clock.wall_ms(),
@@ -95,6 +90,14 @@ class ClockGuard:
         self.is_wrong_or_jumped_back = False
         #: Called when ``is_wrong`` has changed.
         self.on_is_wrong_change: Callable[[], None] = lambda: None
+
+    def apply_settings(self, settings: LifecycleSettings) -> None:
+        self._tolerance_s = max(settings.clock_skew_max_s, SKEW_TOLERANCE_MIN_S)
+        self.tolerance_ms = round(self._tolerance_s * 1000)
+        self._skew_warning_s = settings.clock_skew_warning_s
+        self._jump_wait_max_ms = round(
+            min(JUMP_CONFIRMATION_WAIT_MAX_S, settings.tombstone_retention_s) * 1000
+        )
 
     # Reading the time ---------------------------------------------------------------------------
 

@@ -3,6 +3,8 @@
     clusterfile.py   reads the cluster file
     template.py      writes the cluster file, with comments
     validation.py    checks the rules that involve several settings
+    overrides.py     applies the values of ``stele config set``, and classifies the settings
+    running.py       holds the settings that are in effect in a process
     ports.py         lists the ports that the cluster file assigns
     tomlfile.py      parses TOML, and explains errors
     encodings.py     detects a file's text encoding

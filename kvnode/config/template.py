@@ -22,7 +22,8 @@ _SHOW_LARGER_UNIT_THRESHOLD: Final = 120
 
 _FILE_HEADER = """\
 # The settings and nodes of a Stele cluster. Nodes read this file when they start, so restart them
-# after an edit. Validate it with `stele config check FILE`.
+# after an edit. Validate it with `stele config check FILE`. `stele config set` changes a setting
+# for the whole running cluster, and takes precedence over this file.
 # A name ends in its unit: _s seconds, _ms milliseconds, _bytes bytes.
 
 # Never change this id. A node whose data directory belongs to another cluster refuses to start.
@@ -57,7 +58,7 @@ _SECURE_CLUSTER_ONLY_TABLES: Final = frozenset({"tls", "auth"})
 SETTING_DESCRIPTIONS: Final = {
     "replication.copies": (
         "Replication factor (N): replicas of each document in each region, each on its own node. "
-        "Cannot be changed later."
+        "A file has only the initial value. `stele config set` can raise it, but not lower it."
     ),
     "replication.read_quorum": (
         "Replicas that must respond to a read (R): one, quorum, all (in quotation marks) or a "

@@ -176,7 +176,7 @@ class CrossRegionReader:
         self.context = context
         self._tag_by_region = {region: region_name_hash(region) for region in watermarks.regions}
         self._watermarks = watermarks
-        self._id_age_margin_ms = slack_ms
+        self.slack_ms = slack_ms
         #: ``read_count`` is the number of reads that queried other regions. ``found_count`` is how
         #: many of those reads found the document there.
         self.read_count = self.found_count = 0
@@ -191,7 +191,7 @@ class CrossRegionReader:
         at_ms = creation_time_ms(document_id)
         if not at_ms:
             return []
-        until_ms = at_ms + self._id_age_margin_ms
+        until_ms = at_ms + self.slack_ms
         return [
             region
             for region in self.other_active_regions

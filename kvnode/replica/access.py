@@ -1,8 +1,9 @@
-"""``AccessRegistry`` replicates the tokens, quotas and node addresses that operators manage.
+"""``AccessRegistry`` replicates the tokens, quotas, addresses and settings that operators manage.
 
 The registry contains the issued and revoked tokens, tenant quotas, the addresses of nodes that have
-moved, the disks that have left the cluster, and the time of the latest backup. Operators can change
-it on any node. Nodes gossip it (``kvnode.services.access``), and document services poll it.
+moved, the disks that have left the cluster, the time of the latest backup, and the values of
+``stele config set``. Operators can change it on any node. Nodes gossip it
+(``kvnode.services.access``), and document services poll it.
 
 Rules
 -----
@@ -15,7 +16,7 @@ Rules
    a cutoff time. The cutoff is the current time plus the allowed clock skew, because a node with a
    fast clock may just have issued a token. Tokens that are issued after the cutoff are valid
    (``next_token_issue_time_s``).
-4. Active quotas, addresses and former disks are kept forever. The other entries expire:
+4. Active quotas, addresses, former disks and settings are kept forever. The other entries expire:
    - A revocation expires after TOKEN_LIFETIME_MAX_S, which is why no token may live longer.
    - The entries for a removed quota and for the backup time expire after the same period.
    - The entry that describes a name's issued tokens expires with the last of those tokens.
@@ -28,10 +29,11 @@ Rules
 
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import copysign, inf, isfinite
 from typing import Final
 
+import msgspec
 from msgspec.structs import asdict, replace
 
 from kvnode.errors import AdminRequestRefused, CorruptBlock, Unavailable
@@ -54,7 +56,9 @@ QUOTAS_MAX: Final = 1_000
 NODE_ADDRESS_OVERRIDES_MAX: Final = 1_000
 #: The limit on names whose issued tokens are tracked. Untracked tokens are still valid.
 TRACKED_TOKEN_NAMES_MAX: Final = 10_000
-#: The number of entries per message, which is then at most 400 KB.
+#: The limit on a setting's value, as JSON. Only the three lists of ``[http]`` can come near it.
+SETTING_VALUE_BYTES_MAX: Final = 8192
+#: The number of entries per message, which is then at most about 400 KB.
 ENTRIES_PER_PAGE: Final = RESTORE_TOKEN_QUOTA_ENTRIES_MAX
 
 #: The first byte of a key is the entry's kind, and the name follows.
@@ -63,6 +67,7 @@ _QUOTA_KEY_PREFIX: Final = b"q"
 _NODE_ADDRESS_KEY_PREFIX: Final = b"n"
 _ISSUED_TOKENS_KEY_PREFIX: Final = b"i"
 _FORMER_DISK_KEY_PREFIX: Final = b"w"
+_SETTING_KEY_PREFIX: Final = b"s"
 #: The revocation cutoff: tokens with the entry's name that were issued up to this time are revoked.
 _REVOCATION_ROW: Final = FixedSizeRowStruct(">Q")
 #: The timestamp, requests per second and bytes per second. Positive floats sort by their bytes in
@@ -77,6 +82,8 @@ _ISSUED_TOKENS_ROW: Final = FixedSizeRowStruct(">QQB")
 _LAST_BACKUP_TIME_ROW: Final = FixedSizeRowStruct(">Q")
 #: When the disk was wiped, or 0. What remains on it follows as text.
 _FORMER_DISK_ROW: Final = FixedSizeRowStruct(">Q")
+#: The timestamp. The setting's value follows as JSON, unless the setting was unset.
+_SETTING_ROW: Final = FixedSizeRowStruct(">Q")
 #: A former disk's key: its node, region, cause and number.
 _FORMER_DISK_KEY_PATTERN: Final = re.compile(rb"w([a-z0-9-]+)/([a-z0-9-]+)/([a-z]+)/([0-9]+)")
 _ROW_FORMAT_BY_KEY_PREFIX: Final = {
@@ -86,6 +93,12 @@ _ROW_FORMAT_BY_KEY_PREFIX: Final = {
     _NODE_ADDRESS_KEY_PREFIX: _NODE_ADDRESS_ROW,
     _ISSUED_TOKENS_KEY_PREFIX: _ISSUED_TOKENS_ROW,
     LAST_BACKUP_TIME_KEY: _LAST_BACKUP_TIME_ROW,
+    _SETTING_KEY_PREFIX: _SETTING_ROW,
+}
+_TEXT_BYTES_MAX_BY_KEY_PREFIX: Final = {
+    _NODE_ADDRESS_KEY_PREFIX: HOST_LENGTH_MAX,
+    _FORMER_DISK_KEY_PREFIX: HOST_LENGTH_MAX,
+    _SETTING_KEY_PREFIX: SETTING_VALUE_BYTES_MAX,
 }
 _KINDS_THAT_NO_CACHE_DEPENDS_ON: Final = _ISSUED_TOKENS_KEY_PREFIX, _FORMER_DISK_KEY_PREFIX
 #: The scopes in the order of their bits. Add new ones only at the end.
@@ -125,6 +138,8 @@ class AccessRegistry:
         self.former_disks: dict[bytes, FormerDisk] = {}
         #: The time up to which the latest complete backup covers all writes; 0 if unknown.
         self.backup_complete_until_s = 0
+        #: The values of ``stele config set``, by key (``kvnode.config.overrides``).
+        self.setting_overrides: dict[str, object] = {}
         #: Callbacks that run after each change, so that caches can be invalidated.
         self.change_callbacks: list[Callable[[], None]] = []
 
@@ -239,6 +254,15 @@ class AccessRegistry:
         row = _FORMER_DISK_ROW.pack(disk.wiped_at_s) + remains.encode()
         return self.merge([(_FORMER_DISK_KEY_PREFIX + name.encode(), row)], now_s)
 
+    def override_settings(self, values: Mapping[str, bytes], now_s: int) -> list[RegistryEntry]:
+        """Store settings as JSON; an empty value unsets one. Returns the entries to send."""
+        by_key = {_SETTING_KEY_PREFIX + name.encode(): value for name, value in values.items()}
+        entries = [
+            (key, _SETTING_ROW.pack(self._next_entry_timestamp_s(key, now_s)) + value)
+            for key, value in by_key.items()
+        ]
+        return self.merge(entries, now_s)
+
     def _make_entry_key_within_limits(
         self, kind: bytes, name: str, now_s: int, limit: int, plural_noun: str
     ) -> bytes:
@@ -294,6 +318,7 @@ class AccessRegistry:
             _NODE_ADDRESS_KEY_PREFIX,
             _FORMER_DISK_KEY_PREFIX,
             LAST_BACKUP_TIME_KEY,
+            _SETTING_KEY_PREFIX,
         )
         return [
             entry
@@ -357,6 +382,10 @@ class AccessRegistry:
             self.revocation_cutoffs_s[name] = time_s
         elif kind == LAST_BACKUP_TIME_KEY:
             self.backup_complete_until_s = time_s
+        elif kind == _SETTING_KEY_PREFIX:
+            self.setting_overrides.pop(name, None)
+            if text := value[_SETTING_ROW.size :]:
+                self.setting_overrides[name] = _decode_setting(text)
         elif kind == _FORMER_DISK_KEY_PREFIX:
             node, region, cause, number = name.split("/")
             remains = value[_FORMER_DISK_ROW.size :].decode()
@@ -379,8 +408,13 @@ class AccessRegistry:
 _NO_QUOTA: Final = Quota()
 
 
-def is_needed_by_receipts(entry: RegistryEntry) -> bool:
-    return entry[0].startswith(_FORMER_DISK_KEY_PREFIX) or entry[0] == LAST_BACKUP_TIME_KEY
+def is_needed_without_tokens(entry: RegistryEntry) -> bool:
+    return entry[0][:1] in (_FORMER_DISK_KEY_PREFIX, LAST_BACKUP_TIME_KEY, _SETTING_KEY_PREFIX)
+
+
+def _decode_setting(text: bytes) -> object:
+    """Decode a setting's value. Raises ValueError."""
+    return msgspec.json.decode(text, type=bool | int | float | str | list[str] | None)
 
 
 def _split_name_and_tenant(text: str) -> tuple[str, str]:
@@ -392,9 +426,9 @@ def _entry_expiry_time_s(key: bytes, value: bytes) -> float:
     time_s, *numbers = _ROW_FORMAT_BY_KEY_PREFIX[key[:1]].unpack_from(value)
     if key[:1] == _ISSUED_TOKENS_KEY_PREFIX:
         return float(numbers[0])
-    return (
-        inf if any(numbers) or key[:1] == _FORMER_DISK_KEY_PREFIX else time_s + TOKEN_LIFETIME_MAX_S
-    )
+    if any(numbers) or key[:1] in (_FORMER_DISK_KEY_PREFIX, _SETTING_KEY_PREFIX):
+        return inf
+    return float(time_s + TOKEN_LIFETIME_MAX_S)
 
 
 def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
@@ -410,7 +444,7 @@ def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
     row = _ROW_FORMAT_BY_KEY_PREFIX.get(key[:1])
     if row is None:
         return key, value
-    text_max = HOST_LENGTH_MAX if row in (_NODE_ADDRESS_ROW, _FORMER_DISK_ROW) else 0
+    text_max = _TEXT_BYTES_MAX_BY_KEY_PREFIX.get(key[:1], 0)
     names = 2 if row is _ISSUED_TOKENS_ROW else 1
     if len(key) > 1 + names * NAME_BYTES_MAX or not row.size <= len(value) <= row.size + text_max:
         raise ValueError(
@@ -420,7 +454,8 @@ def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
     if row is _FORMER_DISK_ROW and not _FORMER_DISK_KEY_PATTERN.fullmatch(key):
         raise ValueError(f"invalid key of a former disk (access registry): {key!r}")
     key[1:].decode()
-    value[row.size :].decode()
+    if value[row.size :].decode() and row is _SETTING_ROW:
+        _decode_setting(value[row.size :])
     time_s, *numbers = row.unpack_from(value)
     # The sign bit is checked because -0.0 would sort above every other value.
     if time_s > _ENTRY_TIMESTAMP_MAX_S or not all(

@@ -75,7 +75,7 @@ class ErasureMarks:
         self._engine = engine
         self._clock = clock
         self._leaves_per_slot = max(1, MERKLE_LEAF_COUNT // partitions // _KEY_RANGES_PER_PARTITION)
-        self._backdating_max_ms = round(deadline_s * 500)
+        self.deadline_s = deadline_s
         #: For each key range (slot), the time of its oldest deletion that no running rewrite
         #: covers.
         self._dirty_since_ms: dict[bytes, int] = {}
@@ -97,7 +97,7 @@ class ErasureMarks:
             return
         since_ms = now_ms = self._clock.wall_ms()
         if dropped_ms is not None:
-            since_ms = max(now_ms - self._backdating_max_ms, min(dropped_ms, now_ms), 0)
+            since_ms = max(now_ms - round(self.deadline_s * 500), min(dropped_ms, now_ms), 0)
         if marked_ms is None:
             self._dirty_after_ticket[slot] = self._last_ticket
         if marked_ms is None or since_ms < marked_ms:

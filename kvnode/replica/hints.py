@@ -117,13 +117,12 @@ class Hints:
         self._engine = engine
         self._erasure_marks = erasure_marks
         self._clock = clock
-        self._settings = settings
+        self.settings = settings
         self._partitions = partitions
         self._owns_partition = owned
         #: Returns what to store in place of a record, or None for nothing. The replica sets this
         #: (``kvnode.replica.erasure_filter``).
         self.filter_erased: Callable[[bytes, bytes], bytes | None] = lambda _, encoded: encoded
-        self._window_ms = int(settings.window_s * 1000)
         self._stats_by_target: dict[NodeId, TargetHintStats] = {}
         #: The pending repairs, by (target, partition).
         self._pending_repairs: dict[tuple[NodeId, int], PendingRepair] = {}
@@ -135,6 +134,10 @@ class Hints:
         self.dropped_counts: dict[HintLossReason, int] = {"overflow": 0, "expired": 0, "corrupt": 0}
         #: The total size of the stored hints.
         self.held_bytes = 0
+
+    @property
+    def _window_ms(self) -> int:
+        return int(self.settings.window_s * 1000)
 
     @property
     def stored_count(self) -> int:
@@ -215,8 +218,8 @@ class Hints:
         value = encode_hint(stored_at_ms, record)
         target_bytes = self._stats_by_target.get(target, TargetHintStats()).size_bytes
         exceeds_limit = (
-            target_bytes + len(value) > self._settings.target_bytes_max
-            or self.held_bytes + len(value) > self._settings.total_bytes_max
+            target_bytes + len(value) > self.settings.target_bytes_max
+            or self.held_bytes + len(value) > self.settings.total_bytes_max
         )
         is_overloaded = self._engine.is_overloaded() or (
             len(value) > SMALL_BYTES_MAX and self._engine.is_overloaded_for_large_values()

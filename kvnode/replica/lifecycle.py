@@ -145,8 +145,7 @@ class ExpiryAndPurgePolicy:
         self.bucket_ms = max(1, round(settings.purge_bucket_s * 1000))
         self.clock_skew_max_ms = round(settings.clock_skew_max_s * 1000)
         self.retention_ms = round(settings.tombstone_retention_s * 1000)
-        window_s = settings.recovery_window_s
-        self.recovery_window_ms = None if window_s is None else round(window_s * 1000)
+        self.set_recovery_window(settings.recovery_window_s)
         self._purge_states = [PurgeState()] * partitions
         #: The largest ``newest_purged_deletion_ms`` of any partition, plus the clock skew. Most
         #: records are newer than this, and so cannot belong to a purged document.
@@ -154,6 +153,9 @@ class ExpiryAndPurgePolicy:
         #: The highest time bucket up to which this node has agreed to purge tombstones, over all
         #: partitions.
         self.max_agreed_purge_bucket = 0
+
+    def set_recovery_window(self, window_s: float | None) -> None:
+        self.recovery_window_ms = None if window_s is None else round(window_s * 1000)
 
     def classify_incoming_record(
         self, partition: int, lifetime: RecordLifetime, *, vouched: bool

@@ -198,6 +198,14 @@ class Replica:
         #: The number of corrupt records encountered. Each was reported as "unknown".
         self.corrupt_record_count = 0
 
+    def apply_settings(self, settings: ClusterSettings) -> None:
+        """Adopt the settings that can change while the node runs."""
+        self.erasure_marks.deadline_s = settings.lifecycle.erasure_deadline_s
+        self.lifecycle.set_recovery_window(settings.lifecycle.recovery_window_s)
+        self.hints.settings = settings.hints
+        # Keys that were reused while the setting was on still have their successors.
+        self._reuses_deleted_keys |= settings.documents.reuse_deleted_keys
+
     def owns(self, partition: int) -> bool:
         return self._owns_partition(partition)
 

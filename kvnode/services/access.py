@@ -12,8 +12,8 @@ Rules
    (*synced*). A node becomes synced in either of two ways. (a) It receives the registry of a synced
    peer. (b) It receives the registries of all its peers. The second way is needed when all nodes
    start at the same time, because none of them is synced yet.
-3. A cluster without TLS uses no tokens, so its nodes send only the entries for former disks and the
-   time of the latest backup.
+3. A cluster without TLS uses no tokens, so its nodes send only the entries for settings, former
+   disks and the time of the latest backup.
 4. An operator can move a node to a new host. If the old host comes back, each node that it contacts
    sends it the entry with the new address. The old host stores that entry, so even after a restart
    it knows that it was replaced (``kvnode.services.membership.replaced_node_shutdown``).
@@ -28,7 +28,7 @@ from kvnode.replica.access import (
     ENTRIES_PER_PAGE,
     AccessRegistry,
     RegistryEntry,
-    is_needed_by_receipts,
+    is_needed_without_tokens,
 )
 from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
@@ -84,6 +84,10 @@ class AccessRegistrySync(ServiceBase):
 
     def set_former_disk(self, disk: FormerDisk) -> None:
         if entries := self._access_registry.set_former_disk(disk, self.now_s):
+            self._broadcast_access_entries(entries)
+
+    def override_settings(self, values: Mapping[str, bytes]) -> None:
+        if entries := self._access_registry.override_settings(values, self.now_s):
             self._broadcast_access_entries(entries)
 
     def import_entries(self, entries: Sequence[RegistryEntry]) -> int:
@@ -208,7 +212,7 @@ class AccessRegistrySync(ServiceBase):
         self, entries: Sequence[RegistryEntry], only: NodeId | None = None
     ) -> None:
         if not self._transport.is_secure:
-            entries = list(filter(is_needed_by_receipts, entries))
+            entries = list(filter(is_needed_without_tokens, entries))
         if entries or self._transport.is_secure:
             fields = [entries, self._synced_event.is_set()]
             size_bytes = _entries_size_bytes(entries)

@@ -13,7 +13,6 @@ import msgspec
 
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.merges import MergeBatcher
-from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.backup.restoring import Restorer
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -210,14 +209,12 @@ class BackgroundServices(ServiceBase):
         return [*local, *(cross_region if self.shipping_by_region else ()), *erasing]
 
 
-def create_background_throttle(settings: ClusterSettings) -> BackgroundThrottle:
-    """Return the throttle for background services, with the configured byte rates."""
+def background_rates(settings: ClusterSettings) -> dict[str, int]:
+    """Return the bytes per second that each throttled service may use."""
     repair_bytes_per_s = settings.antientropy.rate_bytes_per_s
-    return BackgroundThrottle(
-        {
-            Handoff.name: settings.hints.rate_bytes_per_s,
-            AntiEntropy.name: repair_bytes_per_s,
-            Scrub.name: repair_bytes_per_s // _SCRUB_SLOWDOWN_FACTOR,
-            Compaction.name: repair_bytes_per_s,
-        }
-    )
+    return {
+        Handoff.name: settings.hints.rate_bytes_per_s,
+        AntiEntropy.name: repair_bytes_per_s,
+        Scrub.name: repair_bytes_per_s // _SCRUB_SLOWDOWN_FACTOR,
+        Compaction.name: repair_bytes_per_s,
+    }

@@ -57,7 +57,7 @@ class BackgroundThrottle:
     """Throttles background services: each has a byte rate, and all share the event loop's time."""
 
     def __init__(self, rates_bytes_per_s: Mapping[str, int]) -> None:
-        self._rates_bytes_per_s = dict(rates_bytes_per_s)
+        self.rates_bytes_per_s = dict(rates_bytes_per_s)
         self._token_buckets: dict[str, _TokenBucket] = {}
         #: The services whose last run reported that there is more to do.
         self._busy_services: dict[str, None] = {}
@@ -69,7 +69,7 @@ class BackgroundThrottle:
 
     def allowed_bytes(self, service_name: str, now_s: float) -> int:
         """Return how many bytes a service may send or read now, or 0 if it must wait."""
-        rate_bytes_per_s = self._rates_bytes_per_s[service_name]
+        rate_bytes_per_s = self.rates_bytes_per_s[service_name]
         burst_bytes = rate_bytes_per_s * BURST_DURATION_S
         bucket = self._token_buckets.get(service_name)
         if bucket is None:

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from kvnode.config.running import RunningSettings
 from kvnode.errors import UnsupportedFormat
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
@@ -39,7 +40,7 @@ PeerClockReadingCallback = Callable[[NodeId, int, int], None]
 class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     """The settings, state and I/O of a node that are available to all of its services."""
 
-    settings: ClusterSettings
+    config: RunningSettings
     node_settings: NodeSettings
     #: Identifies this start of the node.
     incarnation: Incarnation
@@ -67,6 +68,10 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     #: Enables or disables the coordination of writes on this node.
     set_writes_allowed: Callable[[bool], None]
 
+    @property
+    def settings(self) -> ClusterSettings:
+        return self.config.settings
+
 
 #: The timeout of background requests, such as hint delivery, repair and cross-region shipping. Each
 #: phase of a layout change lasts longer than this (``kvnode.services.layout.phases``).
@@ -81,7 +86,6 @@ class ServiceBase:
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
-        self._settings = context.settings
         self._node = context.node_settings.node_id
         self._region = context.node_settings.region
         self._rings = context.rings
@@ -95,6 +99,10 @@ class ServiceBase:
         self._clock = context.clock
         self._log = context.log
         self._is_up = context.is_node_up
+
+    @property
+    def _settings(self) -> ClusterSettings:
+        return self._context.config.settings
 
     def _active_members(self) -> list[NodeId]:
         """Return the nodes of all regions, except those of regions that are declared gone."""

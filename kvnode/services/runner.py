@@ -82,6 +82,14 @@ class Runner:
         self._timer_coalescing = coalescing
         self.is_stopping = False
         self._pause_futures: dict[asyncio.Future[None], None] = {}
+        #: For each pause with a timer, its service and that service's interval at its start.
+        self._timed_pauses: dict[asyncio.Future[None], tuple[Service, float]] = {}
+
+    def wake_rescheduled_services(self) -> None:
+        """End the pause of each service whose interval has become shorter during that pause."""
+        for pause, (service, interval_s) in self._timed_pauses.items():
+            if service.interval_s < interval_s:
+                wake(pause)
 
     def stop(self) -> None:
         self.is_stopping = True
@@ -123,10 +131,11 @@ class Runner:
             if work is RunOutcome.IDLE and self._timer_coalescing is not None:
                 pause_s = self._timer_coalescing.align_delay_s(now_s, pause_s)
             due_s = now_s + pause_s
-            await self._pause(pause_s)
+            await self._pause(service, pause_s)
             if self.is_stopping:
                 return
-            background_throttle.adjust_speed_to_event_loop_lag(self._clock.monotonic_s() - due_s)
+            delay_s = max(0.0, self._clock.monotonic_s() - due_s)
+            background_throttle.adjust_speed_to_event_loop_lag(delay_s)
             timed_run = _TimedRun(service.run_once(), self._clock)
             work = await timed_run
             more = work is RunOutcome.BUSY or work is RunOutcome.THROTTLED
@@ -134,17 +143,19 @@ class Runner:
                 service.name, timed_run.event_loop_busy_s, more=more
             )
 
-    async def _pause(self, pause_s: float) -> None:
+    async def _pause(self, service: Service, pause_s: float) -> None:
         if pause_s <= 0 or self.is_stopping:
             await asyncio.sleep(0)
             return
         loop = asyncio.get_running_loop()
         pause: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(pause_s, wake, pause)
+        self._timed_pauses[pause] = service, service.interval_s
         try:
             await self._wait_until_woken(pause)
         finally:
             timer.cancel()
+            del self._timed_pauses[pause]
 
     async def _wait_until_woken(self, pause: "asyncio.Future[None]") -> None:
         if not self.is_stopping:

@@ -23,6 +23,8 @@ LARGE_CONTENT_FORMAT: Final = 5
 KEY_GENERATIONS_FORMAT: Final = 6
 #: The first format with subjects, and with the erasure of sets, subjects and tenants.
 ERASURE_ORDERS_FORMAT: Final = 6
+#: The first format in which all nodes apply the settings that are stored in the cluster.
+CLUSTER_SETTINGS_FORMAT: Final = 6
 NEWEST_FORMAT: Final = 6
 
 #: Whether a process's release supports the newest format ("ready") or not ("outdated"). That is

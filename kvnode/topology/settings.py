@@ -23,6 +23,8 @@ LOAD_BALANCER_NAME: Final = "edge"
 REGIONS_MAX: Final = 8
 PARTITIONS_MAX: Final = 4096
 NODE_WEIGHT_MAX: Final = 1000
+#: A file has only the initial value of this setting. Each region's layout has the current one.
+COPIES_KEY: Final = "replication.copies"
 
 _PositiveSeconds = Annotated[float, Meta(gt=0)]
 _ByteCount = Annotated[int, Meta(ge=0)]

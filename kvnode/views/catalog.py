@@ -36,7 +36,8 @@ FindingCode = Literal[
     "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
-    "erasure-undelivered", "unwiped", "few-copies", "settings-unread",
+    "erasure-undelivered", "unwiped", "few-copies", "settings-unread", "settings-overridden",
+    "settings-restart", "settings-failed", "edge-settings",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -229,8 +230,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.WARNING,
             symptom=lambda v: format_values(v["why"]),
             advice=(
-                "make clients reuse their connections, raise `connections_max` under [http] in the "
-                "cluster file, or add nodes"
+                "make clients reuse their connections, raise the limit with `stele config set "
+                "http.connections_max NUMBER`, or add nodes"
             ),
             cause="The node has reached its connection limit.",
         ),
@@ -471,7 +472,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=(
                 "fix any other finding first; if there is none, the disk is too slow for "
-                "lifecycle.erasure_deadline_s, so raise that setting"
+                "the deadline, so run `stele config set lifecycle.erasure_deadline_s SECONDS`"
             ),
             cause="A full or slow disk, a wrong clock or replicas that are down delay erasure.",
             degrades_cluster=False,
@@ -661,7 +662,46 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"{format_values(v['keys'])}"
             ),
             advice=lambda v: f"correct its cluster file, then run `stele restart {v['nodes']}`",
+            advice_by_kind={
+                "override": (
+                    "a change by `stele config set` has not reached all nodes; fix their "
+                    "connections, and compare the values with `stele config get`"
+                ),
+            },
             cause="The cluster file was edited on some hosts only, or a node was not restarted.",
+            degrades_cluster=False,
+        ),
+        "settings-overridden": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"ignores {format_values(v['keys'])} in its file, because the cluster has another "
+                "value"
+            ),
+            advice=lambda v: (
+                "remove the value from the file, or return to it with `stele config unset "
+                f"{first_value(v['keys'])}`"
+            ),
+            cause="`stele config set` takes precedence over the files.",
+        ),
+        "settings-restart": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"uses the old value of {format_values(v['keys'])} until it restarts",
+            advice="run `stele restart --all`",
+            cause="A setting that needs a restart was changed after the node had started.",
+            degrades_cluster=False,
+        ),
+        "settings-failed": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"cannot apply {format_values(v['keys'])}: {format_values(v['why'])}",
+            advice=lambda v: f"fix that, or run `stele config unset {first_value(v['keys'])}`",
+            cause="The value conflicts with another setting of the node, or its port is in use.",
+            degrades_cluster=False,
+        ),
+        "edge-settings": FindingType(
+            Severity.WARNING,
+            symptom="was configured for other settings than the nodes use",
+            advice="run `stele restart edge`",
+            cause="The settings were changed through the admin API, or a change was interrupted.",
             degrades_cluster=False,
         ),
         "settings-unread": FindingType(

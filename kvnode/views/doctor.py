@@ -14,16 +14,13 @@ Rules
 3. A node counts as running if it responds to the status request, or if a peer is connected to it.
 4. Network problems are listed first, because they cause other problems: pending hinted handoffs,
    late repairs and lost quorums.
-5. The nodes' settings are compared, because each host has its own cluster file and some settings
-   must be equal everywhere. For example, a node without the identity provider's settings rejects
-   that provider's users. Machine-specific limits may differ.
 """
 
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -49,8 +46,6 @@ from kvnode.views.rejections import classify_rejection
 ReplicasByPartition = Sequence[Sequence[str]]
 #: For each node, the peers from which it is disconnected, as reported by either side.
 _DisconnectedPeers = Mapping[str, frozenset[str]]
-#: The response to ``GET /admin/settings``: the tables of a node's cluster file, by name.
-SettingsBySection = Mapping[str, Mapping[str, Any]]
 
 #: Backups run daily, and one may take two hours longer than the previous one.
 _BACKUP_AGE_WARNING_S: Final = 26 * 3600.0
@@ -60,11 +55,6 @@ DISCONNECT_WARNING_AFTER_S: Final = 3.0
 _OUTBOX_FULLNESS_WARNING_RATIO: Final = 0.5
 #: A layout change is reported as stuck after this long without progress.
 LAYOUT_STUCK_AFTER_S: Final = 300.0
-#: Tables of the cluster file that may differ between machines.
-_PER_MACHINE_CONFIG_SECTIONS: Final = frozenset({"storage", "http", "trace", "log", "edge"})
-#: Settings that are file paths. The paths may differ, but either all hosts or none must set them.
-#: ``jwks`` may also be a URL, which must be the same everywhere.
-_FILE_PATH_SETTINGS: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
 
 
 class ClusterHealth(Enum):
@@ -622,37 +612,3 @@ def _layout_change_finding(
 
 
 # Settings
-
-
-def settings_mismatch_findings(
-    tables_by_node: Mapping[str, SettingsBySection],
-) -> Iterator[Finding]:
-    """Yield one finding for each node whose settings differ from the majority's."""
-    flattened = {name: _settings_that_must_match(tables) for name, tables in tables_by_node.items()}
-    shared = (
-        set[tuple[str, str]].intersection(*map(set, flattened.values())) if flattened else set()
-    )
-    differing: dict[str, list[str]] = {}
-    for table, key in sorted(shared):
-        values = {name: settings[table, key] for name, settings in flattened.items()}
-        ((majority, _),) = Counter(values.values()).most_common(1)
-        for name, value in values.items():
-            if value != majority:
-                differing.setdefault(name, []).append(f"[{table}] {key}")
-    others = [name for name in flattened if name not in differing]
-    for name, keys in differing.items():
-        yield make_finding("settings", name, others=others, keys=keys)
-
-
-def _settings_that_must_match(tables: SettingsBySection) -> dict[tuple[str, str], str]:
-    """Return the settings that must be equal on all nodes, keyed by TOML table and key."""
-    values = {
-        (table, key): repr(value)
-        for table, settings in tables.items()
-        if table not in _PER_MACHINE_CONFIG_SECTIONS
-        for key, value in settings.items()
-    }
-    for name in _FILE_PATH_SETTINGS.intersection(values):
-        if "://" not in values[name]:
-            values[name] = str(bool(tables[name[0]][name[1]]))
-    return values

@@ -3,6 +3,7 @@
 import json
 from typing import Final
 
+from kvnode.config.overrides import KIND_BY_KEY
 from kvnode.config.template import SETTING_DESCRIPTIONS
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.formatting import format_duration, format_size
@@ -11,10 +12,10 @@ from scripts.reference.markdown import paragraph, table
 #: From this value on, a number of seconds or bytes is also shown in a larger unit.
 _CONVERTED_MIN: Final = 120
 _INTRODUCTION: Final = """
-Every setting of the cluster file: `VAR/cluster.toml` in a local cluster, and each host's node file
-in a secure one. Nodes read the file when they start, so restart them after an edit. `stele config
-check FILE` validates a file. A name ends in its unit: `_s` is seconds, `_ms` milliseconds and
-`_bytes` bytes.
+`stele config set KEY VALUE` changes a `live` setting at once, and a `restart` setting at each
+node's next start. A `per-node` setting is only in the nodes' files, and a `fixed` one cannot be
+changed. See [changing settings](../settings.md). A name ends in its unit: `_s` is seconds, `_ms`
+milliseconds and `_bytes` bytes.
 """
 
 
@@ -23,10 +24,15 @@ def blocks() -> list[str]:
     page = ["# Settings reference", paragraph(_INTRODUCTION)]
     for name, defaults in ClusterSettings(cluster_id="0" * 32, node=()).values_by_section.items():
         rows = [
-            (f"`{name}.{key}`", _format_default(key, value), SETTING_DESCRIPTIONS[f"{name}.{key}"])
+            (
+                f"`{name}.{key}`",
+                _format_default(key, value),
+                KIND_BY_KEY[f"{name}.{key}"],
+                SETTING_DESCRIPTIONS[f"{name}.{key}"],
+            )
             for key, value in defaults.items()
         ]
-        page += [f"## `[{name}]`", table(("setting", "default", "meaning"), rows)]
+        page += [f"## `[{name}]`", table(("setting", "default", "change", "meaning"), rows)]
     return page
 
 

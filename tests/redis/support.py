@@ -8,7 +8,7 @@ import structlog
 from msgspec.structs import replace
 
 from docservice.redis.metrics import RedisMetrics
-from docservice.redis.serving import serve_redis
+from docservice.redis.serving import RedisPort
 from kvnode.topology.settings import DocumentSettings, NodeSettings, RedisSettings
 from tests.support import http as web
 from tests.support.http import PATIENCE_S, Served, Wire
@@ -78,16 +78,15 @@ async def serving(*, redis=None, regions="a", content_bytes_max=2048, **options)
             served.logged.append({**line, "log_level": level})
             raise structlog.DropEvent
 
-        port = await serve_redis(
+        port = await RedisPort(
             served.service,
             replace(served.service.settings, redis=redis or RedisSettings(), node=nodes),
             served.listener,
             host="127.0.0.1",
-            port=0,
             metrics=metrics,
             log=structlog.wrap_logger(None, processors=[keep]),
             tls=contexts("a1").http_server_context if web.ENCRYPTED else None,
-        )
+        ).open(0)
         yield RedisServed(served, port, metrics)
     assert metrics.connection_count == 0
     assert served.listener.requests_in_flight == 0

@@ -22,6 +22,7 @@ from docservice.service import Service
 from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
 from kvnode.codec import decode
+from kvnode.config.running import RunningSettings
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
@@ -238,15 +239,7 @@ class NodeMachine(Machine):
         self._show_absences(node)
         self.on_started(node)
         self.node = node
-        self.documents = DocumentService(
-            node.coordinator,
-            self.settings,
-            clock=self.clock,
-            entropy=entropy,
-            region=self.own.region,
-            secret=SECRET,
-            has_tenants=self.settings.secure,
-        )
+        follow_settings(self, node.coordinator, node.config, entropy, self.own.region)
         listener = await self._serve_http(node) if self.serves_http else None
         await node.run()
         if listener is not None:
@@ -366,7 +359,7 @@ class ServiceMachine(Machine):
             rings=self.rings,
             region=self.region,
             addresses={NodeId(node.id): (node.host, node.rpc_port) for node in nodes},
-            lifecycle=self.settings.lifecycle,
+            config=RunningSettings(self.settings),
             clock=self.clock,
             entropy=entropy,
             log=self._new_log(),
@@ -374,12 +367,22 @@ class ServiceMachine(Machine):
             is_secure=self.is_secure,
             release="1.0",
         )
-        self.documents = DocumentService(
-            self._client,
-            self.settings,
-            clock=self.clock,
+        follow_settings(self, self._client, self._client.config, entropy, self.region)
+
+
+def follow_settings(machine, store, config, entropy, region):
+    """Keep a machine's ``documents`` built from the settings in effect, as ``Service`` does."""
+
+    def build(settings):
+        machine.documents = DocumentService(
+            store,
+            settings,
+            clock=machine.clock,
             entropy=entropy,
-            region=self.region,
+            region=region,
             secret=SECRET,
-            has_tenants=self.settings.secure,
+            has_tenants=settings.secure,
         )
+
+    build(config.settings)
+    config.watch(build)

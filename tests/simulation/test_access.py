@@ -114,13 +114,13 @@ async def test_a_document_service_stays_ready_when_one_node_stops_responding(clu
     """A failed refresh of the access book does not discard what the service already knows."""
     await known(cluster, "shop", revoke(cluster, "a1", "shop"))
     client, refreshed = cluster.docs._client, []
-    read_book = client._fetch_revocations_and_quotas
+    read_book = client._fetch_access_registry
 
     async def fail_on_a3(asker, node):
         refreshed.append(node)
         return node != "a3" and await read_book(asker, node)
 
-    client._fetch_revocations_and_quotas = fail_on_a3
+    client._fetch_access_registry = fail_on_a3
     while refreshed.count("a3") < 2:
         await asyncio.sleep(0.01)
         assert client.access.is_synced

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import structlog
 
+from kvnode.config.running import RunningSettings
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation
 from kvnode.replica.eraser import Eraser
 from kvnode.replica.replica import Replica
@@ -25,7 +26,9 @@ def context_of(node=NodeId("a1"), **parts):  # noqa: B008
     tables = {name: parts.pop(name) for name in names}
     known = {
         **dict.fromkeys(ServiceContext.__struct_fields__),
-        "settings": ClusterSettings(cluster_id="0" * 32, node=(), **tables),
+        "config": RunningSettings(
+            parts.pop("settings", ClusterSettings(cluster_id="0" * 32, node=(), **tables))
+        ),
         "node_settings": member(node, rings.region_of.get(node, "a")),
         "incarnation": Incarnation(1, bytes(INCARNATION_ID_BYTES)),
         "rings": rings,

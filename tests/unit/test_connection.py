@@ -15,6 +15,7 @@ import uvloop
 from kvnode import client as client_module
 from kvnode.client import ClusterClient
 from kvnode.codec import encode
+from kvnode.config.running import RunningSettings
 from kvnode.log import create_process_logger
 from kvnode.record import Create, Record
 from kvnode.rpc import connection as connection_module
@@ -29,7 +30,7 @@ from kvnode.store import ReadOptions
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import start_layout_change
-from kvnode.topology.settings import LifecycleSettings
+from kvnode.topology.settings import ClusterSettings
 from kvnode.views.nodes import NodeAddress
 from kvnode.views.rejections import HandshakeRejection, classify_rejection
 from tests.simulation.loop import TEST
@@ -329,7 +330,8 @@ async def test_each_request_gets_exactly_one_outcome_under_faults(connected, see
 def document_service(rings, address, **options):
     clock, entropy, log = SystemClock(), SystemEntropy(), create_process_logger(node="test")
     known = {"addresses": {A1: address}, "secret": SECRET, "region": "a"}
-    ports = {"clock": clock, "entropy": entropy, "log": log, "lifecycle": LifecycleSettings()}
+    config = RunningSettings(ClusterSettings(cluster_id=CLUSTER, node=()))
+    ports = {"clock": clock, "entropy": entropy, "log": log, "config": config}
     return ClusterClient(
         cluster_id=CLUSTER, rings=rings, capacity=new_capacity(), **known, **ports, **options
     )
@@ -341,8 +343,9 @@ async def test_cancelled_call_does_not_close_the_connection():
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
     acceptor.layouts = rings.layout_versions
+    polled = {Op.FORMAT: [6], Op.ACCESS_PAGE: [[]]}
     acceptor.answer = lambda connection, message: (
-        message[0] == Op.FORMAT and connection.reply(message[1], [6], 1)
+        message[0] in polled and connection.reply(message[1], polled[message[0]], 1)
     )
     client = document_service(rings, address)
     record = Record(Create(b"x", 1, 0, bytes(32)))

@@ -3,7 +3,6 @@
 import re
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -17,11 +16,11 @@ from kvnode.views.doctor import (
     assess_cluster_health,
     diagnose,
     diagnose_node_subset,
-    settings_mismatch_findings,
 )
 from kvnode.views.findings import Severity, describe_finding, make_finding
 from kvnode.views.layout import LayoutView, MemberPartitionCounts, RegionLayout
 from kvnode.views.nodes import DrainState, MemberView, PendingHints, RegionLinkView
+from kvnode.views.settings import SettingsView, settings_findings
 from tests.support.statuses import status_of
 
 SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
@@ -399,14 +398,13 @@ WHOLE = replace(SETTINGS, auth=AUTH, tls=TLS)
 
 
 def tables(settings):
-    named = msgspec.to_builtins(settings).items()
-    return {name: one for name, one in named if isinstance(one, dict)}
+    return SettingsView(settings.values_by_section)
 
 
 def test_doctor_reports_a_node_that_lacks_the_identity_provider_settings():
     """Regression: users got 401 on every third request, and the doctor found nothing."""
     told = {"a1": tables(WHOLE), "a2": tables(WHOLE), "a3": tables(SETTINGS)}
-    (one,) = settings_mismatch_findings(told)
+    (one,) = settings_findings(told)
     assert (one.nodes, one.values["others"]) == (["a3"], ["a1", "a2"])
     assert one.values["keys"] == [
         *("[auth] audience", "[auth] issuer", "[auth] jwks", "[tls] certificate", "[tls] key")
@@ -414,7 +412,7 @@ def test_doctor_reports_a_node_that_lacks_the_identity_provider_settings():
     # Machine-specific settings and file paths may differ between nodes.
     elsewhere = replace(AUTH, jwks="/etc/keys.json")
     other = replace(WHOLE, auth=elsewhere, http=HttpSettings(connections_max=9))
-    assert list(settings_mismatch_findings({"a1": tables(WHOLE), "a2": tables(other)})) == []
+    assert list(settings_findings({"a1": tables(WHOLE), "a2": tables(other)})) == []
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ from kvnode.security.authority import certificate_hosts, certificate_subject
 from kvnode.security.identity import ANY_IPV4
 from kvnode.views.layout import MemberPartitionCounts, RegionLayout
 from kvnode.views.nodes import NodeAddress, TokensAndQuotasView
+from kvnode.views.settings import SettingsView
 from tests.support.mounts import small_disk
 from tests.unit.test_commands import ROOT, stele
 
@@ -187,7 +188,7 @@ def test_shared_settings_are_copied_into_every_node_file(prod, monkeypatch, caps
     auth["scope_claim"] = ["scp", "roles"]
     told = {"a1": tables | {"auth": auth}, "a2": tables | {"auth": auth, "new": {"key": 1}}}
     told["a3"] = tables | {"storage": tables["storage"] | {"ballast_bytes": 7}}
-    monkeypatch.setattr(routes, "fetch_node_settings", lambda node, _: told[node.id])
+    monkeypatch.setattr(members, "settings_request", lambda node, _: SettingsView(told[node.id]))
     monkeypatch.setattr(members, "_nodes_with_current_addresses", lambda settings, _: settings.node)
     members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
     assert "auth.jwks, auth.issuer, auth.audience" in " ".join(capsys.readouterr().out.split())

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.services import background
-from kvnode.services.background import BackgroundServices, create_background_throttle
+from kvnode.services.background import BackgroundServices, background_rates
 from kvnode.services.background_throttle import (
     _COUNTED_RUN_TIME_MAX_S,
     BACKGROUND_SPEED_FRACTION_MIN,
@@ -352,7 +352,7 @@ async def test_pause_between_service_steps_ends_on_time_or_when_the_runner_is_st
     runner, ran, began_s = Runner(VirtualTime(loop), Even()), [], loop.time()
 
     async def pause(seconds):
-        await runner._pause(seconds)
+        await runner._pause(PeriodicService("idle", seconds, bool), seconds)
         return loop.time() - began_s
 
     loop.call_soon(ran.append, 1)
@@ -451,7 +451,7 @@ def test_bandwidth_limits_follow_the_settings_and_scrub_gets_a_small_share():
     """The scrub rereads all records continuously, and at the full rate would slow clients down."""
     hints, repair = HintSettings(rate_bytes_per_s=4000), AntiEntropySettings(rate_bytes_per_s=8000)
     settings = ClusterSettings(cluster_id="0" * 32, node=(), hints=hints, antientropy=repair)
-    throttle = create_background_throttle(settings)
+    throttle = BackgroundThrottle(background_rates(settings))
     kinds = ("handoff", "anti-entropy", "reclaim", "scrub")
     *allowed, reading = [throttle.allowed_bytes(kind, 0.0) / BURST_DURATION_S for kind in kinds]
     assert allowed == [4000, 8000, 8000]

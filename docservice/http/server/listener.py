@@ -37,6 +37,11 @@ class Listener(ClientListener):
         self.http10_keep_alive_header_suffix = b""
         self.close_header_suffix = b""
 
+    def replace_application(self, app: Application[Any]) -> None:
+        """Serve further requests with another application, also on open connections."""
+        self.app.run_periodic_tasks()
+        self.app = app
+
     def run_periodic_checks(self) -> None:
         """Refresh the cached Date header, and then check the connections for timeouts.
 

@@ -318,7 +318,7 @@ class BackupReader(ServiceBase):
         must have been lost. The check allows a margin of one request timeout, because a delete may
         have been in flight at ``existed_at_ms``.
         """
-        alive_since_ms = existed_at_ms - self._settings.http.request_timeout_ms
+        alive_since_ms = existed_at_ms - self._context.config.request_timeout_ms_max
         return existed_at_ms > 0 and self._replica.lifecycle.has_all_tombstones_since(
             partition, alive_since_ms
         )

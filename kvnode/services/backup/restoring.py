@@ -113,7 +113,7 @@ class Restorer(ServiceBase):
             return RestoreResult(failed=len(records), reason=reason, is_disk_full=True)
         if reason := self._unavailable_reason(partitions):
             return RestoreResult(failed=len(records), reason=reason)
-        existed_at_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
+        existed_at_ms = batch.complete_to_ms - self._context.config.request_timeout_ms_max
         stored: list[_RestoredRecord] = []
         counts: Counter[str] = Counter()
         for start in range(0, len(records), _RECORDS_PER_EVENT_LOOP_TURN):

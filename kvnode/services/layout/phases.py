@@ -114,10 +114,8 @@ class LayoutPhaseService(ServiceBase):
         self._is_phase_work_done = is_done
         self._get_neighbours = neighbours
         self._accepts_requests_from = accepts_from
-        longest_s = max(
-            context.settings.http.request_timeout_ms / 1000, BACKGROUND_REQUEST_TIMEOUT_S
-        )
-        self._request_duration_max_s = longest_s + _DEADLINE_OVERRUN_MARGIN_S
+        self._update_request_duration_max()
+        context.config.watch(lambda _: self._update_request_duration_max())
         #: The layout versions that are durable, and may therefore be announced.
         self.versions = context.rings.layout_versions
         self._phase_started_s = self._clock.monotonic_s()
@@ -224,6 +222,11 @@ class LayoutPhaseService(ServiceBase):
                 "the layout has changed since the plan was made; plan the change again"
             )
         self._adopt_layout(layout)
+
+    def _update_request_duration_max(self) -> None:
+        timeout_s = self._context.config.request_timeout_ms_max / 1000
+        longest_s = max(timeout_s, BACKGROUND_REQUEST_TIMEOUT_S)
+        self._request_duration_max_s = longest_s + _DEADLINE_OVERRUN_MARGIN_S
 
     async def run_once(self) -> RunOutcome:
         now_s = self._clock.monotonic_s()

@@ -32,6 +32,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Final
 
 import msgspec
@@ -107,7 +108,7 @@ class CrossRegionShipper(OutboxReader):
         #: Whether the last failure concerned single records, so that later batches may succeed.
         self._may_send_ahead = False
         #: The last entry that was sent ahead of the cursor, and when such rounds return to it.
-        self._sent_ahead_sequence, self._return_to_cursor_at_s = 0, 0.0
+        self._sent_ahead_sequence, self._returned_to_cursor_at_s = 0, -inf
         #: The outbox's last entry when they last returned to the cursor.
         self._last_sequence_of_pass = 0
         self._log_sampler = LogRateLimiter(per_s=1)
@@ -169,9 +170,8 @@ class CrossRegionShipper(OutboxReader):
     def _start_of_round_ahead(self) -> int:
         """Return the sequence number after which a round ahead of the cursor starts (rule 6)."""
         now_s = self._clock.monotonic_s()
-        if now_s >= self._return_to_cursor_at_s:
-            interval_s = self._settings.lifecycle.erasure_deadline_s / 4
-            self._return_to_cursor_at_s = now_s + interval_s
+        if now_s >= self._returned_to_cursor_at_s + self._settings.lifecycle.erasure_deadline_s / 4:
+            self._returned_to_cursor_at_s = now_s
             # A pass that takes longer than the interval must still reach the newest entries.
             if self._sent_ahead_sequence >= self._last_sequence_of_pass:
                 self._sent_ahead_sequence = 0

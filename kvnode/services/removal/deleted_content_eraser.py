@@ -26,8 +26,8 @@ from kvnode.codec import DELETED, decode
 from kvnode.errors import StoreError
 from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.record import Record
-from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.removal.erasure import erasure_check_interval_s
+from kvnode.services.context import ServiceContext
+from kvnode.services.removal.erasure import DeadlineService
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import TimeBucket
 
@@ -41,28 +41,25 @@ _RECORDS_PER_RUN: Final = 32
 _BUCKETS_PER_RUN: Final = 1000
 
 
-class DeletedContentEraser(ServiceBase):
+class DeletedContentEraser(DeadlineService):
     """Periodically scans deleted records, and erases content whose recovery window has ended."""
 
     name = "window"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        lifecycle = context.settings.lifecycle
         self._lifecycle = context.replica.lifecycle
-        self.interval_s = erasure_check_interval_s(lifecycle)
-        self._round_interval_max_s = (
-            SCAN_INTERVAL_FRACTION_OF_DEADLINE * lifecycle.erasure_deadline_s
-        )
-        self._next_round_at_s = -inf
-        self._current_scan: Iterator[None] | None = None
-        #: For each partition and bucket number, the bucket's digest at its last scan, and the time
-        #: at which its next content is due.
-        self._scanned_buckets: dict[int, dict[int, tuple[int, float]]] = {}
         #: All content that was due before this time has been erased. Initially it is the start time
         #: of the process.
         self.processed_until_ms = self._clock.wall_ms()
         self.erased_count = 0
+
+    def _reschedule(self) -> None:
+        super()._reschedule()
+        self._current_scan: Iterator[None] | None = None
+        #: For each partition and bucket number, the bucket's digest at its last scan, and the time
+        #: at which its next content is due.
+        self._scanned_buckets: dict[int, dict[int, tuple[int, float]]] = {}
 
     async def run_once(self) -> RunOutcome:
         if not self._node_state.format.allows_erasure:
@@ -113,7 +110,7 @@ class DeletedContentEraser(ServiceBase):
         self.processed_until_ms = max(self.processed_until_ms, cutoff_ms)
         if erased := self.erased_count - erased_before:
             self._log.info("recovery_window.ended", documents=erased)
-        round_interval_s = self._round_interval_max_s
+        round_interval_s = SCAN_INTERVAL_FRACTION_OF_DEADLINE * self._erasure_deadline_s
         if self._lifecycle.recovery_window_ms is not None:
             round_interval_s = min(
                 round_interval_s,

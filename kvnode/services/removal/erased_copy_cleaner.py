@@ -38,28 +38,25 @@ from kvnode.replica.copies import (
 )
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.context import ServiceContext
 from kvnode.services.delivery import record_from_response
 from kvnode.services.removal.deleted_content_eraser import SCAN_INTERVAL_FRACTION_OF_DEADLINE
 from kvnode.services.removal.erasure import (
     CHECK_INTERVAL_FRACTION_OF_DEADLINE,
-    erasure_check_interval_s,
+    DeadlineService,
 )
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import partition_of
 
 
-class ErasedCopyCleaner(ServiceBase):
+class ErasedCopyCleaner(DeadlineService):
     """Scans hints, the outbox and the quarantine, and removes erased or expired content."""
 
     name = "review"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self._erasure_deadline_s = context.settings.lifecycle.erasure_deadline_s
         self._lifecycle = context.replica.lifecycle
-        self.interval_s = erasure_check_interval_s(context.settings.lifecycle)
-        self._next_round_at_s = -inf
         self._remaining_copy_pages: Iterator[list[PendingDocumentCopy]] | None = None
         self._round_started_at_s, self._round_expiry_cutoff_ms = -inf, 0
         self._round_has_checked_all_copies = True

@@ -32,7 +32,7 @@ from typing import Final
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.storage.commit import DiskErasureFailed
-from kvnode.topology.settings import LifecycleSettings
+from kvnode.topology.settings import ClusterSettings, LifecycleSettings
 
 #: A key range, from the start key up to the stop key.
 KeyRange = tuple[bytes, bytes]
@@ -55,6 +55,30 @@ def erasure_check_interval_s(settings: LifecycleSettings) -> float:
     return min(
         settings.sweep_interval_s, CHECK_INTERVAL_FRACTION_OF_DEADLINE * settings.erasure_deadline_s
     )
+
+
+class DeadlineService(ServiceBase):
+    """Base class of the services whose schedule follows from the erasure deadline."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context)
+        self._scheduled_for = context.settings.lifecycle
+        self._reschedule()
+        context.config.watch(self._reschedule_if_changed)
+
+    @property
+    def _erasure_deadline_s(self) -> float:
+        return self._settings.lifecycle.erasure_deadline_s
+
+    def _reschedule_if_changed(self, settings: ClusterSettings) -> None:
+        if settings.lifecycle != self._scheduled_for:
+            self._scheduled_for = settings.lifecycle
+            self._reschedule()
+
+    def _reschedule(self) -> None:
+        """Discard all plans that depend on the deadline or on the recovery window."""
+        self.interval_s = erasure_check_interval_s(self._settings.lifecycle)
+        self._next_round_at_s = -inf
 
 
 def count_ranges_to_rewrite_together(
@@ -90,19 +114,15 @@ def count_ranges_to_rewrite_together(
     return length
 
 
-class DiskErasureService(ServiceBase):
+class DiskErasureService(DeadlineService):
     """Schedules and throttles the rewriting of database files that still hold deleted content."""
 
     name = "erasure"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        lifecycle = context.settings.lifecycle
         self._eraser = context.eraser
         self._erasure_marks = context.replica.erasure_marks
-        self._erasure_deadline_s = lifecycle.erasure_deadline_s
-        self._check_interval_s = erasure_check_interval_s(lifecycle)
-        self.interval_s = self._check_interval_s
         #: Held during a step, from claiming its slots until their marks are cleared.
         self._rewrite_lock = asyncio.Lock()
         #: The ranges that the current pass has yet to rewrite.
@@ -122,7 +142,7 @@ class DiskErasureService(ServiceBase):
         return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
 
     async def run_once(self) -> RunOutcome:
-        self.interval_s = self._check_interval_s
+        self.interval_s = erasure_check_interval_s(self._settings.lifecycle)
         now_s = self._clock.monotonic_s()
         if not self._ranges_to_rewrite:
             if not self._is_erasure_pass_due(now_s):

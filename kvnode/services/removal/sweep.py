@@ -19,8 +19,8 @@ Rules
 from typing import Final
 
 from kvnode.codec import DELETED, EXPIRING, LifetimeFamily
-from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.removal.erasure import erasure_check_interval_s
+from kvnode.services.context import ServiceContext
+from kvnode.services.removal.erasure import DeadlineService
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId
@@ -32,7 +32,7 @@ _RECORDS_PER_RUN: Final = 16
 _REMOVED_ID_SAMPLE_SIZE: Final = 256
 
 
-class Sweep(ServiceBase):
+class Sweep(DeadlineService):
     """Removes expired records and purged tombstones from the database.
 
     It also counts the removals for ``Compaction``, and samples their ids for ``RemovalVerifier``.
@@ -42,7 +42,6 @@ class Sweep(ServiceBase):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self.interval_s = erasure_check_interval_s(context.settings.lifecycle)
         self.expired_count = 0
         self.purged_count = 0
         self._last_logged_counts = (0, 0)

@@ -14,34 +14,30 @@ Rules
 """
 
 from collections.abc import Iterator
-from math import inf
 from typing import Final
 
 from kvnode.codec import generation_of, is_erased, lifetime_of
 from kvnode.errors import StoreError
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import ENTRY_ROW
-from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.context import ServiceContext
 from kvnode.services.integrity import is_record_valid
 from kvnode.services.removal.deleted_content_eraser import SCAN_INTERVAL_FRACTION_OF_DEADLINE
-from kvnode.services.removal.erasure import erasure_check_interval_s
+from kvnode.services.removal.erasure import DeadlineService
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 
 _RECORDS_PER_RUN: Final = 64
 
 
-class UndeliveredErasures(ServiceBase):
+class UndeliveredErasures(DeadlineService):
     """Searches hints, the outbox and pending repairs for erasures that have waited too long."""
 
     name = "undelivered"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self.interval_s = erasure_check_interval_s(context.settings.lifecycle)
-        self._deadline_s = context.settings.lifecycle.erasure_deadline_s
         self._started_at_ms = self._clock.wall_ms()
-        self._next_search_at_s = -inf
         self._search: Iterator[None] | None = None
         #: The time of the oldest erasure that the last search found, by node and by region.
         self._oldest_in_hints_ms: dict[NodeId, int] = {}
@@ -52,14 +48,16 @@ class UndeliveredErasures(ServiceBase):
     @property
     def overdue_s(self) -> dict[str, float]:
         """For each node and "region NAME" that lacks an overdue erasure, how late it is."""
-        due_ms = self._clock.wall_ms() - self._deadline_s * 1000
+        due_ms = self._clock.wall_ms() - self._erasure_deadline_s * 1000
         waiting = sorted(self._waiting_since_ms.items())
         return {name: (due_ms - since_ms) / 1000 for name, since_ms in waiting if since_ms < due_ms}
 
     async def run_once(self) -> RunOutcome:
         now_s = self._clock.monotonic_s()
-        if self._search is None and now_s >= self._next_search_at_s:
-            self._next_search_at_s = now_s + SCAN_INTERVAL_FRACTION_OF_DEADLINE * self._deadline_s
+        if self._search is None and now_s >= self._next_round_at_s:
+            self._next_round_at_s = (
+                now_s + SCAN_INTERVAL_FRACTION_OF_DEADLINE * self._erasure_deadline_s
+            )
             self._search = self._search_queues()
         for _ in self._search or ():
             return RunOutcome.BUSY
@@ -87,7 +85,7 @@ class UndeliveredErasures(ServiceBase):
 
     def _search_queues(self) -> Iterator[None]:
         """Search the queues that have waited for half the deadline. Yields after each page."""
-        until_ms = self._clock.wall_ms() - round(self._deadline_s * 500)
+        until_ms = self._clock.wall_ms() - round(self._erasure_deadline_s * 500)
         in_hints: dict[NodeId, int] = {}
         in_outbox: dict[str, int] = {}
         hints, outbox = self._replica.hints, self._replica.outbox

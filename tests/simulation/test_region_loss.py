@@ -180,7 +180,10 @@ async def test_wrongly_declaring_a_region_gone_resurrects_nothing(cluster):
 async def test_healthy_region_declared_gone_stops_serving_until_readmitted(cluster):
     """The region is declared gone under traffic, without any fault, and then declared back."""
     chance = cluster.loop.stream("words")
-    created = [await cluster.create("b1", f"document {n}", write=3) for n in range(5)]
+    # Each node of region a leads the purge of some of these partitions.
+    keys = [next(cluster.keys_in(partition)) for partition in range(cluster.rings.partitions)]
+    created = [await cluster.create("b1", f"document {key}", key=key, write=3) for key in keys]
+    await level(cluster)
     for number in range(5):
         await cluster.create(("a1", "b2")[number % 2], f"under way {number}")
     say(cluster, "a1", "b", gone=True)

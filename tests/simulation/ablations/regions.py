@@ -215,9 +215,9 @@ def writes_from_gone_region_accepted(self, peer):
 
 
 @instead(GoneRegionTracker, "__init__", "I22.*believes", first_failing(_WRONG))
-def gone_region_not_fenced(self, original, context, fence_all):
+def gone_region_not_fenced(self, original, context, **callbacks):
     """A node does not fence its partitions when its region is declared gone or back."""
-    original(self, context, fence_all=lambda: None)
+    original(self, context, **callbacks | {"fence_all": lambda: None})
 
 
 @instead(Outbox, "_schedule_repair_of_all_partitions", "assert 0 == 16", first_failing(_BACK))

@@ -68,7 +68,6 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         "clean": "nodes.clean",
         "start": "nodes.start",
         "stop": "nodes.stop",
-        "restart": "nodes.restart",
     },
     "Monitoring": {
         "top": "top.show_top",
@@ -89,6 +88,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         "trust": "repair.trust",
         "clocks": "clocks.clocks",
         "drain": "repair.drain",
+        "restart": "nodes.restart",
         "layout": _CommandGroup(
             default="layout.show_layout",
             commands={

@@ -15,6 +15,7 @@ from docservice.process import DocumentServiceProcess
 from kvnode.admin.actions import admin_routes
 from kvnode.admin.console.pages import Console
 from kvnode.admin.health import run_checks
+from kvnode.admin.listener import Route
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
@@ -25,10 +26,10 @@ from kvnode.config.credentials import read_credentials
 from kvnode.config.nodefile import credentials_owner_name
 from kvnode.config.overrides import read_pinned_keys
 from kvnode.coredumps import disable_core_dumps
-from kvnode.errors import CannotStart, ConfigError, CorruptBlock
+from kvnode.errors import AdminRequestRefused, CannotStart, ConfigError, CorruptBlock
 from kvnode.log import Log
 from kvnode.node import Node
-from kvnode.process import LogAndSignals, run_program
+from kvnode.process import LogAndSignals, execute_again, run_program
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import COALESCING_INTERVAL_S, TimerCoalescer
 from kvnode.storage.commit import WRITE_BUFFER_BYTES
@@ -49,7 +50,7 @@ from kvnode.storage.recovery.replacement import (
     truncate_torn_writes,
 )
 from kvnode.streams import protect_standard_streams
-from kvnode.system import SystemClock, block_signals_during_startup
+from kvnode.system import SystemClock
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import StorageSettings
 from kvnode.views.nodes import DrainState
@@ -197,8 +198,7 @@ def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
     mark_corrupt(directory, reason)
     if not before:
         log.error("database.damaged", detail=f"restarting with an empty database: {reason}")
-        with block_signals_during_startup():
-            os.execv(sys.executable, sys.orig_argv)  # noqa: S606 (the command that is running)
+        execute_again()
 
 
 async def _start_node(node: Node, directory: Path, log: Log) -> None:
@@ -251,6 +251,21 @@ def _build_node(
     )
 
 
+def _restart(
+    arguments: argparse.Namespace, program: LogAndSignals, operator: str
+) -> dict[str, str]:
+    """Serve ``POST /admin/restart``. Raises AdminRequestRefused."""
+    name = arguments.node
+    try:
+        read_credentials(arguments.cluster_file, name, arguments.secret_file, program.log)
+    except ConfigError as error:
+        raise AdminRequestRefused(f"{name} could not start again: {error}".rstrip(".")) from error
+    if not program.signals.request_restart():
+        raise AdminRequestRefused(f"{name} is starting or stopping already; wait, and try again")
+    program.log.info("node.restarting", by=operator)
+    return {"restarting": name}
+
+
 async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> None:
     if not arguments.node:
         raise ConfigError(
@@ -287,7 +302,10 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
             host=node.listen_host,
             ports=(node.own_settings.http_port, node.own_settings.ops_port),
             checks=partial(run_checks, node),
-            routes=admin_routes(node),
+            routes=[
+                *admin_routes(node),
+                Route("POST", "restart", partial(_restart, arguments, program), None, True),
+            ],
             home=home,
             drain=node.background.drain.mark_stopping,
             stop=node.request_stop,

@@ -14,23 +14,32 @@ Rules
 5. Before a process starts serving, a termination signal makes it exit immediately. The other
    signals are blocked until their handlers are installed
    (``kvnode.system.block_signals_during_startup``).
+6. A restart that an operator requests stops the process as SIGTERM does, and then executes its
+   command line again. A termination signal in the meantime cancels the new start.
 
 Python ignores SIGPIPE, so writing to a closed connection or pipe raises an ordinary error.
 """
 
 import asyncio
+import os
 import signal
+import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 import uvloop
 
 from kvnode.admin.events import EventRingBuffer
 from kvnode.errors import CannotStart
 from kvnode.log import Log, LogFile, create_process_logger
-from kvnode.system import TERMINATION_SIGNALS, SystemEntropy, exit_immediately
+from kvnode.system import (
+    TERMINATION_SIGNALS,
+    SystemEntropy,
+    block_signals_during_startup,
+    exit_immediately,
+)
 
 _LOG_REOPEN_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1)
 #: The grace period for requests in flight at shutdown.
@@ -51,6 +60,8 @@ class Signals:
         self._log_file = file
         self._exit_during_startup = end
         self._reload_certificates: Callable[[], None] = lambda: None
+        self.is_restart_requested = self._is_stopping = False
+        self._start_draining: Callable[[], None] | None = None
         self._terminating_signals = set(TERMINATION_SIGNALS)
         # A process that was started with nohup must survive the closing of its terminal.
         if file.is_terminal and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
@@ -81,20 +92,33 @@ class Signals:
         self._reload_certificates = reload
 
         def start_draining() -> None:
-            # A second SIGTERM skips the rest of the delay.
-            loop.add_signal_handler(signal.SIGTERM, stop)
             drain()
             loop.call_later(drain_s, stop)
 
+        def terminate(number: signal.Signals) -> None:
+            is_first = not self._is_stopping
+            self.is_restart_requested, self._is_stopping = False, True
+            if number is signal.SIGTERM and is_first and drain_s > 0:
+                start_draining()
+            else:
+                stop()
+
+        self._start_draining = start_draining
         for number in _LOG_REOPEN_SIGNALS:
             loop.add_signal_handler(number, self._handle_reopen_signal, number.name)
         for number in sorted(self._terminating_signals):
-            loop.add_signal_handler(number, stop)
-        if drain_s > 0:
-            loop.add_signal_handler(signal.SIGTERM, start_draining)
+            loop.add_signal_handler(number, terminate, number)
         loop.add_signal_handler(
             signal.SIGUSR2, partial(self._log.info, "signal.ignored", signal="SIGUSR2")
         )
+
+    def request_restart(self) -> bool:
+        """Drain, stop and start again. Returns False if the process is starting or stopping."""
+        if self._start_draining is None or self._is_stopping:
+            return False
+        self.is_restart_requested = self._is_stopping = True
+        self._start_draining()
+        return True
 
     def _handle_reopen_signal(self, name: str) -> None:
         failure = self._log_file.reopen()
@@ -163,7 +187,15 @@ def run_program(
             raise
         log.error(failed, detail=f"this {kind} is exiting: {_first_error_in_group(fatal)}")
         return 1
+    if program.signals.is_restart_requested:
+        execute_again()
     return 0
+
+
+def execute_again() -> NoReturn:
+    """Replace this process with a new run of its command line."""
+    with block_signals_during_startup():
+        os.execv(sys.executable, sys.orig_argv)  # noqa: S606 (the command that is running)
 
 
 def _first_error_in_group(group: BaseExceptionGroup[BaseException]) -> BaseException:

@@ -22,6 +22,7 @@ from cluster.commands.options import (
 from cluster.commands.status import print_start_or_stop_result
 from cluster.commands.tables import AutoFitTable, Printable, http_api_url
 from cluster.errors import UsageError, translate_keyboard_interrupt
+from cluster.hosts.restart import restart_remote_nodes
 from cluster.local import balancer, credentials, launch, survey
 from cluster.local.rolling import plan_restart_steps
 from cluster.local.startup import StartingProcess
@@ -230,13 +231,18 @@ def restart(
         ),
     ] = False,
 ) -> None:
-    """Restart nodes one at a time, for example to apply changes to cluster.toml.
+    """Restart nodes one at a time, for example to apply changes to their files.
 
     If a restarted node does not become ready, the remaining nodes keep running as they are.
     """
     if not nodes and not every_node:
         raise UsageError("no nodes given. Name them, as in `stele restart a1`, or pass --all.")
     named = [node.id for node in call.settings.node] if every_node else []
+    if call.var.is_remote and not at_once:
+        selected = directory.nodes_by_name(call.var, [*named, *(nodes or ())])
+        restart_remote_nodes(call.var, selected, call.report)
+        print_start_or_stop_result(call)
+        return
     names = _local_process_names(call, "restart", [*named, *(nodes or ())])
     *steps, last = [names] if at_once else plan_restart_steps(call.var, names)
     remaining = list(names)

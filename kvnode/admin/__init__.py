@@ -8,6 +8,7 @@ The types of the responses, and the diagnosis of a cluster, are in ``kvnode.view
     reports.py     the routes that report state
     access.py      the routes for tokens, quotas, addresses and certificates
     recovery.py    the route that recovers a deleted document
+    settings.py    the route that changes settings
     lookup.py      the route that searches all nodes for a document
     erasure.py     the route that erases a document
     health.py      the health checks

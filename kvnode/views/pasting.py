@@ -100,7 +100,7 @@ class RemoteCommandRewriter:
         _, verb, *rest = text.split()
         # `stele replace NODE=HOST` prepares another host, and runs on the operator's machine.
         names_host = any("=" in argument for argument in rest)
-        if verb not in _SYSTEMD_COMMAND_BY_VERB or not rest or names_host:
+        if verb not in _SYSTEMD_COMMAND_BY_VERB or rest in ([], ["--all"]) or names_host:
             return f"`{' '.join((self._command_prefix, verb, *rest))}`"
         hosts = dict.fromkeys(self._host_by_name.get(name, "HOST") for name in rest)
         commands = "; ".join(_ssh_or_kubectl_command(verb, host) for host in hosts)

@@ -5,7 +5,8 @@ import re
 import pytest
 
 from cluster.local import launch
-from tests.cluster.conftest import QUICK
+from scripts.stage.cluster import call
+from tests.cluster.conftest import QUICK, typed
 
 pytestmark = pytest.mark.cluster
 
@@ -35,3 +36,32 @@ def test_nodes_restart_in_turn_and_a_broken_one_spares_the_rest(make_cluster, mo
     (advice,) = re.findall(r"`\S*stele (restart --at-once a2 a3)`", printed)
     cluster.stele(*advice.split(), exit_code=None)
     cluster.wait_connected()
+
+
+def test_remote_nodes_restart_themselves_only_if_that_is_safe(make_cluster):
+    cluster = make_cluster(nodes=2, config=QUICK)
+    cluster.up()
+    file, pids = cluster.var.cluster_file, cluster.running()
+    text = file.read_text()
+    (cluster.directory / "remote.toml").write_text(text)
+
+    def remotely(command):
+        code, out, err = typed(["--cluster", "remote.toml", *command.split()], cluster.directory)
+        return code, " ".join((out + err).split())
+
+    assert "remote.toml restart --all`" in remotely("config set gossip.interval_s 0.3")[1]
+    file.write_text(f"misspelt = 1\n{text}")
+    code, printed = remotely("restart --all")
+    assert code
+    assert re.search("a1 could not start again.*Not restarted: a2", printed)
+
+    file.write_text(text.replace("drain_s = 0", "drain_s = 600"))
+    assert remotely("restart --all") == (0, "restarting a1 ... a1 ready restarting a2 ... a2 ready")
+    assert cluster.running() == pids
+    for node in cluster.nodes:
+        assert cluster.view(node, "settings")["settings"]["gossip.interval_s"]["value"] == 0.3
+
+    # A service manager that stops a restarting node must not find it running again.
+    assert call("POST", f"{cluster.ops_url('a2')}/admin/restart").status == 200
+    cluster.stop("a2")
+    assert "other nodes are not ready: a2" in remotely("restart a1")[1]

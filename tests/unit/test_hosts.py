@@ -327,7 +327,7 @@ def test_host_name_selects_all_of_its_nodes(tmp_path):
         ("clean --var", "`ssh root@HOST systemctl stop stele`, then delete its data directory"),
         ("run", "Pass a host's node file"),
         ("recover --var", "--take-back"),
-        ("restart a2 --var", "`ssh root@10.0.0.2 systemctl restart stele`"),
+        ("restart a2 --at-once --var", "`ssh root@10.0.0.2 systemctl restart stele`"),
     ],
 )
 def test_commands_that_only_work_locally_explain_what_to_do_for_a_remote_cluster(

@@ -9,6 +9,7 @@
     tables.py      the tables of these measurements
     operations.py  each API operation, next to a bare handler (bare.py)
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
+    counting/      the Python calls and bytecodes of one request
 
 ``latency.py``, ``large.py``, ``regions.py``, ``repair.py`` and ``growth.py`` start their own
 clusters. ``databases.py`` needs no cluster.

@@ -14,6 +14,7 @@ import msgspec
 import typer
 import uvloop
 
+from scripts.bench.counting import table as counting
 from scripts.bench.databases import measure_databases
 from scripts.bench.growth import measure_growth
 from scripts.bench.kinds import DEFAULT_CLUSTER, KINDS, Kind, with_baselines
@@ -50,6 +51,7 @@ _TABLES: Final = {
     "operations": [row.name for row in ROWS],
     "peers": list(peers.ROWS_BY_NAME),
     "scaling": ["scaling"],
+    "calls": list(counting.ROWS_BY_NAME),
 }
 #: The tables that are measured if the command line names no row.
 _DEFAULT_TABLES: Final = ("default", "requests", "operations")
@@ -164,6 +166,8 @@ def bench(
     if "scaling" in names:
         count = plan((_PEER_ROUNDS, 0)).rounds
         work.append(partial(measure_scaling, versions=versions, rounds=count))
+    if counting.ROWS_BY_NAME.keys() & names:
+        work.append(partial(counting.measure_calls, names=names, versions=versions))
     work += [measure for name, measure in _STANDALONE_TABLES.items() if name in names]
     if latency is not None:
         work = [

@@ -64,12 +64,13 @@ class Stele(LocalCluster):
     ) -> None:
         directory.mkdir()
         super().__init__(directory, regions=regions, nodes=nodes, config=config, edge=edge)
-        self._source = source
+        self.python_path = [source]
         self._node_statuses: list[dict[str, Any]] = []
 
     def command(self, *arguments: str) -> list[str]:
         """Return a ``stele`` command line for this source tree. Nodes inherit its PYTHONPATH."""
-        stele = ["env", f"PYTHONPATH={self._source}", sys.executable, "-m", "cluster", *arguments]
+        path = os.pathsep.join(map(str, self.python_path))
+        stele = ["env", f"PYTHONPATH={path}", sys.executable, "-m", "cluster", *arguments]
         takes_no_var = arguments[0] in {"cluster", "run"}
         return stele if takes_no_var else [*stele, "--var", self.files]
 

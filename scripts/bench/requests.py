@@ -122,6 +122,10 @@ class Material(NamedTuple):
     #: Further tokens of the same tenant, for rows that simulate many clients.
     tokens: Sequence[str] = ()
 
+    def split(self, count: int) -> list["Material"]:
+        """Divide the documents among ``count`` rows, so that none deletes those of another."""
+        return [self._replace(ids=self.ids[first::count]) for first in range(count)]
+
 
 def read(document_id: str, query: str = "", token: str = "") -> Request:
     return Request(http("GET", f"/documents/{document_id}{query}", token=token), is_text, "read")
@@ -144,6 +148,11 @@ def _creates(of: Material, query: str = "", key: str = "") -> list[Request]:
 def _deletes(of: Material, query: str = "") -> list[Request]:
     build = partial(http, "DELETE", token=of.token)
     return [Request(build(f"/documents/{one}{query}"), succeeds, "delete") for one in of.ids]
+
+
+def _takes(of: Material) -> list[Request]:
+    build = partial(http, "POST", token=of.token, headers=["Content-Length: 0"])
+    return [Request(build(f"/documents/{taken}/take"), is_text, "take") for taken in of.ids]
 
 
 def _bulk_reads(of: Material) -> list[Request]:
@@ -206,6 +215,7 @@ KEYED_2: Final = Row(
     "keyed-2", "create with key, W=2", partial(_creates, query="?w=2", key=_KEY.decode())
 )
 DELETE_2: Final = Row("delete-2", "delete, W=2", partial(_deletes, query="?w=2"))
+TAKE: Final = Row("take", "take", _takes)
 
 
 def mixed(kinds: Sequence[str], material: Material) -> Iterator[Request]:

@@ -69,12 +69,12 @@ from kvnode.errors import IdempotencyKeyDeleted, ReadTimeout, StoreError, Unavai
 from kvnode.generations import may_have_successor
 from kvnode.ports import Clock, Entropy
 from kvnode.record import (
-    CONTENT_BYTES_MAX,
     Create,
     Record,
     Status,
     Tombstone,
     region_name_hash,
+    size_limit_remedy,
     supersedes,
 )
 from kvnode.rpc.requests import attempt_deadline_s
@@ -167,15 +167,6 @@ class SessionUnreachable(Unavailable):
     """The client has read or written the document, but no reachable replica has it yet."""
 
     code = "session-unreachable"
-
-
-def size_limit_remedy(size: int | None, limit: int) -> str:
-    """Return a clause with the command that would allow ``size`` bytes, or "" if none would."""
-    if max(size or 0, limit + 1) > CONTENT_BYTES_MAX:
-        return ""
-    # The next power of ten leaves room for similar documents.
-    enough = 10 ** len(str(size - 1)) if size else CONTENT_BYTES_MAX
-    return f"; to raise it, run `stele config set documents.content_bytes_max {enough}`"
 
 
 class ContentTooLarge(StoreError):

@@ -288,3 +288,12 @@ def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
     ):
         a = msgspec.structs.replace(a, created_at_ms=b.created_at_ms, expires_at_ms=b.expires_at_ms)
     return a
+
+
+def size_limit_remedy(size: int | None, limit: int) -> str:
+    """Return a clause with the command that would allow ``size`` bytes, or "" if none would."""
+    if max(size or 0, limit + 1) > CONTENT_BYTES_MAX:
+        return ""
+    # The next power of ten leaves room for similar documents.
+    enough = 10 ** len(str(size - 1)) if size else CONTENT_BYTES_MAX
+    return f"; to raise it, run `stele config set documents.content_bytes_max {enough}`"

@@ -20,7 +20,7 @@ from cluster.commands.options import EncodingOption, path
 from cluster.commands.selection import decode_as_utf_8, decode_key_as_utf_8
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
-from cluster.loading.documents import Document, RejectedInput
+from cluster.loading.documents import SIZE_LIMIT_SETTING, Document, RejectedInput
 from cluster.loading.files import (
     STDIN_PATH_ARGUMENT,
     InputPathError,
@@ -32,7 +32,7 @@ from cluster.terminal import print_stderr
 from docservice.client.errors import InvalidHeader
 from docservice.client.wire import creating
 from kvnode.errors import ConfigError
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
+from kvnode.record import DEFAULT_CONTENT_BYTES_MAX, size_limit_remedy
 
 _RANDOM_KEY_BYTES: Final = 16
 #: How much of the input is read to check whether it is blank.
@@ -179,8 +179,11 @@ def _read_content(
                     return text.decode()
                 raise UsageError(f"{source.name} is empty. Pass --empty to store it anyway.")
     assert isinstance(item, RejectedInput), item
-    binary_would_not_help = (
-        input_options.file_format is InputFormat.BINARY or "content_bytes_max" in item.reason
-    )
-    advice = "" if binary_would_not_help else "; to store the bytes unchanged, add --binary"
+    advice = ""
+    if SIZE_LIMIT_SETTING in item.reason:
+        size = file.stat().st_size if file is not None and file.is_file() else 0
+        limit = larger.content_bytes_max
+        advice = size_limit_remedy(size if size > limit else None, limit)
+    elif input_options.file_format is not InputFormat.BINARY:
+        advice = "; to store the bytes unchanged, add --binary"
     raise UsageError(f"{source.name}: {item.reason}{advice}.")

@@ -28,7 +28,6 @@ from typing import Final
 import msgspec
 
 from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE
-from docservice.documents import size_limit_remedy
 from docservice.redis.client import UNAUTHENTICATED_COMMAND_BYTES_MAX, Client
 from docservice.redis.dispatch import Command, Dispatcher, KeyCommand
 from docservice.redis.keyspace import ReplyOrCoroutine
@@ -44,6 +43,7 @@ from kvnode.capacity.capacity import SMALL_BYTES_MAX, MemoryReservation
 from kvnode.capacity.listener import ClientListener, ConnectionAdmission
 from kvnode.capacity.sockets import ClientSocket
 from kvnode.errors import ShortOfMemory
+from kvnode.record import size_limit_remedy
 from kvnode.work import SuspendedCoroutine, start
 
 BUFFERED_INPUT_BYTES_MAX: Final = 64 * 1024

@@ -37,7 +37,7 @@ FindingCode = Literal[
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
     "erasure-undelivered", "unwiped", "few-copies", "settings-unread", "settings-overridden",
-    "settings-restart", "settings-failed", "edge-settings",
+    "settings-restart", "settings-failed", "edge-settings", "one-host",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -703,6 +703,15 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice="run `stele restart edge`",
             cause="The settings were changed through the admin API, or a change was interrupted.",
             degrades_cluster=False,
+        ),
+        "one-host": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"are stored only on the host {format_values(v['host'])}, and are unavailable "
+                "while it is down"
+            ),
+            advice="to survive its loss, add two hosts with `stele add NODE=HOST NODE=HOST`",
+            cause="All nodes of this secure cluster have the same address.",
         ),
         "settings-unread": FindingType(
             Severity.NOTE,

@@ -25,7 +25,7 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvnode.topology.settings import ClusterSettings, ReplicationSettings
+from kvnode.topology.settings import ClusterSettings, ReplicationSettings, is_loopback
 from kvnode.views.catalog import FindingCode
 from kvnode.views.cluster import (
     REPLICATION_LAG_WARNING_S,
@@ -123,6 +123,7 @@ def diagnose(
         *ongoing_layout_change_findings(views),
         *_zone_redundancy_findings(settings, views),
         *_replication_factor_findings(settings, views),
+        *_single_host_findings(views if settings.secure else []),
         *_pending_hint_findings(views),
         # A local cluster is for experiments, and needs no backups.
         *_backup_findings(views if settings.secure else []),
@@ -248,6 +249,13 @@ def _replication_factor_findings(
     host_count = min(map(len, hosts_by_region.values()), default=0)
     if (copies := settings.replication.copies) < min(host_count, ReplicationSettings().copies):
         yield make_finding("few-copies", "documents", copies=copies, count=host_count)
+
+
+def _single_host_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
+    """Report a cluster whose copies are all on one machine, unless it is a local cluster."""
+    hosts = {view.node.host for view in views}
+    if len(hosts) == 1 and not is_loopback(host := hosts.pop()):
+        yield make_finding("one-host", "documents", host=host)
 
 
 def _fenced_partition_findings(

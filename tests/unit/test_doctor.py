@@ -554,3 +554,12 @@ def test_fewer_copies_than_the_hosts_could_hold_are_reported(copies, hosts, is_r
     settings = replace(SETTINGS, node=nodes, replication=replication)
     codes = [finding.code for finding in findings(sound(settings), settings)]
     assert codes == ["few-copies"] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("hosts", "is_reported"), [("aaa", True), ("aab", False), (["127.0.0.1"] * 3, False)]
+)
+def test_secure_cluster_on_one_remote_host_gets_a_note(hosts, is_reported):
+    nodes = tuple(replace(n, host=host) for n, host in zip(SETTINGS.node, hosts, strict=True))
+    settings = replace(SETTINGS, node=nodes, secure=True)
+    assert ("one-host" in codes(sound(settings), settings)) == is_reported

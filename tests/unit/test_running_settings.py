@@ -11,12 +11,12 @@ from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
 from cluster.edge.policy import LOAD_BALANCER_KEYS
 from cluster.planner import plan_cluster
-from docservice.documents import size_limit_remedy
 from docservice.redis.parser import CommandTooLarge, Parser
 from kvnode.config.clusterfile import validate_settings
 from kvnode.config.overrides import DEFAULT_BY_KEY, KIND_BY_KEY, values_by_key, with_values
 from kvnode.config.running import RunningSettings
 from kvnode.errors import ConfigError
+from kvnode.record import size_limit_remedy
 from kvnode.replica.access import AccessRegistry
 from kvnode.views.settings import SettingsChange, settings_findings
 

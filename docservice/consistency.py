@@ -7,7 +7,7 @@ import msgspec
 
 from docservice.client.model import Consistency
 from kvnode.errors import StoreError
-from kvnode.store import ReadOptions, WriteOptions
+from kvnode.store import Options, QuorumLevel, ReadOptions, WriteOptions, fit_quorum
 from kvnode.topology.settings import Quorum, ReplicationSettings, resolve_quorum
 
 #: The quorum that each consistency level requires. ``each_quorum`` requires it in every region; the
@@ -20,6 +20,7 @@ QUORUM_BY_CONSISTENCY_LEVEL: Final[Mapping[Consistency, Quorum]] = {
     "local_quorum": "quorum",
     "each_quorum": "quorum",
 }
+_LEVEL_BY_QUORUM: Final[Mapping[Quorum, QuorumLevel]] = {"quorum": "quorum", "all": "all"}
 
 
 class InvalidConsistency(StoreError):
@@ -53,8 +54,9 @@ def consistency_to_quorums(
     """
     if consistency is not None:
         r = w = QUORUM_BY_CONSISTENCY_LEVEL[consistency]
-    read_count = resolve_quorum(defaults.read_quorum if r is None else r, defaults.copies)
-    write_count = resolve_quorum(defaults.write_quorum if w is None else w, defaults.copies)
+    r = defaults.read_quorum if r is None else r
+    w = defaults.write_quorum if w is None else w
+    read_count, write_count = resolve_quorum(r, defaults.copies), resolve_quorum(w, defaults.copies)
     if not (1 <= read_count <= defaults.copies and 1 <= write_count <= defaults.copies):
         raise InvalidConsistency(
             f"the read quorum is {read_count} and the write quorum is {write_count}; both must be "
@@ -64,5 +66,11 @@ def consistency_to_quorums(
     # Fallback nodes don't count toward a quorum in each region.
     sloppy = (defaults.sloppy if sloppy is None else sloppy) and not each_region
     return Quorums(
-        ReadOptions(read_count, sloppy, each_region), WriteOptions(write_count, sloppy, each_region)
+        ReadOptions(read_count, sloppy, each_region, level=_LEVEL_BY_QUORUM.get(r, "")),
+        WriteOptions(write_count, sloppy, each_region, level=_LEVEL_BY_QUORUM.get(w, "")),
     )
+
+
+def at_least_majority(options: Options, copies: int) -> Options:
+    """Return ``options`` with a quorum that is at least a majority at any replication factor."""
+    return fit_quorum(msgspec.structs.replace(options, level=options.level or "quorum"), copies)

@@ -47,7 +47,7 @@ from typing import Any, Final
 
 import msgspec
 
-from docservice.consistency import Quorums, consistency_to_quorums
+from docservice.consistency import Quorums, at_least_majority, consistency_to_quorums
 from docservice.creation import (
     NewDocument,
     PreparedDocument,
@@ -105,7 +105,7 @@ from kvnode.topology.ids import (
     is_derived_from_key,
     partition_of_id_tail,
 )
-from kvnode.topology.settings import ClusterSettings, resolve_quorum
+from kvnode.topology.settings import ClusterSettings
 from kvnode.tracing import CURRENT_SPAN
 from kvnode.work import run_concurrently
 
@@ -514,8 +514,8 @@ class DocumentService:
             options = msgspec.structs.replace(options, version_seen_by_client=entry.seen_version)
         try:
             fetched = await self._store.read(document_id, options, deadline_s)
-            if options.quorum <= self.copies // 2 and self._may_be_stale(document_id, fetched):
-                majority = msgspec.structs.replace(options, quorum=self.copies // 2 + 1)
+            if fetched.required <= fetched.copies // 2 and self._may_be_stale(document_id, fetched):
+                majority = at_least_majority(options, self.copies)
                 # The client has asked for one replica, so it does not fail for want of more. A
                 # delete that follows this read needs some of the time too.
                 until_s = attempt_deadline_s(self._clock.monotonic_s(), deadline_s)
@@ -639,7 +639,9 @@ class DocumentService:
             self._raise_if_finally_deleted(document_id, entry)
             if entry.may_hide_unexpired_document(self._wall_ms()):
                 # The take would erase that document without returning it. The read raises instead.
-                everywhere = ReadOptions(self.copies // 2 + 1, False, quorum_in_each_region=True)
+                everywhere = self._strict_majority(
+                    ReadOptions(1, False, quorum_in_each_region=True)
+                )
                 await self.read(document_id, everywhere, deadline_s, session)
         now_ms = self._wall_ms()
         erasure = Record(
@@ -688,7 +690,8 @@ class DocumentService:
         """
         if creation_time_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False
-        for options in (ReadOptions(1, sloppy=True), ReadOptions(self.copies, sloppy=False)):
+        from_all = ReadOptions(self.copies, sloppy=False, level="all")
+        for options in (ReadOptions(1, sloppy=True), from_all):
             if (await self._store.read(document_id, options, deadline_s)).record is not None:
                 return False
         return True
@@ -729,8 +732,7 @@ class DocumentService:
         return Record(found.stored_document), True
 
     def _strict_majority(self, options: ReadOptions) -> ReadOptions:
-        required = max(options.quorum, resolve_quorum("quorum", self.copies))
-        return msgspec.structs.replace(options, quorum=required, sloppy=False)
+        return msgspec.structs.replace(at_least_majority(options, self.copies), sloppy=False)
 
     @property
     def reuses_keys(self) -> bool:

@@ -27,7 +27,7 @@ from typing import Final
 import msgspec
 
 from docservice.client.model import Consistency
-from docservice.consistency import Quorums, consistency_to_quorums
+from docservice.consistency import Quorums, at_least_majority, consistency_to_quorums
 from docservice.creation import NewDocument, content_as_bytes
 from docservice.documents import (
     CreateSuccess,
@@ -105,14 +105,14 @@ def object_quorums(
     Raises InvalidConsistency.
     """
     defaults = settings.replication
-    if w is None:
-        w = max(resolve_quorum(defaults.write_quorum, defaults.copies), _majority(settings))
     quorums = consistency_to_quorums(defaults, consistency, r, w, sloppy)
+    majority = at_least_majority(quorums.write, defaults.copies)
+    write = majority if w is None and consistency is None else quorums.write
     create_only = msgspec.structs.replace(
-        _majority_in_every_region(settings), quorum=max(quorums.write.quorum, _majority(settings))
+        _majority_in_every_region(settings), quorum=majority.quorum, level=majority.level
     )
     # An election of format 5 that a network partition interrupts would block its key.
-    return _key_quorums(settings, quorums.read, quorums.write, create_only, quorums.write)
+    return _key_quorums(settings, quorums.read, write, create_only, write)
 
 
 def redis_quorums(settings: ClusterSettings) -> KeyQuorums:
@@ -122,12 +122,12 @@ def redis_quorums(settings: ClusterSettings) -> KeyQuorums:
     their own writes on any connection. So the quorums are strict (not sloppy) majorities, unless
     the settings relax them. Programs use SET NX as a lock, so it always needs every region.
     """
-    read = ReadOptions(_majority(settings), sloppy=False)
+    read = ReadOptions(_majority(settings), sloppy=False, level="quorum")
     if settings.redis.read_consistency == "one":
         read = ReadOptions(1, settings.replication.sloppy)
     write = create_only = _majority_in_every_region(settings)
     if settings.redis.write_consistency == "quorum":
-        write = WriteOptions(_majority(settings), sloppy=False)
+        write = WriteOptions(_majority(settings), sloppy=False, level="quorum")
     return _key_quorums(settings, read, write, create_only, create_only)
 
 
@@ -148,7 +148,9 @@ def _majority(settings: ClusterSettings) -> int:
 
 def _majority_in_every_region(settings: ClusterSettings) -> WriteOptions:
     has_regions = len(settings.region_names) > 1
-    return WriteOptions(_majority(settings), sloppy=False, quorum_in_each_region=has_regions)
+    return WriteOptions(
+        _majority(settings), sloppy=False, level="quorum", quorum_in_each_region=has_regions
+    )
 
 
 class KeyService:

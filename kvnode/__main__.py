@@ -284,7 +284,9 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
         await _start_node(node, arguments.directory, program.log)
         requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
         traces = TraceEndpoints(node.tracer, requester, node.all_peers)
-        calls = CoordinatorMetrics(node.coordinator.copies)
+        calls = CoordinatorMetrics(node.settings.replication.copies)
+        # This watcher must run before the one that rebuilds the document service.
+        node.config.watch(lambda settings: calls.set_copies(settings.replication.copies))
         process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)
         typing = (

@@ -227,6 +227,7 @@ class Node:
         identity = await self._begin_incarnation(incarnation_id)
         self.disk.refresh_free_space()
         load_layouts_from_disk(self._engine, self.rings)
+        self.config.set_copies(self.rings.by_region[self.region].copies)
         # Time 0 keeps all entries. They are expired later, once the clock has been checked.
         self.access.load_from_disk(0)
         self.config.set_overrides(self.access.setting_overrides)
@@ -666,6 +667,8 @@ class Node:
         lost = [partition for partition in owned_before if partition not in owned_now]
         suspect = [partition for partition in lost if not self.replica.is_readable(partition)]
         self.placement.switch_to_ring(self.rings.by_region[self.region], layout.zones)
+        self.coordinator.context.copies = layout.copies_in_effect
+        self.config.set_copies(layout.copies_in_effect)
         self.replica.freshness.invalidate()
         for partition in suspect:
             self.replica.set_fenced(partition, True)

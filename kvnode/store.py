@@ -11,7 +11,7 @@ validates a create whose idempotency key was used before.
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Final, Protocol, TypeVar
+from typing import Final, Literal, Protocol, TypeVar
 
 import msgspec
 
@@ -33,6 +33,9 @@ BATCH_RECORDS_MAX: Final = 64
 #: Such a batch fits in one message to each other replica.
 BATCH_BYTES_MAX: Final = 128 * 1024
 
+#: A consistency level whose quorum grows with the replication factor, or "" for a fixed number.
+QuorumLevel = Literal["", "quorum", "all"]
+
 
 class ReadOptions(msgspec.Struct, frozen=True):
     """The options of a read. They omit the deadline, so that many reads can share one object."""
@@ -49,6 +52,8 @@ class ReadOptions(msgspec.Struct, frozen=True):
     #: The peer request that a failed ``LocalReplica.confirm_with_peer`` has already sent. This
     #: read reuses it.
     peer_request_to_reuse: object = None
+    #: The level that ``quorum`` stands for (``fit_quorum``).
+    level: QuorumLevel = ""
 
 
 class WriteOptions(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
@@ -69,15 +74,38 @@ class WriteOptions(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     #: Whether a create repeats the key's document even if only their contents are equal. The
     #: document must also have all of the create's subjects.
     compares_only_content: bool = False
+    #: The level that ``quorum`` stands for (``fit_quorum``).
+    level: QuorumLevel = ""
 
     @property
     def key_flags(self) -> int:
-        """The last four fields as bits, as they are sent in RPC messages."""
-        return sum(flag << bit for bit, flag in enumerate(msgspec.structs.astuple(self)[3:]))
+        """The four fields about keys as bits, as they are sent in RPC messages."""
+        return sum(flag << bit for bit, flag in enumerate(msgspec.structs.astuple(self)[3:7]))
 
     def with_key_flags(self, flags: int) -> "WriteOptions":
-        key_fields = (bool(flags >> bit & 1) for bit in range(4))
-        return WriteOptions(self.quorum, self.sloppy, self.quorum_in_each_region, *key_fields)
+        names = enumerate(self.__struct_fields__[3:7])
+        return msgspec.structs.replace(self, **{name: bool(flags >> at & 1) for at, name in names})
+
+
+#: A write to a majority of this region's replicas, whatever the replication factor is.
+STRICT_MAJORITY_WRITE: Final = WriteOptions(1, sloppy=False, level="quorum")
+
+Options = TypeVar("Options", ReadOptions, WriteOptions)
+
+
+def fit_quorum(options: Options, copies: int) -> Options:
+    """Return ``options`` with a quorum that meets its level at the replication factor ``copies``.
+
+    The options may be based on another factor: it can be raised while a request is in flight, and
+    document services and regions learn of that at different times. So a coordinator calls this at
+    the moment when it chooses the replicas.
+    """
+    if not options.level:
+        return options
+    least = copies if options.level == "all" else copies // 2 + 1
+    if least <= options.quorum <= copies:
+        return options
+    return msgspec.structs.replace(options, quorum=min(max(options.quorum, least), copies))
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):

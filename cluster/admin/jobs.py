@@ -98,7 +98,14 @@ def follow_layout_change(
     def poll_progress() -> JobProgress | None:
         views = fetch_layout_views(settings, region)
         view = newest_layout_view(views)
-        if view.own_region_layout.is_stable and view.own_region_layout.epoch > after:
+        layout = view.own_region_layout
+        # The first member would reject the next change until it knows that this one has ended.
+        is_initiator_behind = any(
+            other.node == view.change_initiator_node
+            and other.own_region_layout.epoch < layout.epoch
+            for other in views
+        )
+        if layout.is_stable and layout.epoch > after and not is_initiator_behind:
             return None
         total = max(view.moves_total for view in views)
         return (

@@ -5,8 +5,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from cluster.admin.api import get
 from cluster.admin.fanout import ClusterUnreachable, Responses
 from kvnode.config.overrides import apply_overrides
@@ -47,7 +45,7 @@ def fetch_common_view(nodes: Sequence[NodeSettings]) -> SettingsView:
 def with_cluster_values(settings: ClusterSettings, view: SettingsView) -> ClusterSettings:
     """Return a file's settings with a node's overrides and replication factor."""
     if copies := view.settings.get(COPIES_KEY):
-        settings = replace(settings, replication=replace(settings.replication, copies=copies.value))
+        settings = settings.with_copies(copies.value)
     return apply_overrides(settings, view.overrides)[0]
 
 

@@ -19,6 +19,7 @@
     access.py    connects the commands for documents to the HTTP API
     selection.py selects a document by its id or its key
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
+    copies.py    raises the replication factor, for `stele config set`
     tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.

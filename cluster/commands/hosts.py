@@ -11,6 +11,7 @@ import typer
 
 from cluster.admin import api, fanout
 from cluster.admin.api import NoResponse, RequestRejected
+from cluster.commands.copies import advise_more_copies
 from cluster.commands.like import is_backup, read_identity
 from cluster.commands.options import (
     Invocation,
@@ -166,8 +167,8 @@ def _too_few_copies_warnings(settings: ClusterSettings) -> list[str]:
     if (copies := settings.replication.copies) >= ReplicationSettings().copies:
         return []
     return [
-        f"The replication factor is {copies}, so some requests fail while any node is down. Adding "
-        "hosts does not raise it; that needs a new cluster, into which you restore a backup."
+        f"The replication factor is {copies}, so some requests fail while any node is down. Once "
+        "there are three hosts, raise it with `stele config set replication.copies 3`."
     ]
 
 
@@ -275,8 +276,6 @@ def add(
         )
     with call.var.lock_cluster_files():
         file, names = members.add_host(call.var, spec, per_host, call.console)
-    for warning in _too_few_copies_warnings(call.settings):
-        call.report(warning)
     _print_deploy_steps(call, file, spec.host)
     if not wait:
         call.report("once the node runs, admit it with `stele layout commit`")
@@ -284,6 +283,7 @@ def add(
         return
     view = members.admit_nodes(call.var, names, call.console)
     call.report(f"{', '.join(names)} took over a share of region {view.region}")
+    advise_more_copies(call, view)
     call.print_final_result(view)
 
 

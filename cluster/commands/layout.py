@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cluster.admin import jobs, routes
 from cluster.admin.fanout import ClusterUnreachable, Responses, send_admin_request
+from cluster.commands.copies import advise_more_copies
 from cluster.commands.options import (
     Invocation,
     NodeArgument,
@@ -290,7 +291,10 @@ def forget(call: Invocation, nodes: NodesArgument) -> None:
 
 
 def _warn_about_zone_imbalance(call: Invocation, members: Sequence[MemberPartitionCounts]) -> None:
-    if warning := reduced_zone_redundancy_warning(members, call.settings.replication.copies):
+    # The cluster file has only the initial replication factor.
+    replicas = sum(member.partitions_after_change for member in members)
+    copies = replicas // call.settings.replication.partitions
+    if warning := reduced_zone_redundancy_warning(members, copies):
         print_stderr(warning)
 
 
@@ -307,6 +311,7 @@ def _follow_layout_change(call: Invocation, region: str, epoch: int, *, wait: bo
         return
     call.report(f"the layout change finished in {format_duration(time.monotonic() - started_s)}")
     _print_layout(call, view, [])
+    advise_more_copies(call, view)
 
 
 def _parse_weights(arguments: list[str]) -> tuple[dict[NodeId, float], float | None]:

@@ -12,13 +12,16 @@ import typer
 from cluster.admin import api
 from cluster.admin.fanout import ClusterUnreachable, Responses, first_response
 from cluster.admin.settings import ChangeOutcome, settings_request, wait_for_change
+from cluster.commands.copies import raise_replication_factor
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.edge.policy import LOAD_BALANCER_KEYS
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.local import balancer_settings
 from kvnode.config.overrides import KIND_BY_KEY, require_known_key, require_overridable
+from kvnode.config.running import pinned_key_message
 from kvnode.config.template import SETTING_DESCRIPTIONS
+from kvnode.topology.settings import COPIES_KEY
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.settings import SettingsChange, SettingsView
 
@@ -127,6 +130,9 @@ def set_setting(
             metavar="VALUE", help="The new value. Separate the items of a list with commas."
         ),
     ],
+    wait: Annotated[
+        bool, typer.Option(help="For replication.copies: wait until the data has been copied.")
+    ] = True,
 ) -> None:
     """Change a setting for the whole cluster, while it runs.
 
@@ -136,7 +142,15 @@ def set_setting(
     stele config set documents.content_bytes_max 100000
     """
     parsed = parse_value(key, value)
-    _change(call, key, SettingsChange({key: parsed}), f"{key} = {_format_value(parsed)}")
+    if key != COPIES_KEY:
+        _change(call, key, SettingsChange({key: parsed}), f"{key} = {_format_value(parsed)}")
+        return
+    if type(parsed) is not int:
+        raise UsageError(f"{key} must be a number such as 3, not {_format_value(parsed):.80}.")
+    if any(view.settings[key].source == "pinned" for view in _fetch_views(call).values()):
+        raise UsageError(pinned_key_message(key))
+    layouts = raise_replication_factor(call, parsed, wait=wait)
+    call.print_final_result({"key": key, "regions": layouts})
 
 
 def unset_setting(call: Invocation, key: KeyArgument) -> None:

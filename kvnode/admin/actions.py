@@ -25,7 +25,7 @@ from kvnode.views.erasure import (
     LookupRequest,
 )
 from kvnode.views.former_disks import FormerDisksView
-from kvnode.views.layout import LayoutCommitRequest, StagedChanges
+from kvnode.views.layout import CopiesRequest, LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
     RegionsView,
 )
@@ -102,6 +102,7 @@ def admin_routes(node: Node) -> Sequence[Route]:
         Route("POST", "layout/stage", changes.stage, StagedChanges),
         Route("POST", "layout/plan", changes.preview_staged_change),
         Route("POST", "layout/commit", changes.commit, LayoutCommitRequest),
+        Route("POST", "layout/copies", changes.raise_copies, CopiesRequest),
         Route("POST", "layout/revert", changes.discard_staged_change),
         Route("POST", "gone/{region}", partial(declare_region_gone_or_back, node, gone=True)),
         Route("POST", "back/{region}", partial(declare_region_gone_or_back, node, gone=False)),

@@ -66,7 +66,12 @@ async def recover_deleted_document(
     new_id = _id_of_copy(node, tenant, document_id, record.created_at_ms if is_named else 0)
     new_id_text = format_document_id(new_id)
     create = _copy_without_key(record, now_ms)
-    options = WriteOptions(node.coordinator.copies // 2 + 1, sloppy=False, has_idempotency_key=True)
+    options = WriteOptions(
+        node.coordinator.context.copies // 2 + 1,
+        sloppy=False,
+        has_idempotency_key=True,
+        level="quorum",
+    )
     deadline_s = node.clock.monotonic_s() + _RECOVERY_TIMEOUT_S
     try:
         records = [(node.tenant_scoped_document_id(new_id, tenant), Record(create))]

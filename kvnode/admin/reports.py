@@ -98,6 +98,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         background_work_speed_ratio=round(node.background_throttle.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
         copied_files_detected_at_ms=node.state.incarnations.copy_detected_ms,
+        copies=node.settings.replication.copies,
         backup_age_s=(
             max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backup_complete_until_s, 3))
             if node.access.backup_complete_until_s

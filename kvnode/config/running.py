@@ -10,8 +10,6 @@ Rules
 
 from collections.abc import Callable, Collection, Mapping
 
-from msgspec.structs import replace
-
 from kvnode.config.overrides import (
     DEFAULT_BY_KEY,
     KIND_BY_KEY,
@@ -72,9 +70,8 @@ class RunningSettings:
 
     def set_copies(self, copies: int) -> None:
         """Replace the file's replication factor with the layout's."""
-        base = self._base
-        if copies != base.replication.copies:
-            self._base = replace(base, replication=replace(base.replication, copies=copies))
+        if copies != self._base.replication.copies:
+            self._base = self._base.with_copies(copies)
             self._recompute()
 
     def is_overridden(self, key: str) -> bool:

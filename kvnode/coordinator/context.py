@@ -36,7 +36,7 @@ class CoordinatorContext:
     """The node's components that all requests use: its clock, replica, ring and connections.
 
     Args:
-        copies: The number of copies of each document in this region.
+        copies: The number of copies of each document in this region. It changes with the ring.
         request_timeout_s: The longest time that a client's request can take.
     """
 

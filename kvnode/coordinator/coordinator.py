@@ -36,6 +36,7 @@ from kvnode.errors import (
 from kvnode.ports import Entropy
 from kvnode.record import Record
 from kvnode.store import (
+    STRICT_MAJORITY_WRITE,
     EncodedRecords,
     PeerConfirmationCallback,
     ReadOptions,
@@ -44,6 +45,7 @@ from kvnode.store import (
     WriteOptions,
     WriteResult,
     WriteResultOrError,
+    fit_quorum,
     single_result_or_raise,
 )
 from kvnode.topology.formats import ERASURE_FORMAT, NEWEST_FORMAT
@@ -69,7 +71,7 @@ class Coordinator:
         other_regions: CrossRegionReader | None = None,
     ) -> None:
         self.context = context
-        self.clock, self.copies, self.counts = context.clock, context.copies, context.counts
+        self.clock, self.counts = context.clock, context.counts
         self.other_regions = other_regions
         self.storage = context.replica.storage
         #: Serves requests at the consistency level ``each_quorum``.
@@ -87,7 +89,6 @@ class Coordinator:
         self._partition_count = context.placement.ring.partitions
         self._batcher = WriteBatcher(context.loop, self.clock, self._batch_group_of)
         self.batch = self._batcher.add
-        self._strict_majority_options = WriteOptions(context.copies // 2 + 1, sloppy=False)
 
     def cluster_format(self) -> int:
         return self._cluster_format.number
@@ -217,7 +218,7 @@ class Coordinator:
         if fetched.record is None and other_regions is not None:
             regions = other_regions.regions_that_may_have_document(document_id)
             if regions:
-                found = await other_regions.read(regions, document_id, options.quorum, deadline_s)
+                found = await other_regions.read(regions, document_id, options, deadline_s)
                 return found or fetched
         return fetched
 
@@ -243,7 +244,8 @@ class Coordinator:
 
         A read that fails just after a pause is repeated, because the peers are about to reconnect.
         """
-        context, required, seen = self.context, options.quorum, options.version_seen_by_client
+        context, seen = self.context, options.version_seen_by_client
+        required = fit_quorum(options, context.copies).quorum
         partition = partition_of(document_id, self._partition_count)
         is_authoritative, held = self._look_up_locally(document_id)
         memory = None if held is None else context.capacity.reserve_for_record(len(held[1]))
@@ -383,7 +385,7 @@ class Coordinator:
         records = EncodedRecords([document_id, encoded])
         return self.writes.start(
             records,
-            self._strict_majority_options,
+            STRICT_MAJORITY_WRITE,
             deadline_s,
             from_replica=True,
             count_quarantined=count_quarantined,

@@ -58,7 +58,14 @@ from kvnode.generations import Proposal, is_removed_only_by_purge, is_reusable, 
 from kvnode.ports import Entropy
 from kvnode.record import Create, Record, Status, supersedes
 from kvnode.replica.votes import BALLOT_LIMIT
-from kvnode.store import EncodedRecords, WriteOptions, WriteResult, check_repeated_idempotency_key
+from kvnode.store import (
+    STRICT_MAJORITY_WRITE,
+    EncodedRecords,
+    WriteOptions,
+    WriteResult,
+    check_repeated_idempotency_key,
+    fit_quorum,
+)
 
 #: The limits of the longest pause after a lost ballot, which doubles each time.
 _RETRY_DELAY_MIN_S: Final = 0.002
@@ -209,7 +216,8 @@ class KeyElection:
                 context.replica.lifecycle.maybe_purged_before_ms,
             )
         plan = writes.plan_for_document(self._document_id, sloppy=options.sloppy)
-        error = writes.admission_error(plan, options.quorum + plan.extra_acks_while_rebalancing)
+        quorum = fit_quorum(options, context.copies).quorum
+        error = writes.admission_error(plan, plan.required_acks(quorum))
         if error is not None:
             raise error
 
@@ -219,8 +227,7 @@ class KeyElection:
         return result_of_commit(record.create, stored)
 
     async def _commit_for_another_request(self, record: Record, ballot: Ballot) -> None:
-        majority = self._context.copies // 2 + 1
-        options = WriteOptions(majority, sloppy=False, quorum_in_each_region=ballot.is_global)
+        options = replace(STRICT_MAJORITY_WRITE, quorum_in_each_region=ballot.is_global)
         try:
             await self._writes.put(self._document_id, record, options, self._deadline_s)
         except WriteTimeout as error:

@@ -27,6 +27,7 @@ from kvnode.rpc.operations import (
 )
 from kvnode.store import (
     EncodedRecords,
+    QuorumLevel,
     ReadDocumentFunction,
     ReadOptions,
     WriteOptions,
@@ -37,6 +38,7 @@ from kvnode.topology.ids import NodeId
 
 #: Executes a request, given its fields and its deadline.
 OperationHandler = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, ResponseWithSize]]
+_QuorumWithLevel = tuple[int, QuorumLevel]
 
 
 class _SeenVersionFields(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -52,7 +54,7 @@ async def _handle_create(
     coordinator: Coordinator, fields: Fields, deadline_s: float
 ) -> ResponseWithSize:
     document_id, encoded, key_flags, required, sloppy, each_region = fields
-    options = WriteOptions(_parse_quorum(required), bool(sloppy), bool(each_region))
+    options = _parse_write_options(required, sloppy, each_region)
     verify(document_id, encoded)
     records = EncodedRecords([document_id, encoded])
     results = await coordinator.create(records, options.with_key_flags(key_flags), deadline_s)
@@ -75,6 +77,10 @@ async def _handle_read(
 async def _handle_read_in_this_region(
     coordinator: Coordinator, fields: Fields, deadline_s: float
 ) -> ResponseWithSize:
+    document_id, required, *others = fields
+    if isinstance(required, int):
+        # The sender's region may have raised its replication factor already.
+        fields = [document_id, min(required, coordinator.context.copies), *others]
     return await _respond_to_read(coordinator.read_in_this_region, fields, deadline_s)
 
 
@@ -82,12 +88,9 @@ async def _respond_to_read(
     read: ReadDocumentFunction, fields: Fields, deadline_s: float, *, each_region: bool = False
 ) -> ResponseWithSize:
     document_id, required, sloppy, seen_create = fields
-    options = ReadOptions(
-        _parse_quorum(required),
-        bool(sloppy),
-        each_region,
-        _parse_version_seen_by_client(seen_create),
-    )
+    quorum, level = _parse_quorum(required)
+    seen = _parse_version_seen_by_client(seen_create)
+    options = ReadOptions(quorum, bool(sloppy), each_region, seen, level=level)
     return encode_read_response(document_id, await read(document_id, options, deadline_s))
 
 
@@ -98,7 +101,7 @@ async def _handle_delete(
     stored = await coordinator.delete(
         document_id,
         decode(document_id, encoded),
-        WriteOptions(_parse_quorum(required), bool(sloppy), bool(each_region)),
+        _parse_write_options(required, sloppy, each_region),
         deadline_s,
     )
     return encode_write_response(document_id, stored)
@@ -129,10 +132,18 @@ async def _handle_write_in_this_region(
     return encode_write_response(document_id, single_result_or_raise(await write))
 
 
-def _parse_quorum(required: object) -> int:
+def _parse_write_options(required: object, sloppy: object, each_region: object) -> WriteOptions:
+    quorum, level = _parse_quorum(required)
+    return WriteOptions(quorum, bool(sloppy), bool(each_region), level=level)
+
+
+def _parse_quorum(required: object) -> tuple[int, QuorumLevel]:
+    if isinstance(required, list):
+        quorum, level = msgspec.convert(required, _QuorumWithLevel)
+        return quorum, level
     if not isinstance(required, int):
         raise TypeError(f"the quorum must be an integer, not {type(required).__name__}")
-    return required
+    return required, ""
 
 
 def _parse_version_seen_by_client(seen_create: object) -> VersionSeenByClient | None:

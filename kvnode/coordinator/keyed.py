@@ -80,7 +80,7 @@ class IdempotentCreates:
 
         They must if the write quorum is a majority of the replicas.
         """
-        return options.quorum > self._context.copies // 2
+        return options.level != "" or options.quorum > self._context.copies // 2
 
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float

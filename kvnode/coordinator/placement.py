@@ -90,6 +90,12 @@ class WritePlan(msgspec.Struct, frozen=True):
     peer_targets: tuple[ReplicaTarget, ...] = ()
     #: Plans with the same value here have the same targets, so their documents can share a write.
     replica_set_key: Hashable = None
+    #: A write quorum below this needs one more acknowledgement (``Ring.extra_ack_below_quorum``).
+    extra_ack_below_quorum: int = 0
+
+    def required_acks(self, quorum: int) -> int:
+        """Return how many acknowledgements a write with the write quorum ``quorum`` needs."""
+        return quorum + self.extra_acks_while_rebalancing + (quorum < self.extra_ack_below_quorum)
 
     @property
     def quorum_eligible_node_count(self) -> int:
@@ -255,4 +261,5 @@ class Placement:
             local_target=targets[0] if is_local else None,
             peer_targets=(targets[1:] if is_local else targets) if all_replicas_healthy else (),
             replica_set_key=frozenset(primaries) if is_shared else partition,
+            extra_ack_below_quorum=self.ring.extra_ack_below_quorum(partition),
         )

@@ -87,6 +87,8 @@ class Read:
         self._context = context
         self._document_id = document_id
         self._targets = targets
+        #: The number of replicas among the targets. The replication factor may rise during a read.
+        self._copies = context.copies
         self._tally = ReadTally(required, context.copies, len(targets))
         self._deadline_s = deadline_s
         self._span = CURRENT_SPAN.get()
@@ -196,10 +198,7 @@ class Read:
     def _quorum_state(self) -> QuorumState:
         """Return the state of the read quorum, which rules 5, 7 and 8 make harder to reach."""
         verdict = self._tally.verdict
-        if (
-            verdict is not QuorumState.REACHED
-            or self._replica_response_count >= self._context.copies
-        ):
+        if verdict is not QuorumState.REACHED or self._replica_response_count >= self._copies:
             return verdict
         more = self._requests_in_flight or self._queried_count < len(self._targets)
         if self._is_older_than_client_has_seen() or (
@@ -253,9 +252,7 @@ class Read:
         tally = self._tally
         responses = tally.found_count + tally.absent_count
         memory = max(self._record_memory, key=_size_of) if self._record_memory else None
-        self.result.set_result(
-            ReadResult(record, responses, tally.required, self._context.copies, memory)
-        )
+        self.result.set_result(ReadResult(record, responses, tally.required, self._copies, memory))
 
     # Read repair --------------------------------------------------------------------------------
 
@@ -484,7 +481,7 @@ class Read:
         responses = tally.found_count + tally.absent_count - len(self._nodes_on_probation)
         required = tally.required if tally.found_count else tally.absent_responses_required
         if self._is_older_than_client_has_seen():
-            required = self._context.copies
+            required = self._copies
             replicas = format_count(responses, "replica")
             detail = f"{replicas} responded, but none is as new as the session"
         elif tally.verdict is QuorumState.REACHED and not self._depends_on_probation():

@@ -76,6 +76,7 @@ from kvnode.store import (
     WriteResultOrError,
     single_result_or_raise,
 )
+from kvnode.topology.formats import RAISED_COPIES_FORMAT
 from kvnode.topology.ids import NodeId, creation_time_ms, partition_of
 from kvnode.topology.rings import Rings
 
@@ -157,6 +158,13 @@ def _connected_nodes_in(
     return filter(context.peers.connected, nodes)
 
 
+def _quorum_for_other_regions(context: CoordinatorContext, options: ReadOptions) -> object:
+    """Return the quorum field of a READ_HERE request. Regions may differ in their copies."""
+    if options.level and context.node_state.format.number >= RAISED_COPIES_FORMAT:
+        return [1, options.level]
+    return options.quorum
+
+
 def _quorum_size(rings: Rings, region: str, document_id: bytes) -> int:
     ring = rings.by_region[region]
     return len(ring.replicas_counted_in_quorum(partition_of(document_id, ring.partitions))) // 2 + 1
@@ -199,7 +207,7 @@ class CrossRegionReader:
         ]
 
     async def read(
-        self, regions: Sequence[str], document_id: bytes, required: int, deadline_s: float
+        self, regions: Sequence[str], document_id: bytes, options: ReadOptions, deadline_s: float
     ) -> ReadResult | None:
         """Read a document from any of ``regions``. Return None if all of them lack it.
 
@@ -208,7 +216,7 @@ class CrossRegionReader:
             region has the document.
         """
         self.read_count += 1
-        found, lost = await self._read_regions(regions, document_id, None, required, deadline_s)
+        found, lost = await self._read_regions(regions, document_id, None, options, deadline_s)
         if found is not None:
             self.found_count += 1
         elif lost is not None:
@@ -260,7 +268,7 @@ class CrossRegionReader:
             last = regions is rounds[-1]
             until_s = deadline_s if last else attempt_deadline_s(now_s(), deadline_s)
             found, region_error = await self._read_regions(
-                regions, document_id, seen, options.quorum, until_s
+                regions, document_id, seen, options, until_s
             )
             lost = lost or region_error
             if found is None:
@@ -279,7 +287,7 @@ class CrossRegionReader:
         regions: Sequence[str],
         document_id: bytes,
         seen: VersionSeenByClient | None,
-        required: int,
+        options: ReadOptions,
         deadline_s: float,
     ) -> tuple[ReadResult | None, Unavailable | None]:
         """Query several regions in parallel, and stop once a recent enough record arrives.
@@ -290,7 +298,8 @@ class CrossRegionReader:
         Returns:
             The merged responses, and the error of the first region that failed.
         """
-        fields = [document_id, required, False, seen.rpc_fields if seen is not None else None]
+        quorum = _quorum_for_other_regions(self.context, options)
+        fields = [document_id, quorum, False, seen.rpc_fields if seen is not None else None]
         tasks = [
             asyncio.ensure_future(
                 _send_to_region(
@@ -399,8 +408,8 @@ class EachQuorumCoordinator:
         Raises:
             Unavailable, ReadTimeout: A region reached no quorum.
         """
-        strict = ReadOptions(options.quorum, sloppy=False)
-        fields = [document_id, strict.quorum, False, None]
+        strict = ReadOptions(options.quorum, sloppy=False, level=options.level)
+        fields = [document_id, _quorum_for_other_regions(self._context, options), False, None]
         others = asyncio.ensure_future(
             self._send_to_other_regions(Op.READ_HERE, document_id, fields, 64, deadline_s)
         )

@@ -63,7 +63,13 @@ from kvnode.replica.reservations import RESERVATION_TOKEN_BYTES, TAKE_TIMEOUT_MA
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, ReserveResult
 from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
-from kvnode.store import EncodedRecords, TakeResult, WriteOptions, WriteResultOrError
+from kvnode.store import (
+    STRICT_MAJORITY_WRITE,
+    EncodedRecords,
+    TakeResult,
+    WriteOptions,
+    WriteResultOrError,
+)
 from kvnode.topology.ids import NodeId, is_derived_from_key
 from kvnode.tracing import CURRENT_SPAN
 
@@ -288,12 +294,7 @@ class _TakeAttempt:
         """
         until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
-        await self._write_in_region(
-            records, self._majority_write_options(), until_s, from_replica=True
-        )
-
-    def _majority_write_options(self) -> WriteOptions:
-        return WriteOptions(self._context.copies // 2 + 1, sloppy=False)
+        await self._write_in_region(records, STRICT_MAJORITY_WRITE, until_s, from_replica=True)
 
     # The second phase ---------------------------------------------------------------------------
 
@@ -316,7 +317,7 @@ class _TakeAttempt:
         )
         for node in self._possible_reservation_holders:
             self._send_tombstone_and_request_vote(node, records.flat[1])
-        deleted = self._write_in_region(records, self._majority_write_options(), self._deadline_s)
+        deleted = self._write_in_region(records, STRICT_MAJORITY_WRITE, self._deadline_s)
         await self._waiter.until(self._is_vote_decided, self._deadline_s)
         if not self._is_majority(self._nodes_that_voted):
             raise self._build_error(

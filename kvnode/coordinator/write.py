@@ -342,7 +342,7 @@ class DocumentWrite:
         self.is_stored_locally = False
         self._is_complete = False
         # All targets are counted up front, because the first may reject the write at once.
-        required = write.options.quorum + write.plan.extra_acks_while_rebalancing
+        required = write.plan.required_acks(write.options.quorum)
         self.tally = WriteTally(required, len(self._plan.targets))
         for node in acked_by:
             self.tally.acknowledge(node, hint=False)

@@ -16,6 +16,7 @@ from kvnode.store import (
     WriteOptions,
     WriteResult,
     WriteResultOrError,
+    fit_quorum,
     single_result_or_raise,
 )
 from kvnode.topology.ids import partition_of
@@ -60,7 +61,8 @@ class WriteStarter:
         """Start writing records in this region. All records must have the same replicas."""
         context, records = self._context, EncodedRecords.from_pairs(records)
         plan = self.plan_for_document(records.flat[0], sloppy=options.sloppy)
-        rejection = self.admission_error(plan, options.quorum + plan.extra_acks_while_rebalancing)
+        options = fit_quorum(options, context.copies)
+        rejection = self.admission_error(plan, plan.required_acks(options.quorum))
         if rejection is not None:
             return self.future_with_failed_results(len(records), rejection)
         write = Write(
@@ -105,7 +107,7 @@ class WriteStarter:
         records = [(document_id, record)]
         if not options.quorum_in_each_region:
             return single_result_or_raise(await self.start(records, options, deadline_s))
-        strict = WriteOptions(options.quorum, sloppy=False)
+        strict = WriteOptions(options.quorum, sloppy=False, level=options.level)
         write_in_this_region = partial(self.start, records, strict, deadline_s)
         return await self._each_region.write(document_id, write_in_this_region, deadline_s)
 

@@ -25,6 +25,8 @@ KEY_GENERATIONS_FORMAT: Final = 6
 ERASURE_ORDERS_FORMAT: Final = 6
 #: The first format in which all nodes apply the settings that are stored in the cluster.
 CLUSTER_SETTINGS_FORMAT: Final = 6
+#: The first format in which the replication factor can be raised.
+RAISED_COPIES_FORMAT: Final = 6
 NEWEST_FORMAT: Final = 6
 
 #: Whether a process's release supports the newest format ("ready") or not ("outdated"). That is

@@ -8,8 +8,8 @@ quorum.
 
 Rules
 -----
-1. Each step of a change replaces at most one owner of each partition, so a larger change takes
-   several steps. N is the same before and after.
+1. Each step of a change replaces or adds at most one owner of each partition, so a larger change
+   takes several steps.
 2. Each step has four phases, each with its own epoch. "Old" and "new" are the owners before and
    after the step:
 
@@ -32,6 +32,10 @@ Rules
    first node in the member list may start a change, so two operators cannot start changes at once.
 6. No tombstones are purged during a change (``kvnode.services.removal.purge``), so old and new
    owners have purged the same tombstones.
+7. A step that raises N adds an owner to every partition, and removes none. The levels "quorum" and
+   "all" refer to the old N in FILL and LEVEL, and to the new N from SWITCH on. A majority of the
+   new owners overlaps every majority of the old ones. So in SWITCH, only a W below a majority needs
+   the extra acknowledgement.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.1 (one server at a time,
 so that majorities overlap); McKenney and Slingwine, "Read-Copy Update", PDCS 1998 (waiting until
@@ -50,7 +54,7 @@ from msgspec import Meta
 from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.ring import MovingPartitionOwners, Owners, Ring
-from kvnode.topology.settings import NODES_MAX, NodeSettings
+from kvnode.topology.settings import COPIES_MAX, NODES_MAX, NodeSettings
 
 _DIGEST_BYTES: Final = 8
 _OWNER_FIELD_NAMES: Final = ("old", "new", "target")
@@ -87,6 +91,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     #: Increases with each phase. A new cluster's layout has epoch 1.
     epoch: Annotated[int, Meta(ge=1, lt=1 << 62)]
     phase: RebalancePhase
+    #: The replication factor at the end of the whole change. See also ``copies_in_effect``.
     copies: Annotated[int, Meta(ge=1)]
     members: Annotated[tuple[NodeSettings, ...], Meta(min_length=1, max_length=NODES_MAX)]
     #: The owners of each partition before the current rebalancing step.
@@ -148,6 +153,16 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     def is_stable(self) -> bool:
         return self.phase is RebalancePhase.STABLE
 
+    @property
+    def _readers(self) -> Owners:
+        """The owners that serve reads in this phase."""
+        return self.old if self.phase in (RebalancePhase.FILL, RebalancePhase.LEVEL) else self.new
+
+    @property
+    def copies_in_effect(self) -> int:
+        """The replication factor on which this phase's quorums are based (module rule 7)."""
+        return self.copies - (len(self.target[0]) - len(self._readers[0]))
+
     def sort_key(self) -> tuple[int, bytes]:
         """Return a sort key that orders layouts from old to new: the epoch, then the digest."""
         return self.epoch, self.digest()
@@ -186,16 +201,13 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
 
     def replica_moves_left(self) -> int:
         """Return the number of replicas still to be moved, including those of this step."""
-        counted = (
-            self.old if self.phase in (RebalancePhase.FILL, RebalancePhase.LEVEL) else self.new
-        )
-        pairs = zip(counted, self.target, strict=True)
+        pairs = zip(self._readers, self.target, strict=True)
         return sum(len(frozenset(target) - frozenset(replicas)) for replicas, target in pairs)
 
     def ring(self) -> Ring:
         """Build the ring that routes requests in this phase."""
         if self.phase in (RebalancePhase.STABLE, RebalancePhase.RETIRE):
-            return Ring(self.epoch, self.partitions, self.copies, self.new)
+            return Ring(self.epoch, self.partitions, self.copies_in_effect, self.new)
         filling, switched = self.phase is RebalancePhase.FILL, self.phase is RebalancePhase.SWITCH
         holders: list[tuple[NodeId, ...]] = []
         moves: dict[int, MovingPartitionOwners] = {}
@@ -207,7 +219,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
             readers = new if switched else old
             holders.append((*readers, *(n for n in (*old, *new) if n not in readers)))
             moves[partition] = MovingPartitionOwners(readers, gained if filling else ())
-        return Ring(self.epoch, self.partitions, self.copies, tuple(holders), moves)
+        return Ring(self.epoch, self.partitions, self.copies_in_effect, tuple(holders), moves)
 
 
 def _partitions_owned_only_in(here: Owners, there: Owners, node: NodeId) -> tuple[PartitionId, ...]:
@@ -254,6 +266,11 @@ def _check_owners(layout: Layout) -> None:
             raise ValueError(
                 f"partition {partition} gains more than one owner in one rebalancing step"
             )
+        if not len(old) <= len(new) <= len(target):
+            raise ValueError(f"partition {partition} would lose an owner without a replacement")
+    for owners in (layout.old, layout.new, layout.target):
+        if len(set(map(len, owners))) != 1:
+            raise ValueError("all partitions must have the same number of owners")
 
 
 def build_initial_layout(
@@ -319,6 +336,34 @@ def start_layout_change(
     return first
 
 
+def start_raising_copies(layout: Layout, copies: int) -> Layout:
+    """Start raising the replication factor, and return the layout of the first phase.
+
+    Raises:
+        ValueError: The change is impossible. The message is meant for an operator.
+    """
+    if problem := find_copies_problem(layout.region, layout.copies, len(layout.members), copies):
+        raise ValueError(problem)
+    return start_layout_change(msgspec.structs.replace(layout, copies=copies))
+
+
+def find_copies_problem(region: str, current: int, member_count: int, wanted: int) -> str:
+    """Return why a region cannot get the replication factor ``wanted``, or "" if it can."""
+    if wanted < current:
+        return (
+            f"the replication factor cannot be lowered from {current} to {wanted}; to keep fewer "
+            "copies, restore a backup into a new cluster (see docs/backup.md)"
+        )
+    if wanted > COPIES_MAX:
+        return f"the replication factor can be at most {COPIES_MAX}, got {wanted}"
+    if wanted > member_count:
+        return (
+            f"{wanted} copies need {wanted} nodes in each region, but region {region} has "
+            f"{member_count}; add nodes first (see docs/add-remove-nodes.md)"
+        )
+    return ""
+
+
 def next_phase_layout(layout: Layout, done: Container[NodeId]) -> Layout | None:
     """Return the layout of the next rebalancing phase, if all members have finished this one.
 
@@ -348,21 +393,23 @@ def _layout_of_next_rebalance_step(layout: Layout) -> Layout:
             joining=(),
             leaving=(),
         )
-    new = tuple(map(_replace_one_owner_toward_target, layout.new, layout.target))
+    new = tuple(map(_change_one_owner_toward_target, layout.new, layout.target))
     return msgspec.structs.replace(
         layout, epoch=layout.epoch + 1, phase=RebalancePhase.FILL, old=layout.new, new=new
     )
 
 
-def _replace_one_owner_toward_target(
+def _change_one_owner_toward_target(
     replicas: tuple[NodeId, ...], target: tuple[NodeId, ...]
 ) -> tuple[NodeId, ...]:
-    """Move a partition's replica list one step towards ``target``, by replacing one node.
+    """Move a partition's replica list one step towards ``target``, by adding or replacing a node.
 
     If both lists already have the same nodes, ``target`` is returned.
     """
     gained = next((node for node in target if node not in replicas), None)
     if gained is None:
         return target
+    if len(replicas) < len(target):
+        return (*replicas, gained)
     lost = next(node for node in replicas if node not in target)
     return tuple(gained if node == lost else node for node in replicas)

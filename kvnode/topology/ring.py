@@ -53,7 +53,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
     epoch: int
     #: A power of two, the same in every ring of a cluster.
     partitions: int
-    #: The replication factor (N). A region with fewer nodes has fewer primaries.
+    #: The replication factor (N) in effect. A region with fewer nodes has fewer primaries.
     copies: int
     #: The primaries of each partition. During a move they include both the old and the new owner.
     owners: Owners
@@ -104,6 +104,16 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
             if move is None
             else len(self.replicas_counted_in_quorum(partition)) - len(move.replicas_serving_reads)
         )
+
+    def extra_ack_below_quorum(self, partition: PartitionId) -> int:
+        """Return the write quorum below which a write needs one more acknowledgement, or 0.
+
+        This applies while reads switch to a higher replication factor. Some nodes still read only
+        the old owners, and would miss a write that relies on the added one.
+        """
+        move = self.moving_partitions.get(partition)
+        is_switching = move is not None and move.replicas_serving_reads == self.owners[partition]
+        return self.copies // 2 + 1 if is_switching else 0
 
     def partitions_of(self, node: NodeId) -> tuple[PartitionId, ...]:
         return tuple(self._partitions_by_node.get(node, ()))

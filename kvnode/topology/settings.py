@@ -23,6 +23,7 @@ LOAD_BALANCER_NAME: Final = "edge"
 REGIONS_MAX: Final = 8
 PARTITIONS_MAX: Final = 4096
 NODE_WEIGHT_MAX: Final = 1000
+COPIES_MAX: Final = 9
 #: A file has only the initial value of this setting. Each region's layout has the current one.
 COPIES_KEY: Final = "replication.copies"
 
@@ -52,7 +53,7 @@ class _SettingsTable(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 class ReplicationSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[replication]``: the replication factor, default quorums and partition count."""
 
-    copies: Annotated[int, Meta(ge=1, le=9)] = 3
+    copies: Annotated[int, Meta(ge=1, le=COPIES_MAX)] = 3
     read_quorum: Quorum = "one"
     write_quorum: Quorum = "one"
     #: Whether hints on fallback nodes count towards the write quorum (a sloppy quorum).
@@ -295,6 +296,11 @@ class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
     @property
     def region_names(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(node.region for node in self.node))
+
+    def with_copies(self, copies: int) -> "ClusterSettings":
+        """Return these settings with a layout's replication factor."""
+        replication = msgspec.structs.replace(self.replication, copies=copies)
+        return msgspec.structs.replace(self, replication=replication)
 
     def region_nodes(self, region: str) -> tuple[NodeSettings, ...]:
         return tuple(node for node in self.node if node.region == region)

@@ -710,7 +710,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"are stored only on the host {format_values(v['host'])}, and are unavailable "
                 "while it is down"
             ),
-            advice="to survive its loss, add two hosts with `stele add NODE=HOST NODE=HOST`",
+            advice="to survive its loss, add two more, each with `stele add NODE=HOST`",
             cause="All nodes of this secure cluster have the same address.",
         ),
         "settings-unread": FindingType(
@@ -725,9 +725,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"have a replication factor of {format_numbers(v['copies'], ',')} on "
                 f"{format_counts(v['count'], 'host')}, so some requests fail while any node is down"
             ),
-            advice=(
-                "to get three copies, take a backup and restore it into a new cluster of at least "
-                "three hosts; see docs/backup.md"
+            advice=lambda v: (
+                f"{'add a third host, then ' * (v['count'] == 2)}raise it with "
+                "`stele config set replication.copies 3`"
             ),
             cause="The cluster was created with fewer than three nodes, or with fewer copies.",
             degrades_cluster=False,

@@ -104,6 +104,13 @@ def diagnose(
         owners: The replicas of each partition, by region. May be None if no node is fenced.
         extra_findings: Findings from other sources, to include in the result.
     """
+    members = (view.status for view in views if view.state is not NodeState.NOT_MEMBER)
+    # A node with an empty disk reports the file's value until it has its region's layout.
+    copies_by_region: Counter[str] = Counter()
+    for status in filter(None, members):
+        copies_by_region[status.region] = max(copies_by_region[status.region], status.copies)
+    if copies := min(copies_by_region.values(), default=0):
+        settings = settings.with_copies(copies)
     fenced = list(_fenced_partition_findings(owners or {}, views))
     stuck = {name for finding in fenced for name in finding.nodes}
     returned = {

@@ -8,7 +8,7 @@ rebalancing.
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import chain
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.ring import Owners
-from kvnode.topology.settings import NodeSettings
+from kvnode.topology.settings import COPIES_MAX, NodeSettings
 from kvnode.views.formatting import format_list
 
 PHASE_DESCRIPTIONS: Final[Mapping[RebalancePhase, str]] = {
@@ -54,6 +54,9 @@ class RegionLayout(msgspec.Struct, frozen=True):
     #: Replicas that are yet to be moved.
     moves_left: int
     members: list[MemberPartitionCounts]
+    #: The replication factor in effect, and at the end of the change. Release 0.2 reports neither.
+    copies: int = 0
+    target_copies: int = 0
 
     @property
     def is_stable(self) -> bool:
@@ -153,18 +156,36 @@ class LayoutCommitRequest(msgspec.Struct, forbid_unknown_fields=True):
     epoch: int
 
 
+class CopiesRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /admin/layout/copies``."""
+
+    copies: Annotated[int, msgspec.Meta(ge=1, le=COPIES_MAX)]
+
+
 def to_region_layout(layout: Layout) -> RegionLayout:
     """Convert a layout into its admin API representation."""
     return RegionLayout(
         region=layout.region,
         epoch=layout.epoch,
         phase=layout.phase.name.lower(),
-        phase_description=PHASE_DESCRIPTIONS[layout.phase],
+        phase_description=describe_phase(layout),
         moves_left=0 if layout.is_stable else layout.replica_moves_left(),
         members=_member_partition_counts(
             layout, layout.new if layout.is_stable else layout.ring().owners
         ),
+        copies=layout.copies_in_effect,
+        target_copies=layout.copies,
     )
+
+
+def describe_phase(layout: Layout) -> str:
+    """Describe the phase of a layout change to an operator."""
+    copies = len(layout.new[0])
+    if copies == len(layout.old[0]):
+        return PHASE_DESCRIPTIONS[layout.phase]
+    is_last = layout.phase is RebalancePhase.RETIRE
+    work = "finishing" if is_last else PHASE_DESCRIPTIONS[layout.phase]
+    return f"adding copy {copies} of {layout.copies}: {work}"
 
 
 def plan_layout_change(before: Layout, first: Layout) -> LayoutPlanView:

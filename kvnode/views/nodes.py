@@ -198,6 +198,8 @@ class NodeStatus(msgspec.Struct):
     capacity: ClientCapacityView | None = None
     #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
+    #: The replication factor that is in effect; 0 from releases that use the file's.
+    copies: int = 0
     #: Certificates that expire soon or have expired.
     certificates: list[CertificateWarning] = []
     #: The speed of background work, as a fraction of its limit. The node lowers this value below 1

@@ -173,12 +173,16 @@ async def test_consistency_parameters_are_passed_to_the_store():
     async with serving(replication=ReplicationSettings(copies=5)) as served:
         for query, (read, write, sloppy) in QUERIES.items():
             each_region = "each_quorum" in query
+            levels = {} if "r=5" in query else {3: "quorum", 5: "all"}
+            written = WriteOptions(write, sloppy, each_region, level=levels.get(write, ""))
             await served.call("POST", "/documents" + query, BODY)
-            assert served.store.asked == WriteOptions(write, sloppy, each_region)
+            assert served.store.asked == written
             await served.call("GET", UNKNOWN + query)
-            assert served.store.asked == ReadOptions(read, sloppy, each_region)
+            assert served.store.asked == ReadOptions(
+                read, sloppy, each_region, level=levels.get(read, "")
+            )
             await served.call("DELETE", UNKNOWN + query)
-            assert served.store.asked == WriteOptions(write, sloppy, each_region)
+            assert served.store.asked == written
 
 
 @one_loop

@@ -259,7 +259,8 @@ async def test_preconditions_are_checked_by_a_strict_quorum_read(served, level):
 
     served.store.read = noted
     await served.call("DELETE", f"{target}?consistency={level}&sloppy=true", If_Match='"other"')
-    assert asked == [ReadOptions(3 if level == "all" else 2, sloppy=False)]
+    quorum, level = (3, "all") if level == "all" else (2, "quorum")
+    assert asked == [ReadOptions(quorum, sloppy=False, level=level)]
     await served.call("DELETE", target)
     assert len(asked) == 1
 

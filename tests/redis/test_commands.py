@@ -182,9 +182,14 @@ async def test_del_that_fails_halfway_reports_how_many_keys_it_deleted(served, w
 @pytest.mark.parametrize(
     ("regions", "settings", "reads", "everywhere"),
     [
-        ("a", {}, ReadOptions(2, False), (False, False)),
-        ("ab", {}, ReadOptions(2, False), (True, True)),
-        ("ab", {"write_consistency": "quorum"}, ReadOptions(2, False), (False, True)),
+        ("a", {}, ReadOptions(2, False, level="quorum"), (False, False)),
+        ("ab", {}, ReadOptions(2, False, level="quorum"), (True, True)),
+        (
+            "ab",
+            {"write_consistency": "quorum"},
+            ReadOptions(2, False, level="quorum"),
+            (False, True),
+        ),
         ("a", {"read_consistency": "one"}, ReadOptions(1, True), (False, False)),
     ],
 )
@@ -200,6 +205,7 @@ async def test_commands_use_the_configured_consistency_levels(regions, settings,
                 has_idempotency_key=True,
                 reuses_key=True,
                 compares_only_content=name == "SET",
+                level="quorum",
             )
         before = store.arrived
         assert await served.call("GET", "SET") == bulk("v")

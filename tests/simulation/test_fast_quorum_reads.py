@@ -39,7 +39,7 @@ def outcomes(monkeypatch):
         retry = await await_callback_result(lambda done: self.confirm_with_peer(*arguments, done))
         counts["confirmed" if retry is None else "resumed"] += 1
         if retry is None:
-            return ReadResult(held[0], 2, 2, self.copies)
+            return ReadResult(held[0], 2, 2, self.context.copies)
         return await ordinary_read(self, document_id, retry, deadline_s)
 
     monkeypatch.setattr(Coordinator, "read", read)

@@ -423,7 +423,7 @@ def test_leave_command_warns_before_a_zone_loses_its_last_node(
 ):
     settings = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
     (tmp_path / "cluster.toml").write_text(render_cluster_file(settings))
-    members = [MemberPartitionCounts(node.id, node.zone, 1.0, 4, 4) for node in settings.node]
+    members = [MemberPartitionCounts(node.id, node.zone, 1.0, 192, 192) for node in settings.node]
     regions = {"a": RegionLayout("a", 1, "stable", "stable", 0, members)}
     view = LayoutView("a1", "a", "a1", "", regions, 0, 0.0, 0, 0, {}, [], [], 0.0)
     printed_before = []

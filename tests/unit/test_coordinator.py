@@ -1149,7 +1149,7 @@ async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_y
         assert [request[0] for request in asked] == [region.id]
     elif here is None and regions_that_may_have_created and regions:
         assert found.record == there
-        assert [request[:3] for request in asked] == [(["b"], region.id, 2)]
+        assert [request[:3] for request in asked] == [(["b"], region.id, ReadOptions(2, False))]
     else:
         assert (found.record, asked) == (here, [])
 

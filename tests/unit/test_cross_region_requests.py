@@ -144,7 +144,7 @@ async def test_document_missing_locally_is_read_from_any_region_that_has_it(worl
     """Rule 5. The document counts as absent only if every region reports that it lacks it."""
     _, *others = case
     before = world.others.read_count, world.others.found_count
-    request = world.others.read(["b", "c"], ID, 2, world.deadline_s)
+    request = world.others.read(["b", "c"], ID, ReadOptions(2, False), world.deadline_s)
     found, failed = await result_of(request)
     having = [says for says in others if isinstance(says, Record)]
     unable = [says for says in others if says in UNABLE]
@@ -280,5 +280,5 @@ async def test_nodes_of_a_region_are_tried_until_one_responds():
     world = World()
     for says, times in ((SILENT, 3), (REFUSES, 1), (None, 1)):
         world.begin(None, says, None)
-        await result_of(world.others.read(["b"], ID, 1, world.deadline_s))
+        await result_of(world.others.read(["b"], ID, ReadOptions(1, False), world.deadline_s))
         assert Counter(region for region, _, _ in world.asked) == {"b": times}

@@ -105,7 +105,7 @@ class StubCoordinator:
     def __init__(self, error, replica):
         self.clock = SystemClock()
         self.context = SimpleNamespace(
-            reservations=TakeReservations(replica, self.clock, lambda: 1)
+            copies=3, reservations=TakeReservations(replica, self.clock, lambda: 1)
         )
         self.rings = RINGS
         self._error = error

@@ -207,25 +207,30 @@ class CoordinatorMetrics(Collector):
     """Counts and times coordinator calls by operation and consistency level."""
 
     def __init__(self, copies: int) -> None:
-        level_names = {quorum: str(quorum) for quorum in range(1, copies + 1)}
-        level_names |= {copies: "all", copies // 2 + 1: "quorum", 1: "one"}
-        levels = [*level_names.values(), _EACH_QUORUM_LABEL]
         #: By operation and consistency level.
         self.histograms = {
-            operation: {level: DurationHistogram() for level in levels}
-            for operation in ("create", "read", "delete")
+            operation: {_EACH_QUORUM_LABEL: DurationHistogram()}
+            for operation in ("create", "read", "delete", "take")
         }
         #: By operation and quorum size: calls that need a quorum in this region only.
-        self.local_quorum_histograms = {
-            operation: {quorum: by_level[level] for quorum, level in level_names.items()}
-            for operation, by_level in self.histograms.items()
+        self.local_quorum_histograms: dict[str, dict[int, DurationHistogram]] = {
+            operation: {} for operation in ("create", "read", "delete")
         }
-        self.histograms["take"] = {_EACH_QUORUM_LABEL: DurationHistogram()}
+        self.set_copies(copies)
         #: By operation: calls that need a quorum in each region, as every take does.
         self.each_quorum_histograms = {
             operation: by_level[_EACH_QUORUM_LABEL]
             for operation, by_level in self.histograms.items()
         }
+
+    def set_copies(self, copies: int) -> None:
+        """Name the quorum sizes for a replication factor. Each level keeps its counts."""
+        level_names = {quorum: str(quorum) for quorum in range(1, copies + 1)}
+        level_names |= {copies: "all", copies // 2 + 1: "quorum", 1: "one"}
+        for operation, by_quorum in self.local_quorum_histograms.items():
+            by_level = self.histograms[operation]
+            for quorum, level in level_names.items():
+                by_quorum[quorum] = by_level.setdefault(level, DurationHistogram())
 
     def collect(self) -> Iterator[Metric]:
         yield counter(

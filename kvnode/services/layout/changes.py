@@ -1,7 +1,8 @@
 """``LayoutChangeService`` lets operators stage, plan and commit layout changes, and monitor them.
 
-A *layout* assigns a region's partitions to nodes. A change adds nodes, removes nodes or changes
-their weights. To *stage* a change is to prepare it without starting it.
+A *layout* assigns a region's partitions to nodes. A change adds nodes, removes nodes, changes
+their weights, or raises the replication factor. To *stage* a change is to prepare it without
+starting it.
 
 Rules
 -----
@@ -10,7 +11,7 @@ Rules
 2. A commit specifies the layout version (epoch) that its plan was based on, so the operator gets
    exactly the planned change.
 3. A committed change is on every member's disk, and runs to completion. It can't be cancelled, but
-   a second change can reverse it.
+   a second change can reverse it, unless it has raised the replication factor.
 4. An operator can have a node rebuild its data from its peers. The node remains a member and keeps
    its partitions. Enough of its peers must be up to serve those partitions during the rebuild, and
    to send it all records.
@@ -19,22 +20,26 @@ Rules
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, UpgradeNotFinalized
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job, JobState
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import RunOutcome
+from kvnode.topology.formats import RAISED_COPIES_FORMAT
 from kvnode.topology.ids import NodeId
-from kvnode.topology.layout import Layout, start_layout_change
+from kvnode.topology.layout import Layout, start_layout_change, start_raising_copies
 from kvnode.topology.settings import NODE_WEIGHT_MAX, NodeSettings, is_loopback
 from kvnode.views.layout import (
-    PHASE_DESCRIPTIONS,
+    CopiesRequest,
     LayoutCommitRequest,
     LayoutPlanView,
+    RegionLayout,
     StagedChanges,
+    describe_phase,
     plan_layout_change,
+    to_region_layout,
 )
 
 PROGRESS_CHECK_INTERVAL_S: Final = 0.25
@@ -153,6 +158,26 @@ class LayoutChangeService(ServiceBase):
             )
         return self._start_change(StagedChanges(remove=(NodeId(name),)))
 
+    async def raise_copies(self, request: CopiesRequest) -> RegionLayout:
+        """Start raising this region's replication factor, and return the layout once it is durable.
+
+        Repeating the request has no effect. Raises AdminRequestRefused if the change can't start.
+        """
+        own = self._layout_protocol.own_region_layout
+        if self._replica.out_of_space:
+            raise AdminRequestRefused(f"the disk of {self._node} is full: free space on it first")
+        if request.copies != own.copies:
+            try:
+                first = start_raising_copies(own, request.copies)
+                self._node_state.format.require(
+                    RAISED_COPIES_FORMAT, "raising the replication factor"
+                )
+            except (ValueError, UpgradeNotFinalized) as error:
+                raise AdminRequestRefused(str(error)) from error
+            self._begin(first)
+        await self._replica.wait_until_durable()
+        return to_region_layout(self._layout_protocol.own_region_layout)
+
     def rebuild_node(self, name: str) -> Job:
         """Stop serving this node's partitions until they are rebuilt from its peers.
 
@@ -248,9 +273,16 @@ class LayoutChangeService(ServiceBase):
             raise AdminRequestRefused(str(error)) from error
 
     def _start_change(self, staged: StagedChanges) -> Job:
-        first = self._layout_for_first_phase(staged)
-        self._layout_protocol.begin_layout_change(first)
+        job = self._begin(self._layout_for_first_phase(staged))
         self.staged_changes = StagedChanges()
+        return job
+
+    def _begin(self, first: Layout) -> Job:
+        self._layout_protocol.begin_layout_change(first)
+        if self._change_job is not None and self._change_job.state is JobState.RUNNING:
+            # The previous change has ended since the last progress check.
+            self._change_job.items_done = self._change_job.items_total
+            self._jobs.end(self._change_job)
         self.moves_total = first.replica_moves_left()
         self._change_job = self._jobs.begin(
             "layout", self.moves_total, _CANNOT_CANCEL_CHANGE_MESSAGE
@@ -295,7 +327,7 @@ class LayoutChangeService(ServiceBase):
             "region": own.region,
             "epoch": own.epoch,
             "phase": own.phase.name.lower(),
-            "in_words": PHASE_DESCRIPTIONS[own.phase],
+            "in_words": describe_phase(own),
             "waits_for": self._layout_protocol.members_blocking_phase(),
         }
         if own.is_stable:

@@ -22,6 +22,8 @@ Rules
    (``kvnode.topology.layout.next_phase_layout``).
 4. Only the first member in the layout's list can start a change, so only one change runs at a time.
    All members must be connected and have the same layout, so that the change can start immediately.
+   A member may still be in the last phase of the previous change, because it has finished its work
+   there, and that phase routes requests to the same owners.
 5. Nodes of other regions track how far they have received each member's writes
    (``kvnode.replica.watermarks``), so they must know the members. A joining node therefore
    coordinates no writes until all nodes of other regions know that it is a member. Likewise, the
@@ -202,13 +204,14 @@ class LayoutPhaseService(ServiceBase):
                 f"only {first} can start a layout change in region {self._region}; "
                 f"send the request to {first}"
             )
+        current_epochs = own.epoch - 1, own.epoch
         behind = [
             node
             for node in own.ids
             if node != self._node
             and (
                 not self._transport.connected(node)
-                or self._peer_epochs.get(node, {}).get(self._region) != own.epoch
+                or self._peer_epochs.get(node, {}).get(self._region) not in current_epochs
             )
         ]
         if behind:

@@ -8,7 +8,9 @@ serves no reads until it has been rebuilt from other replicas.
 Rules for each phase
 --------------------
 1. FILL: a partition that the node gains is fenced as soon as the node learns of the change. It is
-   rebuilt like any other fenced partition (``kvnode.services.repair.ledger``).
+   rebuilt like any other fenced partition (``kvnode.services.repair.ledger``). With fewer than
+   three old replicas, every take and election of the next phase needs this node's vote. The phase
+   then also waits until the partition's probation has ended (``kvnode.replica.probation``).
 2. LEVEL: the node repairs each gained partition against *every* old replica, because any of them
    may have writes that were acknowledged while the partition was fenced.
 3. RETIRE: no node writes to the old replicas any more. The node repairs each partition that it
@@ -48,6 +50,8 @@ from kvnode.topology.layout import Layout, RebalancePhase
 
 #: Records or stale copies handed over per call of ``run_once``.
 _HANDOVER_RECORDS_PER_RUN: Final = 500
+#: The lowest replication factor at which a majority can do without one replica.
+_COPIES_WITH_SPARE_VOTE: Final = 3
 
 
 class PartitionTransfer(ServiceBase):
@@ -149,7 +153,17 @@ class PartitionTransfer(ServiceBase):
         """Return whether this node has moved all its data for the current layout phase."""
         done, total = self.transfer_progress()
         is_last = self._layout.phase is RebalancePhase.RETIRE
-        return done == total and not (is_last and self.describe_pending_handover())
+        is_moved = done == total and not (is_last and self.describe_pending_handover())
+        return is_moved and not self._lacks_needed_vote()
+
+    def _lacks_needed_vote(self) -> bool:
+        """Return whether a probation of this node would block the next phase's takes (rule 1)."""
+        layout, probation = self._layout, self._replica.probation
+        return (
+            layout.phase is RebalancePhase.FILL
+            and layout.copies_in_effect < _COPIES_WITH_SPARE_VOTE
+            and any(partition in probation for partition in layout.partitions_gained_by(self._node))
+        )
 
     def has_handed_over_everything(self) -> bool:
         """Return whether this node has done its part, and no earlier request can add to it."""

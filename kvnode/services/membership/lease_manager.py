@@ -57,6 +57,8 @@ Rules for leases
    (``Clock.monotonic_with_suspend_s``), because the other nodes keep running too.
 9. If a partition has other replicas, the first lease after a start needs at least one confirmation.
    Otherwise no other node would have verified this disk. A sole replica needs no confirmation.
+10. With one or two replicas, no majority can exclude this node, so its lease never expires. Such a
+    lease is obtained again when the partition gains a replica.
 
 Limitation
 ----------
@@ -158,10 +160,15 @@ class LeaseManager(ServiceBase):
             owner for others in self._same_region_replicas.values() for owner in others
         )
         for partition, others in self._same_region_replicas.items():
-            if partition not in before:
+            if partition not in before or self._has_outgrown_lease(partition, before[partition]):
                 self._replica.leased_until_s[partition] = -inf if others else inf
                 if self._confirmed_checkin_sent_at_s:
                     self._renew_lease(partition)
+
+    def _has_outgrown_lease(self, partition: PartitionId, others_before: Sequence[NodeId]) -> bool:
+        """Return whether a partition with an unlimited lease has gained a replica (rule 10)."""
+        has_grown = len(self._same_region_replicas[partition]) > len(others_before)
+        return has_grown and self._replica.leased_until_s[partition] == inf
 
     @property
     def peers_yet_to_confirm_our_disk(self) -> list[NodeId]:

@@ -1,0 +1,157 @@
+"""Raises the replication factor, for ``stele config set replication.copies N``.
+
+Rules
+-----
+1. Each region raises its factor by a layout change of its own (``kvnode.topology.layout``). All
+   regions are checked before the first one starts, because a raise cannot be undone.
+2. The nodes finish a started change without this command. Repeating the command starts the regions
+   that are left, and follows the others.
+"""
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from cluster.admin import jobs, routes
+from cluster.admin.fanout import Responses, send_admin_request
+from cluster.commands.options import Invocation
+from cluster.errors import CommandError, UsageError
+from cluster.hosts.members import fetch_gone_regions
+from kvnode.config.clusterfile import find_node
+from kvnode.topology.layout import find_copies_problem
+from kvnode.topology.settings import COPIES_KEY, ClusterSettings, ReplicationSettings
+from kvnode.views.formatting import format_count, format_list
+from kvnode.views.layout import CopiesRequest, LayoutView, RegionLayout
+
+#: How long the final layout may take to reach every member.
+_SPREAD_TIMEOUT_S: Final = 10.0
+_POLL_INTERVAL_S: Final = 0.2
+
+
+def raise_replication_factor(
+    call: Invocation, copies: int, *, wait: bool = True
+) -> dict[str, RegionLayout]:
+    """Raise every active region's replication factor, and return the regions' layouts.
+
+    Raises UsageError or CommandError.
+    """
+    settings = call.settings
+    gone = fetch_gone_regions(settings)
+    views = {
+        region: _check_region(settings, region, copies)
+        for region in settings.region_names
+        if region not in gone
+    }
+    layouts = _start_regions(call, views, copies)
+    for region in gone:
+        call.report(f"region {region} is declared gone; repeat this command if it comes back")
+    if not wait:
+        call.report("`stele layout --watch` shows the progress")
+        return layouts
+    for region, started in layouts.items():
+        view = jobs.follow_layout_change(settings, region, started.epoch - 1, call.console)
+        layouts[region] = layout = view.own_region_layout
+        _require_members_in_effect(settings, layout, copies)
+        kept = format_count(layout.copies, "copy", "copies")
+        call.report(f"region {region} keeps {kept} of each document")
+    return layouts
+
+
+def advise_more_copies(call: Invocation, view: LayoutView) -> None:
+    """Print the next step for a cluster whose requests cannot survive the loss of a node."""
+    copies, advised = view.own_region_layout.target_copies, ReplicationSettings().copies
+    if not 0 < copies < advised:
+        return
+    has_nodes = all(len(layout.members) >= advised for layout in view.regions.values())
+    condition = "" if has_nodes else f"once each region has {advised} nodes, "
+    call.report(
+        f"the replication factor is {copies}, so some requests fail while any node is down; "
+        f"{condition}raise it with `stele config set {COPIES_KEY} {advised}`"
+    )
+
+
+def _check_region(settings: ClusterSettings, region: str, copies: int) -> LayoutView:
+    """Return a region's layout, or raise the reason why it cannot get ``copies`` now."""
+    views = jobs.fetch_layout_views(settings, region)
+    view = jobs.newest_layout_view(views)
+    layout = view.own_region_layout
+    if old := [other.node for other in views if not other.own_region_layout.copies]:
+        raise CommandError(
+            f"the release on {format_list(old)} cannot change the replication factor. Upgrade "
+            "every node, then run `stele upgrade finalize`."
+        )
+    if problem := find_copies_problem(region, layout.target_copies, len(layout.members), copies):
+        raise UsageError(f"{problem}.")
+    if layout.target_copies == copies:
+        return view
+    if not layout.is_stable:
+        raise CommandError(
+            f"region {region} is rebalancing. Wait until `stele layout` shows it as stable, and "
+            "repeat this command."
+        )
+    if down := _members_not_among(settings, layout, [other.node for other in views]):
+        raise CommandError(
+            f"raising the replication factor needs every node, but there is no response from "
+            f"{format_list(down)}. Run `stele doctor` for the remedy, and repeat this command."
+        )
+    return view
+
+
+def _start_regions(
+    call: Invocation, views: Mapping[str, LayoutView], copies: int
+) -> dict[str, RegionLayout]:
+    layouts: dict[str, RegionLayout] = {}
+    for region, view in views.items():
+        layout = view.own_region_layout
+        if layout.target_copies != copies:
+            first = find_node(call.settings, view.change_initiator_node)
+            try:
+                layout = send_admin_request(
+                    first, "layout/copies", RegionLayout, CopiesRequest(copies)
+                )
+            except CommandError as error:
+                if not layouts:
+                    raise
+                raise CommandError(
+                    f"{str(error).rstrip('.')}. Other regions have accepted the change, so repeat "
+                    f"this command for region {region}.",
+                    error.exit_code,
+                ) from error
+        if layout.copies < copies:
+            call.report(
+                f"region {region}: raising the replication factor from {layout.copies} to "
+                f"{copies}, copying {format_count(layout.moves_left, 'replica')}"
+            )
+        layouts[region] = layout
+    return layouts
+
+
+def _require_members_in_effect(
+    settings: ClusterSettings, layout: RegionLayout, copies: int
+) -> None:
+    """Raise CommandError unless all members soon report the final layout and ``copies``."""
+    nodes = settings.region_nodes(layout.region)
+    deadline_s = time.monotonic() + _SPREAD_TIMEOUT_S
+    while True:
+        confirmed = [
+            name
+            for name, view in Responses(nodes, routes.layout_request).received.items()
+            if view.own_region_layout.epoch >= layout.epoch
+            and view.own_region_layout.copies >= copies
+        ]
+        if not (missing := _members_not_among(settings, layout, confirmed)):
+            return
+        if time.monotonic() >= deadline_s:
+            raise CommandError(
+                f"region {layout.region} has a replication factor of {layout.copies}, but "
+                f"{format_list(missing)} did not confirm {copies}. Run `stele doctor`."
+            )
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _members_not_among(
+    settings: ClusterSettings, layout: RegionLayout, names: Sequence[str]
+) -> list[str]:
+    """Return the members that this machine's cluster file lists, but ``names`` does not."""
+    missing = set(layout.ids).difference(names)
+    return [node.id for node in settings.node if node.id in missing]

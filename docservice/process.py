@@ -99,7 +99,7 @@ class DocumentServiceProcess:
         #: The Prometheus registry of this process's metrics.
         self.registry = CollectorRegistry()
         self.metrics = HttpMetrics(self.registry, self.clock)
-        self._redis_metrics = RedisMetrics()
+        self._redis_metrics = RedisMetrics(is_exported=False)
         self.registry.register(self._redis_metrics)
 
     def _fit_capacity(self, settings: ClusterSettings) -> None:

@@ -36,9 +36,9 @@ _SERVER_ERROR_CODES: Final = frozenset(
 class RedisMetrics(Collector):
     """The Prometheus metrics of the Redis port."""
 
-    def __init__(self) -> None:
-        #: Whether the port has ever been open. Until then, there are no metrics.
-        self.is_exported = False
+    def __init__(self, *, is_exported: bool = True) -> None:
+        #: A process exports these metrics only once its Redis port has been open.
+        self.is_exported = is_exported
         self.connection_count = 0
         self._histogram_by_command: dict[str, DurationHistogram] = {}
         #: The counts of the commands on keys, by the field of ``Traffic`` that they add to.

@@ -562,13 +562,13 @@ def test_fewer_copies_than_the_hosts_could_hold_are_reported(copies, hosts, is_r
 def test_secure_cluster_on_one_remote_host_gets_a_note(hosts, is_reported):
     nodes = tuple(replace(n, host=host) for n, host in zip(SETTINGS.node, hosts, strict=True))
     settings = replace(SETTINGS, node=nodes, secure=True)
-    assert ("one-host" in codes(sound(settings), settings)) == is_reported
+    assert (("one-host", "documents") in codes(sound(settings), settings)) == is_reported
 
 
 def test_replication_factor_of_the_layouts_replaces_that_of_the_file():
     nodes = tuple(replace(node, host=node.id) for node in SETTINGS.node)
     settings = replace(SETTINGS, node=nodes).with_copies(1)
     views = sound(settings)
-    assert codes(views, settings) == ["few-copies"]
+    assert codes(views, settings) == [("few-copies", "documents")]
     views["a2"] = NodeView(nodes[1], NodeState.READY, replace(views["a2"].status, copies=3), None)
     assert codes(views, settings) == []

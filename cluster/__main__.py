@@ -118,6 +118,14 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         "unit": "service.unit",
         "add": "hosts.add",
         "renew": "hosts.renew",
+        "rotate": _CommandGroup(
+            help="Replace the CA, the certificates and the signing secret.",
+            commands={
+                "start": "rotate.start",
+                "status": "rotate.status",
+                "finish": "rotate.finish",
+            },
+        ),
         "operator": _CommandGroup(
             help="Grant and revoke operator access.",
             commands={"new": "tokens.new_operator", "revoke": "tokens.revoke_operator"},

@@ -7,6 +7,7 @@ cluster, it holds these files:
     cluster.toml                  the nodes and every setting
     cluster.secret                the cluster secret, mode 0600
     cluster.credentials/          the keys of a secure cluster (``cluster.local.credentials``)
+    cluster.inherited             the keys for them, if ``--like`` named a rotated cluster
     nodes/<id>/                   a node's database
     nodes/<id>/replaced-<time>/   its old database, after the node was replaced; older releases
                                   called it nodes/<id>.replaced-<time>/
@@ -65,6 +66,7 @@ _CLUSTER_FILE_CREATION_TEMP_NAME: Final = "cluster.toml.unfinished"
 _CLUSTER_FILE_REWRITE_TEMP_NAME: Final = "cluster.toml.rewritten"
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 _CREDENTIALS_DIRECTORY: Final = "cluster.credentials"
+_INHERITED_CA_KEY_FILE: Final = "cluster.inherited"
 OPERATOR_CREDENTIALS_FILE: Final = "operator.stele"
 #: Suffixes of the files that ``--var`` accepts in place of a directory: an operator file, or
 #: cluster.toml for a cluster without TLS.
@@ -75,6 +77,7 @@ _FILE_NAMES_CREATED_BY_STELE: Final = (
         _CLUSTER_FILE_CREATION_TEMP_NAME,
         _CLUSTER_FILE_REWRITE_TEMP_NAME,
         _SECRET_FILE,
+        _INHERITED_CA_KEY_FILE,
         _CREDENTIALS_DIRECTORY,
     ),
     *("nodes", "log", "run"),
@@ -129,6 +132,10 @@ class ClusterDirectory:
     @property
     def secret_file(self) -> Path:
         return self.root / _SECRET_FILE
+
+    @property
+    def inherited_ca_key_file(self) -> Path:
+        return self.root / _INHERITED_CA_KEY_FILE
 
     @property
     def credentials(self) -> "ClusterDirectory":

@@ -17,6 +17,7 @@ from docservice.http.serving import build_application, serve_documents
 from docservice.redis.metrics import RedisMetrics
 from docservice.redis.serving import RedisPort
 from docservice.service import Service
+from kvnode.admin.credentials import CredentialsEndpoints
 from kvnode.admin.health import HealthCheckResult
 from kvnode.admin.listener import AdminListener, AdminListenerConfig, Route
 from kvnode.admin.metrics.families import MetricCollector, counter
@@ -24,6 +25,7 @@ from kvnode.admin.metrics.process import process_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics, HttpMetrics
 from kvnode.admin.operators import OperatorAuthenticator
 from kvnode.admin.otlp import export_spans
+from kvnode.admin.token_usage import TokenUsage
 from kvnode.admin.traces import TraceEndpoints
 from kvnode.capacity.capacity import Capacity
 from kvnode.capacity.heap import release_free_memory
@@ -39,6 +41,7 @@ from kvnode.config.running import RunningSettings
 from kvnode.errors import CannotStart
 from kvnode.process import SHUTDOWN_GRACE_S, LogAndSignals
 from kvnode.replica.access import AccessRegistry
+from kvnode.rpc.reopening import LaggingPeers
 from kvnode.security.certificates import Certificates
 from kvnode.security.hosts import operations_port_hosts
 from kvnode.security.tokens import TokenVerifier
@@ -157,6 +160,7 @@ class DocumentServiceProcess:
         directory: Path | None = None,
         counts: CoordinatorMetrics | None = None,
         local_replica: LocalReplica | None = None,
+        lagging_peers: Callable[[], LaggingPeers] = LaggingPeers,
     ) -> AsyncIterator[Listener]:
         """Serve the document and admin APIs inside a ``with`` block, then shut down gracefully.
 
@@ -172,6 +176,7 @@ class DocumentServiceProcess:
             directory: The data directory of the process, if it has one.
             counts: The metrics for the calls to the store.
             local_replica: This process's database, for the fast path of local reads.
+            lagging_peers: Returns the peers that have not kept up with a rotation.
         """
         settings, tracer, certificates = config.settings, traces.tracer, self.certificates
         async with (
@@ -185,10 +190,15 @@ class DocumentServiceProcess:
                 if provider is not None:
                     certificates.identity_provider_warning = lambda: provider.key_fetch_warning
                 verifier = TokenVerifier(self.secret, settings.cluster_id, provider)
-                authenticator = Authenticator(verifier, access, clock=self.clock, log=self.log)
-                operators = OperatorAuthenticator(
-                    settings, self.secret, verifier, access, self.clock
+                usage = TokenUsage(access, self.clock)
+                authenticator, operators = self._create_authenticators(
+                    certificates, verifier, access, usage
                 )
+                endpoints = CredentialsEndpoints(
+                    certificates, usage, store.cluster_format, lagging_peers
+                )
+                self.registry.register(MetricCollector(endpoints.metrics))
+                routes = [*routes, *endpoints.routes()]
             service = Service(
                 store,
                 settings,
@@ -265,6 +275,29 @@ class DocumentServiceProcess:
             redis.stop_following()
             await listener.stop(SHUTDOWN_GRACE_S)
             await admin.stop()
+
+    def _create_authenticators(
+        self,
+        certificates: Certificates,
+        verifier: TokenVerifier,
+        access: AccessRegistry,
+        usage: TokenUsage,
+    ) -> tuple[Authenticator, OperatorAuthenticator]:
+        """Create the authenticators of clients and of operators, which follow every rotation."""
+        clients = Authenticator(
+            verifier, access, clock=self.clock, log=self.log, record_use=usage.record
+        )
+        operators = OperatorAuthenticator(
+            self.settings, self.secret, verifier, access, self.clock, usage.record
+        )
+
+        def use_current_secrets() -> None:
+            verifier.use_secrets(certificates.trust.secrets_by_generation)
+            operators.use_secrets(certificates.trust.secrets_by_generation)
+
+        use_current_secrets()
+        certificates.contexts.stage_change_callbacks.append(use_current_secrets)
+        return clients, operators
 
 
 def _capacity_limits(http: HttpSettings) -> tuple[int, int]:

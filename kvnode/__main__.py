@@ -320,6 +320,7 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
             directory=arguments.directory,
             counts=calls,
             local_replica=node.coordinator,
+            lagging_peers=node.transport.reopener.lagging_peers,
         ) as data:
             draining = node.background.drain
             draining.get_request_counts = lambda: (

@@ -183,7 +183,10 @@ class Node:
     @property
     def token_signer(self) -> TokenSigner:
         """The signer of client tokens. All nodes use the same key."""
-        return TokenSigner(self._secret, self.settings.cluster_id)
+        signer = TokenSigner(self._secret, self.settings.cluster_id)
+        if self.certificates is not None:
+            signer.use_secrets(self.certificates.trust.secrets_by_generation)
+        return signer
 
     @property
     def cluster_secret_fingerprint(self) -> str:

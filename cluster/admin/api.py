@@ -104,6 +104,13 @@ def copy_node_settings(node: NodeSettings, **changes: object) -> NodeSettings:
     return other
 
 
+def with_tls_context(node: NodeSettings, context: ssl.SSLContext) -> NodeSettings:
+    """Copy a node's settings, with other credentials for reaching it."""
+    other = copy_node_settings(node)
+    other.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = _TLSContexts(context, context)
+    return other
+
+
 def uses_tls(node: NodeSettings) -> bool:
     """Return whether a node is reached over TLS."""
     return _TLS_CONTEXTS_ATTRIBUTE in node.__dict__
@@ -150,7 +157,8 @@ class _NodeConnection(http.client.HTTPSConnection):
         assert isinstance(self.sock, ssl.SSLSocket)
         subject = peer_subject(self.sock.getpeercert())
         # A document service has no name in the cluster file, so its address serves as its id.
-        is_service = subject is not None and subject.kind == "service" and ":" in self._node.id
+        # It may run with any node's file.
+        is_service = ":" in self._node.id
         if subject is None or not (
             is_service or (subject.kind, subject.name) == ("node", self._node.id)
         ):

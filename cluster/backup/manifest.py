@@ -101,6 +101,8 @@ class Manifest(msgspec.Struct, frozen=True):
     access: list[AccessEntry] | None = None
     #: Whether the cluster was secure in any run, and so may have had tenants. None if unknown.
     secure: bool | None = None
+    #: The number of rotations of its credentials that the cluster had completed.
+    rotations: int = 0
 
     @property
     def complete_to_ms(self) -> int:

@@ -120,6 +120,7 @@ async def take_backup(
                 before.access, nodes.cluster_info.token_and_quota_entries
             ),
             secure=before.secure or nodes.cluster_info.secure,
+            rotations=max(before.rotations, nodes.cluster_info.rotations),
         )
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)

@@ -4,7 +4,7 @@
     status.py          status, doctor            inspection.py   ring, owners, hints, traces, trace
     logs.py            events, logs              top.py          top
     documents.py       get, take                 put.py          put
-    rm.py              rm
+    rm.py              rm                        rotate.py       rotate
     erase.py           erase                     load.py         load
     backup.py          backup                    restore.py      restore
     export.py          export                    clocks.py       clocks

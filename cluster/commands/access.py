@@ -36,6 +36,7 @@ from docservice.client.sync import BlockingCore
 from docservice.client.wire import Answer, Operation, single_request
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.topology.settings import NodeSettings
+from kvnode.views.credentials import COMMAND_TOKEN_NAME
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
@@ -100,7 +101,12 @@ def find_usable_nodes(
     nodes = [node for node in sample if node.id in (ready or responding)]
     if tls_context := api.client_tls_context(nodes[0]):
         allow = ("create", "read", "delete")
-        body = {"name": "stele", "tenant": tenant, "allow": allow, "days": _TOKEN_LIFETIME_DAYS}
+        body = {
+            "name": COMMAND_TOKEN_NAME,
+            "tenant": tenant,
+            "allow": allow,
+            "days": _TOKEN_LIFETIME_DAYS,
+        }
         request = api.post("/admin/tokens", _IssuedToken, body)
         options |= {"token": lambda: first_response(nodes, request).token, "ca": tls_context}
     return {api.base_url(node, node.http_port): node.id for node in nodes}, options

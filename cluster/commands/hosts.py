@@ -21,16 +21,17 @@ from cluster.commands.options import (
     SettingsFileOption,
     WaitOption,
 )
-from cluster.commands.service import DEFAULT_NODE_FILE
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
+from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.files import (
     CA_CERTIFICATE_FILE,
     CA_KEY_FILE,
     ClusterFiles,
     create_cluster_directory,
+    read_cluster_id_and_secret,
 )
 from cluster.hosts.plan import (
     PORT_BASE_DEFAULT,
@@ -43,9 +44,10 @@ from cluster.hosts.plan import (
 from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.config.commands import quote_path, stele_executable_command
-from kvnode.config.secret import ClusterIdentity, read_secret
+from kvnode.config.secret import ClusterIdentity
 from kvnode.topology.settings import ClusterSettings, ReplicationSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list
+from kvnode.views.pasting import copy_node_file_command
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 
@@ -140,17 +142,17 @@ def new(
             )
         old = ClusterDirectory(source)
         settings, hosts = plan_secure_cluster_from_local(old.settings(), specs, port_base=port_base)
-        secret = read_secret(old.secret_file).hex()
+        identity = read_cluster_id_and_secret(old)
     elif specs:
         identity = ClusterIdentity() if like is None else read_identity(like)
         settings, hosts = plan_secure_cluster(
             identity.cluster_id, specs, per_host=per_host, port_base=port_base, config=config
         )
-        secret = identity.secret
     else:
         raise UsageError("no hosts given. Pass them as --node a1=10.0.0.1 --node a2=10.0.0.2.")
+    signing = signing or CaKeyFile.generate(identity, directory.name)
     files = create_cluster_directory(
-        directory, settings, hosts, secret, parse_certificate_names(name or ()), signing
+        directory, settings, hosts, identity.secret, parse_certificate_names(name or ()), signing
     )
     entries = [
         {"file": str(file), "host": host.nodes[0].host, "nodes": [node.id for node in host.nodes]}
@@ -232,9 +234,8 @@ def _describe_new_cluster(
 
 def _deploy_commands(file: Path, host: str) -> tuple[str, str]:
     """Return the two commands that copy a node file to its host and start the service there."""
-    target = f"'root@[{host}]'" if ":" in host else f"root@{host}"
     return (
-        f"scp {quote_path(file)} {target}:{DEFAULT_NODE_FILE}",
+        copy_node_file_command(str(file), host),
         f"ssh root@{host} 'systemctl enable stele; systemctl restart stele'",
     )
 

@@ -27,14 +27,13 @@ from cluster.local import balancer, credentials, launch, survey
 from cluster.local.rolling import plan_restart_steps
 from cluster.local.startup import StartingProcess
 from kvnode.config.commands import quote_path
-from kvnode.security.tokens import Scope
+from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS, Scope
 from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView
 from kvnode.views.formatting import format_count, format_list
 
 _TOKEN_NAME: Final = "local"  # noqa: S105 (only its name)
 _TOKEN_SCOPES: Final = [Scope.CREATE, Scope.READ, Scope.DELETE]
-_TOKEN_DAYS: Final = 90
 
 
 class ClientAccess(NamedTuple):
@@ -91,7 +90,9 @@ def up(
         # Only an explicit --secure prints a token, because scripts may log the output of `up`.
         token = f"$({call.var.rewrite_command(f'stele token new {_TOKEN_NAME}').strip('`')})"
         if secure and not call.is_json:
-            request = routes.new_token_request(_TOKEN_NAME, _TOKEN_SCOPES, "", _TOKEN_DAYS)
+            request = routes.new_token_request(
+                _TOKEN_NAME, _TOKEN_SCOPES, "", TOKEN_LIFETIME_DEFAULT_DAYS
+            )
             token = first_response(settings.node, request).token
         # Clients trust a certificate under [tls] by themselves.
         authority = None if settings.tls.certificate else credentials.authority_file(call.var)
@@ -141,7 +142,7 @@ def describe_endpoints(
     curl, token_lines = "curl -i", []
     if access:
         curl += f'{access.authority_option} --oauth2-bearer "$TOKEN"'
-        token_lines = [f"Requests need a token. This one lasts {_TOKEN_DAYS} days:"]
+        token_lines = [f"Requests need a token. This one lasts {TOKEN_LIFETIME_DEFAULT_DAYS} days:"]
         token_lines += [f"  TOKEN={access.token}\n"]
     return [
         *output,

@@ -155,6 +155,7 @@ def restore(
         losses = count_identity_losses(backup, cluster_info)
         if not new_identity:
             _reject_other_identity(backup, cluster_info, losses, secure=settings.secure)
+        _reject_retired_credentials(manifest, cluster_info)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _restore_revocations_and_quotas(settings, manifest.access)
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
@@ -177,6 +178,21 @@ def restore(
     is_incomplete = warn_if_incomplete(manifest.newest_layer_of_each_kind, call.console)
     if is_incomplete or not has_access or not is_erased:
         raise typer.Exit(EXIT_DEGRADED)
+
+
+def _reject_retired_credentials(manifest: Manifest, cluster_info: BackupClusterInfo) -> None:
+    """Reject a cluster that was created from a copy of ``ca.key`` that predates a rotation."""
+    missing = manifest.rotations - cluster_info.rotations
+    is_heir = (manifest.cluster_id, manifest.secret_id) == (
+        cluster_info.cluster_id,
+        cluster_info.secret_id,
+    )
+    if missing > 0 and is_heir and cluster_info.secure:
+        raise UsageError(
+            "nothing was restored, because this cluster may accept tokens that the backed-up "
+            f"cluster had retired: it is {format_count(missing, 'rotation')} behind. For each, run "
+            "`stele rotate start` and `stele rotate finish`."
+        )
 
 
 def _read_receipts(

@@ -17,8 +17,9 @@ from cluster.hosts import members
 from cluster.local import launch
 from cluster.local.supervisor import supervise_host_nodes
 from cluster.terminal import create_console
+from kvnode.views.pasting import DEFAULT_NODE_FILE_PATH
 
-DEFAULT_NODE_FILE: Final = Path("/etc/stele/node.stele")
+DEFAULT_NODE_FILE: Final = Path(DEFAULT_NODE_FILE_PATH)
 #: The data directory of the systemd service.
 DATA_DIRECTORY: Final = Path("/var/lib/stele")
 _SYSTEMD_UNIT_TEMPLATE_FILE: Final = Path(members.__file__).with_name("stele.service")

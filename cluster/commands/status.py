@@ -31,6 +31,7 @@ from cluster.commands.tables import (
 from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.files import ClusterFiles
+from cluster.hosts.rotation_status import credentials_findings
 from cluster.local import balancer, survey
 from cluster.local.balancer_settings import is_outdated
 from cluster.local.survey import members_not_in_cluster_file
@@ -168,6 +169,8 @@ def _settings_and_certificate_findings(
     if settings.secure:
         expiring = ClusterFiles(var).expiring_certificates(time.time())
         yield from certificate_findings(str(var.cluster_file), expiring)
+        unresponsive = [view.node for view in views if not view.status]
+        yield from credentials_findings(var, responding, unresponsive)
 
 
 def print_start_or_stop_result(

@@ -15,7 +15,7 @@ from cluster.errors import UsageError
 from cluster.hosts.files import ClusterFiles
 from cluster.terminal import print_stderr
 from kvnode.security.identity import operator_revocation_key
-from kvnode.security.tokens import Scope
+from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS, Scope
 from kvnode.views.nodes import Quota, TokensAndQuotasView
 
 _Response = TypeVar("_Response")
@@ -57,7 +57,9 @@ def new_token(
         ),
     ] = "create,read,delete",
     tenant: Annotated[str, typer.Option(help="Tenant whose documents the token can access.")] = "",
-    days: Annotated[float, typer.Option(help="Days until the token expires (at most 400).")] = 90,
+    days: Annotated[
+        float, typer.Option(help="Days until the token expires (at most 400).")
+    ] = TOKEN_LIFETIME_DEFAULT_DAYS,
 ) -> None:
     """Issue a token and print it. It cannot be shown again."""
     try:

@@ -1,7 +1,7 @@
 """Manages the directory with a secure cluster's files, and issues their certificates.
 
-    ca.key            the CA's key and the cluster secret; needed to add nodes and to renew
-                      certificates
+    ca.key            the CA's key and the cluster's secrets; needed to add nodes, and to renew or
+                      rotate certificates
     ca.crt            the CA certificate, with which applications verify the cluster
     operator.stele    gives an operator access from any machine
     NAME.stele        everything that a host needs to run its nodes
@@ -20,36 +20,34 @@ Rules
 """
 
 import shutil
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory
 from cluster.errors import UsageError
+from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.plan import Host
 from cluster.planner import reapply_host_overrides
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credentials, read_trust_bundle
 from kvnode.config.secret import ClusterIdentity, read_secret
-from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.identity import (
     VALID_NAME_HELP_TEXT,
-    RedactedRepr,
     TlsCredentials,
     is_valid_name,
+    normalize_host,
 )
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.expiry import CertificateWarning, certificate_expiry_warning
 
-if TYPE_CHECKING:
-    from kvnode.security.authority import CertificateAuthority
+# ``kvnode.security.authority`` takes longer to import than most commands take to run.
+# ruff: noqa: PLC0415
 
 CA_KEY_FILE: Final = "ca.key"
 CA_CERTIFICATE_FILE: Final = "ca.crt"
@@ -59,55 +57,45 @@ _DEFAULT_OPERATOR_NAME: Final = "operator"
 _CERTIFICATE_EXPIRY_WARNING_S: Final = 30 * 86_400
 
 
-class CaKeyFile(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of ``ca.key``. Anyone who has it can admit nodes and operators to the cluster."""
-
-    certificate: str
-    key: str
-    #: 64 hexadecimal digits.
-    secret: str
-
-    def issue_node_credentials(
-        self, settings: ClusterSettings, node: NodeSettings, listen: str, names: Iterable[str]
-    ) -> TlsCredentials:
-        """Issue a node's credentials. ``names`` are extra host names for its certificate."""
-        hosts, now_s = [node.host, *names], time.time()
-        return self._certificate_authority.issue_credentials(
-            "node", settings.cluster_id, node.id, hosts, now_s=now_s, listen=listen
-        )
-
-    def issue_service_credentials(
-        self, settings: ClusterSettings, name: str, host: str
-    ) -> TlsCredentials:
-        return self._certificate_authority.issue_credentials(
-            "service", settings.cluster_id, name, [host], now_s=time.time()
-        )
-
-    def issue_operator_bundle(self, settings: ClusterSettings, name: str) -> TrustBundle:
-        """Issue an operator's credentials, and return them with the CA certificate."""
-        cluster_id, now_s = settings.cluster_id, time.time()
-        host_credentials = self._certificate_authority.issue_credentials(
-            "operator", cluster_id, name, now_s=now_s
-        )
-        return TrustBundle(self.certificate, (host_credentials,))
-
-    @property
-    def _certificate_authority(self) -> "CertificateAuthority":
-        # Imported on demand, because that takes longer than most commands take to run.
-        from kvnode.security.authority import CertificateAuthority  # noqa: PLC0415
-
-        return CertificateAuthority(self.certificate, self.key)
-
-
 def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
-    """Return the id and secret of an existing cluster, so that a new one can reuse them."""
+    """Return the id and secrets of an existing cluster, so that a new one can reuse them."""
     settings = read_cluster_file(var.cluster_file)
-    secret = (
-        ClusterFiles(var).read_ca_key_file().secret
-        if settings.secure
-        else read_secret(var.secret_file).hex()
-    )
-    return ClusterIdentity(settings.cluster_id, secret)
+    if var.credentials.has_cluster() and (settings.secure or not var.is_remote):
+        keys = _read_current_ca_key_file(var.credentials.cluster_file)
+    elif var.inherited_ca_key_file.exists():
+        keys = CaKeyFile.read(var.inherited_ca_key_file)
+    else:
+        return ClusterIdentity(settings.cluster_id, read_secret(var.secret_file).hex())
+    return ClusterIdentity(settings.cluster_id, keys.secret, keys.generation, keys.signing_secret)
+
+
+def _read_current_ca_key_file(operator_file: Path) -> CaKeyFile:
+    path = operator_file.with_name(CA_KEY_FILE)
+    if not path.exists():
+        raise UsageError(
+            f"{path} is missing, and is needed to sign certificates. Copy the key to that "
+            "path, or run this command on the machine that has it."
+        )
+    keys, operator = CaKeyFile.read(path), read_trust_bundle(operator_file)
+    if operator is not None and keys.stage.number < operator.stage.number:
+        raise UsageError(
+            f"{path} is obsolete: it has {keys.stage}, but the cluster has reached "
+            f"{operator.stage}. Use the ca.key that the last rotation wrote."
+        )
+    return keys
+
+
+def describe_unconfirmed_host(node: NodeSettings, own: TlsCredentials) -> str:
+    """Return a message if a node's certificate was issued for another host, or else "".
+
+    Addresses are gossiped, so the thief of a node file can change them. Certificates are not.
+    """
+    from kvnode.security.authority import certificate_hosts_in_order
+
+    hosts = certificate_hosts_in_order(own.certificate)
+    if normalize_host(node.host) in map(normalize_host, hosts):
+        return ""
+    return f"is registered at {node.host}, but its node file was issued for {hosts[0]}"
 
 
 def create_cluster_directory(
@@ -129,19 +117,11 @@ def create_cluster_directory(
     root.parent.mkdir(parents=True, exist_ok=True)
     draft = Path(mkdtemp(prefix=f"{root.name}-", dir=root.parent))
     try:
-        if signing is None:
-            from kvnode.security.authority import new_certificate_authority  # noqa: PLC0415 (as above)
-
-            authority = new_certificate_authority(settings.cluster_id, root.name, now_s=time.time())
-            signing = CaKeyFile(authority.certificate, authority.key, secret)
-        text = (
-            "# The cluster's CA key. Anyone who has it can admit nodes and operators.\n"
-            "# Keep it secret. It is needed only to add and renew, so it may be kept offline.\n"
-            f'certificate = """\n{signing.certificate}"""\n'
-            f'key = """\n{signing.key}"""\nsecret = "{secret}"\n'
+        signing = signing or CaKeyFile.generate(
+            ClusterIdentity(settings.cluster_id, secret), root.name
         )
-        replace_file(draft / CA_KEY_FILE, text, private=True)
-        (draft / CA_CERTIFICATE_FILE).write_text(signing.certificate, encoding="ascii")
+        signing.write(draft / CA_KEY_FILE)
+        (draft / CA_CERTIFICATE_FILE).write_text(signing.trust.authority, encoding="ascii")
         write_credentials_file(
             draft / OPERATOR_CREDENTIALS_FILE,
             settings,
@@ -164,7 +144,11 @@ def _write_node_file(
     )
     path = root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
     write_credentials_file(
-        path, settings, TrustBundle(signing.certificate, host_credentials, signing.secret)
+        path,
+        settings,
+        TrustBundle(signing.certificate, host_credentials, signing.secret).with_trust(
+            signing.trust
+        ),
     )
     return path
 
@@ -187,28 +171,56 @@ class ClusterFiles:
 
     def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:
         """Return one warning if the operator's certificate expires soon, or else an empty list."""
-        from kvnode.security.authority import expires_at_s  # noqa: PLC0415 (as above)
+        from kvnode.security.authority import expires_at_s
 
-        bundle = read_trust_bundle(self._directory.cluster_file)
-        assert bundle is not None
-        left_s = expires_at_s(bundle.credentials[0].certificate) - now_s
+        left_s = expires_at_s(self.operator_bundle().credentials[0].certificate) - now_s
         expiring = certificate_expiry_warning(
             _DEFAULT_OPERATOR_NAME, "has a certificate", left_s, _CERTIFICATE_EXPIRY_WARNING_S
         )
         return [] if expiring is None else [expiring]
 
     def read_ca_key_file(self) -> CaKeyFile:
-        """Read ``ca.key``. Raises UsageError if it is missing or corrupt."""
-        path = self.root / CA_KEY_FILE
-        if not path.exists():
-            raise UsageError(
-                f"{path} is missing, and is needed to sign certificates. Copy the key to that "
-                "path, or run this command on the machine that has it."
-            )
-        try:
-            return msgspec.convert(parse_toml(read_text(path), path), CaKeyFile)
-        except msgspec.ValidationError as error:
-            raise UsageError(f"{path} is corrupt ({error}). Restore it from a copy.") from error
+        """Read ``ca.key``. Raises UsageError if it is missing, corrupt or obsolete."""
+        return _read_current_ca_key_file(self._directory.cluster_file)
+
+    def operator_bundle(self) -> TrustBundle:
+        """Return the credentials of the operator who runs this command."""
+        bundle = read_trust_bundle(self._directory.cluster_file)
+        assert bundle is not None
+        return bundle
+
+    def write_stage(self, keys: CaKeyFile) -> None:
+        """Write ``ca.key``, and bring the other files to its stage of rotation.
+
+        Other operators' files are left alone, because a new certificate would undo a revocation.
+        """
+        from kvnode.security.authority import certificate_generation, certificate_hosts_in_order
+
+        keys.write(self.root / CA_KEY_FILE)
+        trust, generation = keys.trust, keys.stage.presented_generation
+        replace_file(self.root / CA_CERTIFICATE_FILE, trust.authority)
+        for path, bundle in [
+            *self.node_files(),
+            (self._directory.cluster_file, self.operator_bundle()),
+        ]:
+            if bundle.with_trust(trust) == bundle:
+                continue
+            settings = read_cluster_file(path)
+            renewed = [
+                keys.issue(
+                    generation,
+                    own.kind,
+                    settings.cluster_id,
+                    own.name,
+                    certificate_hosts_in_order(own.certificate),
+                )
+                for own in bundle.credentials
+                if certificate_generation(own.certificate) < generation
+            ]
+            write_credentials_file(path, settings, bundle.with_trust(trust, renewed))
+
+    def node_file_path(self, node: str) -> Path:
+        return self.root / f"{self.find_host(node)[0]}{CREDENTIALS_FILE_SUFFIX}"
 
     def node_files(self) -> list[tuple[Path, TrustBundle]]:
         """Return the path and credentials of each node file in the directory."""
@@ -269,7 +281,7 @@ class ClusterFiles:
 
     def shared_certificate_host_names(self) -> set[str]:
         """Return the host names that are in every node's certificate, such as a load balancer's."""
-        from kvnode.security.authority import certificate_hosts  # noqa: PLC0415 (as above)
+        from kvnode.security.authority import certificate_hosts
 
         name_sets = [
             certificate_hosts(credentials.certificate)
@@ -290,6 +302,13 @@ class ClusterFiles:
         signing, settings = self.read_ca_key_file(), self._directory.settings()
         names = self.shared_certificate_host_names() if names is None else names
         files = self.node_files()
+        issued = {own.name: own for _, bundle in files for own in bundle.credentials if own.key}
+        for node in nodes if signing.stage.is_rotating else ():
+            if node.id in issued and (problem := describe_unconfirmed_host(node, issued[node.id])):
+                raise UsageError(
+                    f"{node.id} {problem}. Run `stele rotate finish` first, because a stolen node "
+                    "file can register addresses until then."
+                )
         listen_addresses = {
             credentials.name: credentials.listen
             for _, bundle in files
@@ -326,7 +345,9 @@ class ClusterFiles:
         if not is_valid_name(name):
             raise UsageError(f"{name!r} is not a valid operator name: {VALID_NAME_HELP_TEXT}.")
         path = self.root / f"{_DEFAULT_OPERATOR_NAME}-{name}{CREDENTIALS_FILE_SUFFIX}"
-        if path.exists():
+        existing = read_trust_bundle(path) if path.exists() else None
+        is_obsolete = existing and existing.generation < self.operator_bundle().generation
+        if path.exists() and not is_obsolete:
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")
         settings = read_cluster_file(self._directory.cluster_file)
         write_credentials_file(

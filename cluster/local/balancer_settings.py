@@ -67,6 +67,12 @@ def reconfiguring(
             _reload(var, after, report, is_first=False)
 
 
+def reload_certificates(var: ClusterDirectory) -> None:
+    """Make a running local load balancer follow a rotation. Raises CommandError."""
+    if _is_running(var):
+        _reload(var, balancer.read_overrides(var), lambda _: None, is_first=False)
+
+
 def _reload(
     var: ClusterDirectory, overrides: _Overrides, report: Callable[[str], None], *, is_first: bool
 ) -> None:

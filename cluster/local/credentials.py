@@ -18,14 +18,26 @@ from msgspec.structs import replace
 
 from cluster.directory import ClusterDirectory
 from cluster.edge.policy import LoadBalancerTlsFiles
-from cluster.hosts.files import CA_CERTIFICATE_FILE, ClusterFiles, create_cluster_directory
+from cluster.hosts.ca_key import CaKeyFile
+from cluster.hosts.files import (
+    CA_CERTIFICATE_FILE,
+    ClusterFiles,
+    create_cluster_directory,
+    read_cluster_id_and_secret,
+)
 from cluster.hosts.plan import Host
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
-from kvnode.config.secret import read_secret
+from kvnode.config.secret import ClusterIdentity
 from kvnode.config.writing import write_credentials_file
 from kvnode.storage.disk import replace_file, sync_directory
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, TlsSettings
+
+
+def save_inherited_keys(var: ClusterDirectory, identity: ClusterIdentity) -> None:
+    """Save a rotated signing secret for a new cluster, which may be secured only later."""
+    if identity.generation:
+        CaKeyFile.generate(identity, var.credentials.root.name).write(var.inherited_ca_key_file)
 
 
 def create_if_missing(var: ClusterDirectory) -> bool:
@@ -34,8 +46,8 @@ def create_if_missing(var: ClusterDirectory) -> bool:
     if not settings.secure or var.credentials.root.exists():
         return False
     hosts = [Host(node.id, (node,)) for node in settings.node]
-    secret = read_secret(var.secret_file).hex()
-    create_cluster_directory(var.credentials.root, settings, hosts, secret)
+    keys = CaKeyFile.generate(read_cluster_id_and_secret(var), var.credentials.root.name)
+    create_cluster_directory(var.credentials.root, settings, hosts, keys.secret, signing=keys)
     sync_directory(var.root)
     return True
 
@@ -58,12 +70,16 @@ def authority_file(var: ClusterDirectory) -> Path:
 
 def prepare_load_balancer_files(var: ClusterDirectory) -> LoadBalancerTlsFiles:
     """Return the load balancer's TLS files. It presents the certificate in [tls], if one is set."""
-    settings, authority = _settings_with_absolute_paths(var), str(authority_file(var).resolve())
+    settings, trusted = _settings_with_absolute_paths(var), ClusterFiles(var).operator_bundle()
+    # Envoy reads a file again only if its path changes, so a rotation changes the names.
+    stem = var.credentials.root.resolve() / LOAD_BALANCER_NAME
+    authority = f"{stem}-{trusted.stage.number}.crt"
+    replace_file(Path(authority), trusted.authority)
     if settings.tls.certificate:
         return LoadBalancerTlsFiles(authority, settings.tls.certificate, settings.tls.key)
     signing = ClusterFiles(var).read_ca_key_file()
     issued = signing.issue_service_credentials(settings, LOAD_BALANCER_NAME, settings.edge.host)
-    path = (var.credentials.root / f"{LOAD_BALANCER_NAME}.pem").resolve()
+    path = Path(f"{stem}-{signing.stage.presented_generation}.pem")
     replace_file(path, issued.certificate + issued.key, private=True)
     return LoadBalancerTlsFiles(authority, str(path), str(path))
 

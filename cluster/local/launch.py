@@ -84,7 +84,11 @@ def up(
                 f"choose other ports with {format_option_name('port_base')}",
             )
             with console.status(f"creating {format_count(len(settings.node), 'database')}"):
-                initialise = partial(startup.initialise_nodes, var, settings.node)
+
+                def initialise(cluster_file: Path) -> None:
+                    credentials.save_inherited_keys(var, new_identity)
+                    startup.initialise_nodes(var, settings.node, cluster_file)
+
                 var.create(settings, initialise, new_identity.secret)
             print_text(console, f"created {var.cluster_file}")
         if credentials.create_if_missing(var):

@@ -7,6 +7,8 @@ The types of the responses, and the diagnosis of a cluster, are in ``kvnode.view
     actions.py     the table of routes, and the actions on nodes and regions
     reports.py     the routes that report state
     access.py      the routes for tokens, quotas, addresses and certificates
+    credentials.py the routes that rotate the CA and the signing secret
+    token_usage.py the tokens that were used recently
     recovery.py    the route that recovers a deleted document
     settings.py    the route that changes settings
     lookup.py      the route that searches all nodes for a document

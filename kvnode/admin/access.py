@@ -17,7 +17,13 @@ from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.node import Node
 from kvnode.replica.access import RegistryEntry
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
-from kvnode.security.tokens import ISSUER_CLOCK_SKEW_MAX_S, TOKEN_LIFETIME_MAX_S, Grant, Scope
+from kvnode.security.tokens import (
+    ISSUER_CLOCK_SKEW_MAX_S,
+    TOKEN_LIFETIME_DEFAULT_DAYS,
+    TOKEN_LIFETIME_MAX_S,
+    Grant,
+    Scope,
+)
 from kvnode.views.nodes import (
     IssuedToken,
     IssuedTokensSummary,
@@ -39,7 +45,7 @@ class _TokenRequest(msgspec.Struct, forbid_unknown_fields=True):
     name: str
     scopes: frozenset[Scope] = msgspec.field(name="allow")
     tenant: str = ""
-    lifetime_days: float = msgspec.field(default=90, name="days")
+    lifetime_days: float = msgspec.field(default=TOKEN_LIFETIME_DEFAULT_DAYS, name="days")
 
 
 class _QuotaRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -63,7 +69,9 @@ def access_routes(node: Node) -> Sequence[Route]:
     ]
     return [
         *(tls_routes if node.certificates else []),
-        Route("POST", "tokens", partial(issue_token, node), _TokenRequest),
+        Route(
+            "POST", "tokens", partial(issue_token, node), _TokenRequest, needs_operator_grant=True
+        ),
         Route("GET", "tokens", partial(report_tokens_and_quotas, node)),
         Route("DELETE", "tokens/{name}", partial(revoke_tokens, node)),
         Route("POST", "tenants/{name}", partial(set_quota, node), _QuotaRequest),
@@ -98,7 +106,7 @@ def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any
     return {"ends_s": node.certificates.expiry_times_s}
 
 
-def issue_token(node: Node, request: _TokenRequest) -> IssuedToken:
+def issue_token(node: Node, request: _TokenRequest, operator: Grant | None = None) -> IssuedToken:
     """Sign a new bearer token, and record that it was issued.
 
     Raises MalformedAdminRequest or AdminRequestRefused.
@@ -118,7 +126,10 @@ def issue_token(node: Node, request: _TokenRequest) -> IssuedToken:
             "because that name was revoked by a node whose clock is ahead; use another name, or "
             "correct the clocks"
         )
-    grant = Grant(request.name, request.tenant, request.scopes, issued_s, int(expires_s))
+    generation = operator.generation if operator else 0
+    grant = Grant(
+        request.name, request.tenant, request.scopes, issued_s, int(expires_s), generation
+    )
     try:
         token = node.token_signer.sign(grant)
     except ValueError as error:

@@ -113,6 +113,8 @@ class Route(NamedTuple):
     needs_operator_name: bool = False
     #: Whether the route accepts ``?brief`` (``kvnode.admin.reports``).
     supports_brief_response: bool = False
+    #: Whether ``handler`` also gets the operator's ``Grant``, which is None without authentication.
+    needs_operator_grant: bool = False
 
 
 class AdminListenerConfig(msgspec.Struct):
@@ -343,7 +345,7 @@ class AdminListener:
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _serve_route(self, route: Route, request: web.Request) -> web.StreamResponse:
-        arguments = [
+        arguments: list[object] = [
             parse_document_id_or_raise(text) if name == "document_id" else text
             for name, text in request.match_info.items()
         ]
@@ -355,6 +357,8 @@ class AdminListener:
                 if AUTHENTICATED_OPERATOR_KEY in request
                 else ""
             )
+        if route.needs_operator_grant:
+            arguments.append(request.get(AUTHENTICATED_OPERATOR_KEY))
         brief = {"brief": "brief" in request.query} if route.supports_brief_response else {}
         answer = route.handler(*arguments, **brief)
         if isinstance(answer, Awaitable):

@@ -15,9 +15,11 @@ Rules
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
 6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). The limit does not
    apply to certificates.
+7. A certificate's CA is checked for each request, because open connections and resumed TLS sessions
+   outlast a rotation.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -27,10 +29,12 @@ from kvnode.errors import Unavailable
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.identity import (
+    CA_KEY_HOLDER_PREFIX,
     VALID_NAME_HELP_TEXT,
     is_valid_name,
     operator_revocation_key,
     peer_certificate_issued_at_s,
+    peer_generation,
     peer_subject,
 )
 from kvnode.security.tokens import (
@@ -81,7 +85,7 @@ class AuthError(Exception):
 
 
 class OperatorAuthenticator:
-    """Authenticates operators. Browser sessions are signed with the cluster's ``secret``."""
+    """Authenticates operators. Browser sessions are signed with ``secret``, until a rotation."""
 
     def __init__(
         self,
@@ -90,7 +94,10 @@ class OperatorAuthenticator:
         verifier: TokenVerifier,
         revocations: AccessRegistry,
         clock: Clock,
+        record_use: Callable[[Grant, str], None] = lambda *_: None,
     ) -> None:
+        self._record_use = record_use
+        self._accepted_generations = {0}
         self._cluster_id = settings.cluster_id
         self._signer = TokenSigner(secret, settings.cluster_id)
         self._token_cache = TokenCache(verifier, clock)
@@ -100,6 +107,11 @@ class OperatorAuthenticator:
         self._public_paths = (
             _PUBLIC_PATHS | {_METRICS_PATH} if settings.auth.metrics_open else _PUBLIC_PATHS
         )
+
+    def use_secrets(self, secrets: Mapping[int, bytes]) -> None:
+        """Replace the signing secrets, and accept only the certificates of their generations."""
+        self._signer.use_secrets(secrets)
+        self._accepted_generations = set(secrets)
 
     def is_public_path(self, path: str) -> bool:
         """Whether a path is served without credentials."""
@@ -131,6 +143,9 @@ class OperatorAuthenticator:
             return self.verify_token(token.strip(), address, path)
         subject = peer_subject(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
+            generation = peer_generation(certificate)
+            if generation not in self._accepted_generations:
+                raise AuthError("A rotation has retired this certificate. Get a new file.", 403)
             name = operator_revocation_key(subject.name)
             if subject.kind == "operator" and self._is_revoked(
                 name, peer_certificate_issued_at_s(certificate)
@@ -144,6 +159,8 @@ class OperatorAuthenticator:
                     frozenset(Scope),
                     now_s,
                     now_s + _SINGLE_REQUEST_TOKEN_LIFETIME_S,
+                    generation,
+                    holds_ca_key=subject.name.startswith(CA_KEY_HOLDER_PREFIX),
                 )
             text = f"The certificate of {subject.kind} {subject.name} grants no access here."
             raise AuthError(f"{text} {_HOW_TO_AUTHENTICATE_MESSAGE}", 403)
@@ -168,6 +185,7 @@ class OperatorAuthenticator:
             raise AuthError(_TOO_MANY_INVALID_TOKENS_MESSAGE, 429) from None
         if self._is_revoked(grant.name, grant.issued_at_s):
             raise AuthError("The token was revoked.")
+        self._record_use(grant, address)
         if Scope.OPERATE in grant.scopes:
             return grant
         if path != _METRICS_PATH:
@@ -208,7 +226,7 @@ class OperatorAuthenticator:
         """
         expiry_s = min(grant.expires_at_s, self._now_s + lifetime_max_s)
         return self._signer.sign_without_validating_grant(
-            replace(grant, expires_at_s=expiry_s)
+            replace(grant, expires_at_s=expiry_s, is_self_renewing=True)
         ), expiry_s - self._now_s
 
     @property

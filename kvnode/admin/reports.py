@@ -233,6 +233,7 @@ def report_backup_info(node: Node) -> BackupClusterInfo:
         record_version=newest_version_in_format(node.state.format.number),
         content_bytes_max=node.settings.documents.content_bytes_max,
         secure=node.settings.secure,
+        rotations=node.transport.reopener.stage.accepted_generations[0],
         retention_ms=node.replica.lifecycle.retention_ms,
     )
 

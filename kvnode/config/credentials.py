@@ -1,17 +1,17 @@
 """Loads the settings, secret and certificates that a node or document service starts with."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from msgspec.structs import replace
-
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.nodefile import TrustBundle, read_trust_bundle
+from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.secret import read_secret
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.security.identity import ANY_IPV4, TlsCredentials
 from kvnode.security.listener import ALL_INTERFACES
+from kvnode.security.trust import Trust
 from kvnode.topology.settings import ClusterSettings, is_ip_address
 
 # Imported on demand: every command reads these files, and cryptography and structlog are slow to
@@ -59,12 +59,12 @@ def read_credentials(
         ALL_INTERFACES if own.listen == ANY_IPV4 and not is_ip_address(advertised) else own.listen
     )
     return ProcessCredentials(
-        settings, secret, _load_certificates(path, bundle, own, settings, log), listen
+        settings, secret, _load_certificates(path, secret, own, settings, log), listen
     )
 
 
 def _load_certificates(
-    path: Path, bundle: TrustBundle, own: TlsCredentials, settings: ClusterSettings, log: "Log"
+    path: Path, secret: bytes, own: TlsCredentials, settings: ClusterSettings, log: "Log"
 ) -> "Certificates":
     from kvnode.security.certificates import Certificates, PresentedCertificates  # noqa: PLC0415
 
@@ -74,30 +74,33 @@ def _load_certificates(
     ]
     files = [path, *client_files]
 
-    def read_certificates() -> PresentedCertificates:
+    def read_certificates() -> tuple[Trust, PresentedCertificates]:
         try:
             current = read_trust_bundle(path)
             if current is None:
                 raise ValueError(f"{path} no longer contains credentials; restore it from a copy")
             # Text outside the PEM blocks may be in any encoding.
             texts = (file.read_text("ascii", "replace") for file in client_files)
-            return PresentedCertificates(current.credentials_for(own.name), *texts)
+            secrets = current.signing_secrets if current.generation else (secret.hex(),)
+            trust = Trust(current.stage, current.authority, secrets)
+            return trust, PresentedCertificates(current.credentials_for(own.name), *texts)
         except ConfigError as error:
             raise ValueError(str(error)) from error
 
-    def save_renewed_credentials(renewed: TlsCredentials) -> None:
-        current = read_trust_bundle(path)
-        assert current is not None, "its credentials are in use"
-        updated = tuple(
-            renewed if credentials.name == own.name else credentials
-            for credentials in current.credentials
-        )
-        write_credentials_file(path, read_cluster_file(path), replace(current, credentials=updated))
+    def save_renewed_credentials(trust: Trust, renewed: Sequence[TlsCredentials]) -> None:
+        try:
+            current, file_settings = read_trust_bundle(path), read_cluster_file(path)
+        except ConfigError as error:
+            raise OSError(str(error)) from error
+        if current is None:
+            raise OSError(f"{path} no longer contains credentials; restore it from a copy")
+        # A read-only file may have been replaced already.
+        if (updated := current.with_trust(trust, renewed)) != current:
+            write_credentials_file(path, file_settings, updated)
 
     try:
         return Certificates(
             settings.cluster_id,
-            bundle.authority,
             files,
             read_certificates,
             save_renewed_credentials,

@@ -5,21 +5,26 @@ ports. Both are cluster files with two additional tables:
 
     [trust]          authority: the certificate of the cluster's CA
                      secret: the cluster secret; only in node files
+                     generation, phase: only after a rotation (``kvnode.security.trust``)
+                     signing_secrets: likewise, and only in node files
     [[credentials]]  kind, name, certificate, key, listen: one for each node of the host, or one for
                      the operator (``kvnode.security.identity.TlsCredentials``)
 """
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from kvnode.config.clusterfile import CREDENTIALS_TOML_TABLES
 from kvnode.config.secret import decode_secret, file_permission_problem
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
 from kvnode.security.identity import RedactedRepr, TlsCredentials
+from kvnode.security.trust import Generation, Phase, SigningSecret, Stage, Trust
 
 _TABLE_START_PATTERN: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 
@@ -27,12 +32,40 @@ _TABLE_START_PATTERN: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 class TrustBundle(RedactedRepr, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The secrets and certificates in a node file or an operator file."""
 
-    #: The certificate of the cluster's CA, as PEM.
+    #: The certificate of the cluster's CA, as PEM. During a rotation, the new CA's follows.
     authority: str
     #: One entry for each node of the host, or a single entry for the operator.
     credentials: tuple[TlsCredentials, ...]
     #: 64 hexadecimal digits; empty in operator files.
     secret: str = ""
+    generation: Generation = 0
+    phase: Phase = "complete"
+    #: The secrets that sign tokens, oldest first. Without any, ``secret`` signs them.
+    signing_secrets: tuple[SigningSecret, ...] = ()
+
+    @property
+    def stage(self) -> Stage:
+        return Stage(self.generation, self.phase)
+
+    def with_trust(self, trust: Trust, renewed: Iterable[TlsCredentials] = ()) -> "TrustBundle":
+        """Return a copy at the stage of ``trust``, with those new certificates that belong here."""
+        by_name = {new.name: new for new in renewed}
+        credentials = tuple(
+            replace(old, certificate=new.certificate, key=new.key)
+            if (new := by_name.get(old.name))
+            else old
+            for old in self.credentials
+        )
+        # Operators get no secrets, and release 0.2 must be able to read a file until a rotation.
+        has_secrets = self.credentials[0].kind != "operator" and trust.stage.generation
+        return replace(
+            self,
+            authority=trust.authority,
+            credentials=credentials,
+            generation=trust.stage.generation,
+            phase=trust.stage.phase,
+            signing_secrets=trust.signing_secrets if has_secrets else (),
+        )
 
     @property
     def secret_bytes(self) -> bytes:

@@ -50,6 +50,10 @@ class ClusterIdentity(msgspec.Struct, frozen=True):
     cluster_id: str = msgspec.field(default_factory=partial(secrets.token_hex, 16))
     #: 64 hexadecimal digits.
     secret: str = msgspec.field(default_factory=partial(secrets.token_hex, SECRET_BYTES))
+    #: After a rotation, the generation and the secret that signs tokens. A cluster that inherited
+    #: only ``secret`` would accept the tokens of a stolen node file again.
+    generation: int = 0
+    signing_secret: str = ""
 
 
 def read_secret(path: Path) -> bytes:

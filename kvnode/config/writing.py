@@ -3,6 +3,7 @@
 Only the owner can read them. A file is replaced atomically, so a valid one exists at all times.
 """
 
+import json
 import secrets
 from pathlib import Path
 from typing import Final
@@ -37,6 +38,10 @@ def render_credentials_file(settings: ClusterSettings, bundle: TrustBundle) -> s
     ]
     if bundle.secret:
         parts.append(f'secret = "{bundle.secret}"\n')
+    if bundle.generation:
+        parts.append(f'generation = {bundle.generation}\nphase = "{bundle.phase}"\n')
+    if bundle.signing_secrets:
+        parts.append(f"signing_secrets = {json.dumps(bundle.signing_secrets)}\n")
     for credentials in bundle.credentials:
         listen = f'listen = "{credentials.listen}"\n' if credentials.listen else ""
         parts.append(

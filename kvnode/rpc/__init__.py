@@ -3,6 +3,7 @@
     operations.py   operation numbers and response shapes (PROTOCOL.md documents them)
     frames.py       framing: a length, a CRC and an array of messages
     handshake.py    mutual authentication with the cluster secret
+    reopening.py    replaces connections when the credentials are rotated
     connection.py   one connection              transport.py   the connections to all peers
     links.py        dialling and redialling peers, and closing idle links
     liveness.py     heartbeats and probes that detect an unresponsive peer

@@ -499,6 +499,12 @@ class Connection(asyncio.Protocol):
         return certificate
 
     @property
+    def peer_address(self) -> str:
+        """The peer's IP address."""
+        assert self._transport is not None, "open"
+        return str((self._transport.get_extra_info("peername") or ("an unknown address",))[0])
+
+    @property
     def socket(self) -> TransportSocket | None:
         """The underlying socket, if any. Use it only to set socket options."""
         assert self._transport is not None, "open"

@@ -376,12 +376,13 @@ class IdlePeers:
                 and self._transport.dialer.is_dialer_for(node)
                 and self._may_close(node, link)
             ):
-                self._mark_idle(node)
+                self.mark_idle(node)
                 self._closing_links[link] = None
                 on_response = partial(self._on_idle_close_response, node, link)
                 link.request(Op.REST, now_s + _IDLE_CLOSE_TIMEOUT_S, [], 0, on_response)
 
-    def _mark_idle(self, node: NodeId) -> None:
+    def mark_idle(self, node: NodeId) -> None:
+        """Stop using the link to ``node``, and queue its requests instead."""
         del self._transport.usable_links[node], self._links[node]
         self._idle_peers[node] = None
 
@@ -400,5 +401,5 @@ class IdlePeers:
         """Respond to a peer's proposal to close a link. If this node agrees, the peer closes it."""
         closes = self._transport.usable_links.get(node) is link and self._may_close(node, link)
         if closes:
-            self._mark_idle(node)
+            self.mark_idle(node)
         link.reply(request_id, [closes], 0)

@@ -55,6 +55,7 @@ from kvnode.rpc.handshake import (
 from kvnode.rpc.links import Dialer, IdlePeers, QueuedRequest
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.rejections import ConnectionRejection, RecentRejections, outdated_peer_rejection
+from kvnode.rpc.reopening import RETIRED_CERTIFICATE_REASON, Reopener
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.listener import (
@@ -185,6 +186,7 @@ class Transport:
         self._unauthenticated_connections: dict[Connection, None] = {}
         self.dialer: Dialer = Dialer(self)
         self.idle_peers: IdlePeers = IdlePeers(self)
+        self.reopener = Reopener(self, self._peer_names, tls)
         self._server: asyncio.Server | TlsServer | None = None
         #: Response statistics by peer and operation, accumulated across reconnects.
         self.response_stats: dict[NodeId, dict[Op, ResponseStats]] = {
@@ -432,10 +434,16 @@ class Transport:
         """Adopt an authenticated connection as the link to ``peer``, or reject it."""
         self._peer_names[connection] = peer
         self._unauthenticated_connections.pop(connection, None)
-        if subject := self._describe_certificate_mismatch(connection, peer):
-            reason = f"{peer} shows the certificate of {subject}"
+        subject = self._describe_certificate_mismatch(connection, peer)
+        if subject or self.reopener.has_retired_certificate(connection):
+            reason = (
+                f"{peer} shows the certificate of {subject}"
+                if subject
+                else RETIRED_CERTIFICATE_REASON
+            )
             connection.refuse(ConnectionRejection(reason, HandshakeRejection.WRONG_CERTIFICATE))
             return
+        self.reopener.on_established(connection)
         if self._reject_if_release_too_old(connection, peer) or peer.startswith(CLIENT_NAME_PREFIX):
             return
         node = NodeId(peer)
@@ -510,9 +518,14 @@ class Transport:
             self.usable_links.get(peer) is connection  # type: ignore[call-overload]
             or peer.startswith(CLIENT_NAME_PREFIX)
             or self.idle_peers.is_link_closing(connection)
+            or (connection in self.reopener.draining and self.may_communicate(NodeId(peer)))
         )
         if len(message) == _REQUEST_HEADER_FIELD_COUNT and message[0] == Op.REST:
             self.idle_peers.handle_close_proposal(NodeId(peer), connection, message[1])
+        elif (
+            len(message) == _REQUEST_HEADER_FIELD_COUNT + 1 and message[0] == Op.REST and self._tls
+        ):
+            self.reopener.on_notice(connection, is_peer_drained=message[-1] is True)
         elif is_allowed or message[0] in _OPS_ACCEPTED_FROM_BANNED_PEERS:
             self._on_request(connection, peer, message)
         else:
@@ -537,6 +550,8 @@ class Transport:
             self.protocol_errors += 1
         dialled = self._dialled_peers.pop(connection, None)
         peer = self._peer_names.pop(connection, None)
+        if peer is not None:
+            self.reopener.on_closed(connection, NodeId(peer))
         was_cut_off = reason.startswith(("closed by peer", "connection lost"))
         if (
             dialled
@@ -637,7 +652,7 @@ class Transport:
             dialer=dialer,
             nonce=self.entropy.random_bytes(NONCE_BYTES),
             release=self._release,
-            features=advertised_features(self.name),
+            features=[*advertised_features(self.name), *self.reopener.features],
             process=self._process_id,
         )
         connection = Connection(

@@ -2,6 +2,7 @@
 
     identity.py       the identity and addresses that a certificate asserts
     authority.py      the cluster's certificate authority
+    trust.py          the trusted CAs and signing secrets, and the phases of their rotation
     contexts.py       the TLS contexts for each kind of connection
     certificates.py   a process's certificates: expiry warnings, reloading and renewal
     listener.py       accepts TLS connections, and reports why a handshake failed

@@ -25,11 +25,13 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvnode.security.identity import (
     CERTIFICATE_BACKDATING_S,
+    GENERATION_UNIT_PREFIX,
     SHARED_NODE_DNS_NAME,
     CertificateSubject,
     RedactedRepr,
     SubjectKind,
     TlsCredentials,
+    parse_generation,
     parse_subject,
     subject_uri,
 )
@@ -75,7 +77,7 @@ class CertificateAuthority(RedactedRepr, msgspec.Struct, frozen=True):
         public = issuer.public_key()
         assert isinstance(public, ec.EllipticCurvePublicKey)
         certificate = (
-            _certificate_builder(f"{kind} {name}", issuer.subject, key, now_s, days)
+            _certificate_builder(_x509_name(f"{kind} {name}"), issuer.subject, key, now_s, days)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
@@ -89,10 +91,15 @@ class CertificateAuthority(RedactedRepr, msgspec.Struct, frozen=True):
         )
 
 
-def new_certificate_authority(cluster_id: str, name: str, *, now_s: float) -> CertificateAuthority:
-    """Create the CA of a new cluster. ``name`` becomes part of the CA's X.509 common name."""
+def new_certificate_authority(
+    cluster_id: str, name: str, *, now_s: float, generation: int = 0
+) -> CertificateAuthority:
+    """Create a CA for a cluster. ``name`` becomes part of the CA's X.509 common name."""
     key = ec.generate_private_key(ec.SECP256R1())
     own = _x509_name(f"{name} {cluster_id[:8]}")
+    if generation:
+        unit = f"{GENERATION_UNIT_PREFIX}{generation}"
+        own = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit), *own])
     usage = x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=True,
@@ -105,7 +112,7 @@ def new_certificate_authority(cluster_id: str, name: str, *, now_s: float) -> Ce
         decipher_only=False,
     )
     certificate = (
-        _certificate_builder(f"{name} {cluster_id[:8]}", own, key, now_s, CA_VALIDITY_DAYS)
+        _certificate_builder(own, own, key, now_s, CA_VALIDITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -130,11 +137,21 @@ def certificate_hosts(certificate: str) -> set[str]:
 
     This omits the names in every node's certificate, such as localhost.
     """
+    return set(certificate_hosts_in_order(certificate)) - {*_LOCAL_HOSTS, SHARED_NODE_DNS_NAME}
+
+
+def certificate_hosts_in_order(certificate: str) -> list[str]:
+    """Return all host names and addresses in a certificate. A node's own host comes first."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    hosts = set(names.get_values_for_type(x509.DNSName))
-    hosts |= {str(address) for address in names.get_values_for_type(x509.IPAddress)}
-    return hosts - {*_LOCAL_HOSTS, SHARED_NODE_DNS_NAME}
+    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+
+
+def certificate_generation(certificate: str) -> int:
+    """Return the generation of the CA that issued a certificate."""
+    issuer = x509.load_pem_x509_certificate(certificate.encode()).issuer
+    units = issuer.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+    return parse_generation(str(unit.value) for unit in units)
 
 
 def issued_at_s(certificate: str) -> float:
@@ -149,12 +166,12 @@ def expires_at_s(certificate: str) -> float:
 
 
 def _certificate_builder(
-    name: str, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now_s: float, days: float
+    name: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now_s: float, days: float
 ) -> x509.CertificateBuilder:
     now = datetime.fromtimestamp(now_s, UTC)
     return (
         x509.CertificateBuilder()
-        .subject_name(_x509_name(name))
+        .subject_name(name)
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())

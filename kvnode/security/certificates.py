@@ -1,4 +1,4 @@
-"""A process's certificates: their expiry warnings, reloading and renewal.
+"""A process's certificates: their expiry warnings, reloading, renewal and rotation.
 
 Rules
 -----
@@ -6,6 +6,7 @@ Rules
 2. Files are reloaded when they change, and on SIGHUP. A certificate and its key may be replaced one
    after the other, so a mismatched pair may be a change in progress.
 3. If the files are invalid, the process keeps its current certificate, and logs a warning.
+4. A running process never returns to an earlier stage of rotation (``kvnode.security.trust``).
 """
 
 import ssl
@@ -16,11 +17,13 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
+from msgspec.structs import replace
 
 from kvnode.log import Log
 from kvnode.security.authority import certificate_subject, expires_at_s, issued_at_s
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.identity import CertificateSubject, TlsCredentials
+from kvnode.security.trust import Trust
 from kvnode.views.expiry import CertificateWarning, certificate_expiry_warning
 
 #: How often the files are checked for changes.
@@ -61,30 +64,34 @@ class Certificates:
     def __init__(
         self,
         cluster_id: str,
-        authority: str,
         files: Sequence[Path],
-        read: Callable[[], PresentedCertificates],
-        save: Callable[[TlsCredentials], None],
+        read: Callable[[], tuple[Trust, PresentedCertificates]],
+        save: Callable[[Trust, Sequence[TlsCredentials]], None],
         log: Log,
     ) -> None:
-        self._ca_certificate = authority
         self._files = files
         self._read_certificates = read
         self._save_credentials = save
         self._log = log
         self._loaded_file_versions = self._file_change_stamps()
-        self._current_certificates = read()
+        self.trust, self._current_certificates = read()
         self._subject = CertificateSubject(
             self._current_certificates.cluster_credentials.kind,
             cluster_id,
             self._current_certificates.cluster_credentials.name,
         )
-        self._validate_certificate(self._current_certificates.cluster_credentials)
-        self.contexts = NodeTlsContexts(authority, *self._current_certificates)
+        self._validate_certificate(self.trust, self.own)
+        self.contexts = NodeTlsContexts(self.trust.authority, *self._current_certificates)
+        self.contexts.enter_stage(self.trust.stage)
         #: Returns the warning about the identity provider's keys, if there is a provider.
         self.identity_provider_warning: Callable[[], str] = lambda: ""
         #: Why the last reload failed; empty if it succeeded.
         self._reload_error = ""
+
+    @property
+    def own(self) -> TlsCredentials:
+        """This process's certificate and key from the cluster's CA."""
+        return self._current_certificates.cluster_credentials
 
     @property
     def http_certificate_fingerprint(self) -> bytes:
@@ -100,7 +107,7 @@ class Certificates:
         """The expiry of each certificate, as Unix time."""
         presented = {
             "node": self._current_certificates.cluster_credentials.certificate,
-            "authority": self._ca_certificate,
+            "authority": self.trust.presented_authority,
         }
         if self._current_certificates.http_api_certificate:
             presented["clients"] = self._current_certificates.http_api_certificate
@@ -120,10 +127,10 @@ class Certificates:
 
     def reload(self) -> None:
         try:
-            presented = self._read_certificates()
-            if presented != self._current_certificates:
-                self._install(presented)
-                self._log.info("certificate.renewed", detail="new connections use it")
+            trust, presented = self._read_certificates()
+            if (trust, presented) != (self.trust, self._current_certificates):
+                self._validate_change(trust, presented)
+                self._install(trust, presented)
             self._reload_error = ""
         except (OSError, ValueError) as error:
             self._reload_error = str(error)
@@ -137,27 +144,29 @@ class Certificates:
             ValueError: They are invalid.
             OSError: They cannot be saved. The previous certificate then stays in use.
         """
-        before = self._current_certificates
-        own = TlsCredentials(
-            before.cluster_credentials.kind,
-            before.cluster_credentials.name,
-            certificate,
-            key,
-            before.cluster_credentials.listen,
-        )
+        # Another node of this host may have saved a later stage, which must not be overwritten.
+        self.reload_if_changed()
+        self.rotate(self.trust, [replace(self.own, certificate=certificate, key=key)])
+
+    def rotate(self, trust: Trust, renewed: Sequence[TlsCredentials]) -> None:
+        """Save and install a stage of rotation, with any new certificates for this host's nodes.
+
+        Raises the same errors as ``renew``.
+        """
+        own = next((new for new in renewed if new.name == self.own.name), self.own)
+        own = replace(self.own, certificate=own.certificate, key=own.key)
+        presented = self._current_certificates._replace(cluster_credentials=own)
         try:
-            self._install(before._replace(cluster_credentials=own))
+            self._validate_change(trust, presented)
+            # Only OpenSSL can tell whether it accepts them, and a saved file must be usable.
+            NodeTlsContexts(trust.authority, *presented)
         except ssl.SSLError as error:
             raise ValueError(
                 f"cannot load the certificate and key: {error.reason or error}"
             ) from error
-        try:
-            self._save_credentials(own)
-        except OSError:
-            self._install(before)
-            raise
+        self._save_credentials(trust, renewed)
+        self._install(trust, presented)
         self._loaded_file_versions, self._reload_error = self._file_change_stamps(), ""
-        self._log.info("certificate.renewed", detail="new connections use it")
 
     def warnings(self, now_s: float) -> list[CertificateWarning]:
         """Return warnings about certificates that expire soon, and about a failed reload."""
@@ -174,16 +183,36 @@ class Certificates:
         """Return the certificate warnings as one text, which is empty if there are none."""
         return ", ".join(warning.problem for warning in self.warnings(now_s))
 
-    def _install(self, presented: PresentedCertificates) -> None:
-        self._validate_certificate(presented.cluster_credentials)
-        self.contexts.replace_certificates(*presented)
-        self._current_certificates = presented
+    def _install(self, trust: Trust, presented: PresentedCertificates) -> None:
+        self.contexts.replace_certificates(*presented, authority=trust.authority)
+        if presented != self._current_certificates:
+            self._current_certificates = presented
+            self._log.info("certificate.renewed", detail="new connections use it")
+        if trust != self.trust:
+            self.trust, stage = trust, trust.stage
+            self.contexts.enter_stage(stage)
+            self._log.info("credentials.rotated", generation=stage.generation, phase=stage.phase)
 
-    def _validate_certificate(self, own: TlsCredentials) -> None:
+    def _validate_change(self, trust: Trust, presented: PresentedCertificates) -> None:
+        if trust.stage.number < self.trust.stage.number:
+            raise ValueError(
+                f"the credentials are of {trust.stage}, but this process has reached "
+                f"{self.trust.stage}"
+            )
+        if not trust.authority.isascii():
+            raise ValueError("the CA certificate is not in PEM format")
+        if (
+            trust.stage.generation == self.trust.stage.generation
+            and trust.newest_authority != self.trust.newest_authority
+        ):
+            raise ValueError("the certificate was not issued by this cluster's CA")
+        self._validate_certificate(trust, presented.cluster_credentials)
+
+    def _validate_certificate(self, trust: Trust, own: TlsCredentials) -> None:
         presented = x509.load_pem_x509_certificate(own.certificate.encode())
         try:
             presented.verify_directly_issued_by(
-                x509.load_pem_x509_certificate(self._ca_certificate.encode())
+                x509.load_pem_x509_certificate(trust.presented_authority.encode())
             )
         except (ValueError, InvalidSignature) as error:
             raise ValueError("the certificate was not issued by this cluster's CA") from error

@@ -12,11 +12,13 @@ OpenSSL would keep the old certificate as well.
 """
 
 import ssl
+from collections.abc import Callable
 from functools import partial
 from tempfile import NamedTemporaryFile
 from typing import Final
 
 from kvnode.security.identity import TlsCredentials
+from kvnode.security.trust import Stage
 
 _ALPN_PROTOCOLS: Final = ["http/1.1"]
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the ``ssl`` module has no constant.
@@ -39,10 +41,13 @@ class NodeTlsContexts:
         self, authority: str, own: TlsCredentials, certificate: str = "", key: str = ""
     ) -> None:
         self._ca_certificate = authority
+        #: The stage of rotation that the newest contexts belong to.
+        self.stage = Stage()
+        self.stage_change_callbacks: list[Callable[[], None]] = []
         #: The listeners' contexts for new connections, and the context for dialling other nodes.
         #: Read ``rpc_client_context`` for each connection, because a renewal replaces it.
         *self._newest_contexts, self.rpc_client_context = self._build_contexts(
-            own, certificate, key
+            authority, own, certificate, key
         )
         #: The contexts with which the listeners are created. They stay valid after a renewal. The
         #: RPC port requires a client certificate, the operations port accepts a certificate or a
@@ -54,12 +59,20 @@ class NodeTlsContexts:
             context.sni_callback = partial(self._use_newest_context, index)
 
     def replace_certificates(
-        self, own: TlsCredentials, certificate: str = "", key: str = ""
+        self, own: TlsCredentials, certificate: str = "", key: str = "", authority: str = ""
     ) -> None:
         """Switch to new certificates. If they are invalid, raise and keep the old ones."""
+        authority = authority or self._ca_certificate
         *self._newest_contexts, self.rpc_client_context = self._build_contexts(
-            own, certificate, key
+            authority, own, certificate, key
         )
+        self._ca_certificate = authority
+
+    def enter_stage(self, stage: Stage) -> None:
+        """Announce the stage of the certificates that were just installed."""
+        self.stage = stage
+        for callback in self.stage_change_callbacks:
+            callback()
 
     def _use_newest_context(
         self, index: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext
@@ -72,18 +85,18 @@ class NodeTlsContexts:
         connection.context = self._newest_contexts[index]
 
     def _build_contexts(
-        self, own: TlsCredentials, certificate: str, key: str
+        self, authority: str, own: TlsCredentials, certificate: str, key: str
     ) -> tuple[ssl.SSLContext, ...]:
         accept, dial = map(ssl.SSLContext, (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT))
         for context in (accept, dial):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.check_hostname = False
             context.verify_mode = ssl.CERT_REQUIRED
-            context.load_verify_locations(cadata=self._ca_certificate)
+            context.load_verify_locations(cadata=authority)
             _load_certificate(context, own.certificate, own.key)
         operations = _http_server_context(own.certificate, own.key)
         operations.verify_mode = ssl.CERT_OPTIONAL
-        operations.load_verify_locations(cadata=self._ca_certificate)
+        operations.load_verify_locations(cadata=authority)
         clients = _http_server_context(
             certificate or own.certificate, key if certificate else own.key
         )
@@ -109,8 +122,8 @@ def client_context(
     Args:
         own: The operator's client certificate.
         allow_expired: Accept a node's expired certificate, so that it can be renewed. This adds no
-            risk, because a node's key is in the same file as the cluster secret. Anyone who stole
-            an expired key also has that secret, which never expires.
+            risk, because a node's key is in the same file as the signing secret. Anyone who stole
+            an expired key also has that secret, which is valid for as long as the CA.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2

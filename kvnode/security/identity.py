@@ -20,6 +20,11 @@ SHARED_NODE_DNS_NAME: Final = "node.stele.internal"
 ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes authenticate every peer)
 #: Certificates are backdated by this much, to tolerate clock skew.
 CERTIFICATE_BACKDATING_S: Final = 86_400
+#: The organisational unit in a CA's name is this prefix and its generation, unless that is 0.
+GENERATION_UNIT_PREFIX: Final = "generation "
+#: Starts the operator name with which ``stele rotate`` proves that it has the CA key. No operator
+#: file can have such a name (``is_valid_name``).
+CA_KEY_HOLDER_PREFIX: Final = "_rotate-"
 _SUBJECT_URI_SCHEME: Final = "stele"
 _NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 #: The advice in an error message about a name that fails ``is_valid_name``.
@@ -90,6 +95,22 @@ def peer_subject(peer: Mapping[str, Any] | None) -> CertificateSubject | None:
         (subject for kind, text in names if kind == "URI" and (subject := parse_subject(text))),
         None,
     )
+
+
+def peer_generation(peer: Mapping[str, Any] | None) -> int:
+    """Return the generation of the CA that issued a certificate from ``getpeercert``."""
+    return parse_generation(
+        text
+        for part in (peer or {}).get("issuer", ())
+        for kind, text in part
+        if kind == "organizationalUnitName"
+    )
+
+
+def parse_generation(units: Iterable[str]) -> int:
+    """Return a CA's generation (``kvnode.security.trust``), given its organisational units."""
+    matches = (re.fullmatch(f"{GENERATION_UNIT_PREFIX}([0-9]{{1,7}})", unit) for unit in units)
+    return next((int(match[1]) for match in matches if match), 0)
 
 
 class HostIdentity(NamedTuple):

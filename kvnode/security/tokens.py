@@ -4,8 +4,9 @@ Rules
 -----
 1. A token is self-contained, so any process can verify it alone. Only revocations and quotas are
    stored elsewhere.
-2. The signing key is derived from the cluster's secret and id. All nodes therefore have it, and a
-   token is invalid in any other cluster.
+2. The signing key is derived from the signing secret and the cluster's id. All nodes therefore have
+   it, and a token is invalid in any other cluster. During a rotation there are two such keys
+   (``kvnode.security.trust``).
 3. A token is verified with its key's algorithm, whatever its header claims. An unsigned token is
    rejected like one with a wrong signature.
 4. A token's length is checked before any part of it is decoded.
@@ -27,6 +28,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from jwt.types import Options
+from msgspec.structs import replace
 
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.topology.settings import AuthSettings
@@ -37,6 +39,7 @@ PublicKey = Ed25519PublicKey | EllipticCurvePublicKey | RSAPublicKey
 ALGORITHM: Final = "EdDSA"
 AUDIENCE: Final = "stele"
 _ISSUER_PREFIX: Final = "stele:"
+_CONSOLE_CLAIM: Final = "console"
 #: This is below the HTTP API's header line limit. An identity provider may list up to 200 groups in
 #: a token, which then has 11 KB.
 TOKEN_LENGTH_MAX: Final = 14 * 1024
@@ -44,6 +47,7 @@ TOKEN_LENGTH_MAX: Final = 14 * 1024
 ISSUER_CLOCK_SKEW_MAX_S: Final = 60
 #: No token is valid for longer, so a revocation can be dropped after this time.
 TOKEN_LIFETIME_MAX_S: Final = 400 * 86_400
+TOKEN_LIFETIME_DEFAULT_DAYS: Final = 90
 _KEY_BYTES: Final = 32
 _KEY_DERIVATION_LABEL: Final = b"stele client tokens "
 #: The last second of the year 9999.
@@ -80,6 +84,13 @@ class Grant(msgspec.Struct, frozen=True):
     #: The issue and expiry times, as Unix time.
     issued_at_s: int
     expires_at_s: int
+    #: The generation of the credentials that prove this grant. A token that is issued on their
+    #: authority gets the same generation, so that old credentials cannot outlast a rotation.
+    generation: int = 0
+    #: Whether the token is the console's or an identity provider's, which no operator replaces.
+    is_self_renewing: bool = False
+    #: Whether the client has proved that it has the CA key. No token can grant this.
+    holds_ca_key: bool = False
 
 
 class TokenRejectionReason(StrEnum):
@@ -131,8 +142,16 @@ class TokenSigner:
     """Issues the cluster's own tokens."""
 
     def __init__(self, secret: bytes, cluster_id: str) -> None:
-        self._key = _derive_key(secret, cluster_id)
+        self._cluster_id = cluster_id
         self._issuer = _ISSUER_PREFIX + cluster_id
+        self.use_secrets({0: secret})
+
+    def use_secrets(self, secrets: Mapping[int, bytes]) -> None:
+        """Replace the signing secrets, which are given by generation."""
+        self._keys = {
+            generation: _derive_key(secret, self._cluster_id)
+            for generation, secret in secrets.items()
+        }
 
     def sign(self, grant: Grant) -> str:
         """Issue the token for a grant.
@@ -158,6 +177,8 @@ class TokenSigner:
 
         Use this for names from an identity provider, which need not follow the cluster's rules.
         """
+        if grant.generation not in self._keys:
+            raise ValueError("a rotation has retired the credentials of this request; use new ones")
         claims = {
             "iss": self._issuer,
             "aud": AUDIENCE,
@@ -168,14 +189,19 @@ class TokenSigner:
         }
         if grant.tenant:
             claims["tenant"] = grant.tenant
-        return jwt.encode(claims, self._key, ALGORITHM, headers={"kid": self._issuer})
+        if grant.is_self_renewing:
+            claims[_CONSOLE_CLAIM] = True
+        return jwt.encode(
+            claims, self._keys[grant.generation], ALGORITHM, headers={"kid": self._issuer}
+        )
 
 
 class TokenVerifier:
     """Verifies the cluster's own tokens, and passes other tokens to any external issuer."""
 
     def __init__(self, secret: bytes, cluster_id: str, other: ExternalIssuer | None = None) -> None:
-        self._key = _derive_key(secret, cluster_id).public_key()
+        self._cluster_id = cluster_id
+        self._keys = {0: _derive_key(secret, cluster_id).public_key()}
         self._issuer = _ISSUER_PREFIX + cluster_id
         self._expected_claims = AuthSettings(issuer=self._issuer, audience=AUDIENCE)
         self._external_issuer = other
@@ -183,6 +209,15 @@ class TokenVerifier:
         self.key_change_callbacks: list[Callable[[], None]] = (
             other.key_change_callbacks if other is not None else []
         )
+
+    def use_secrets(self, secrets: Mapping[int, bytes]) -> None:
+        """Replace the signing secrets, which are given by generation."""
+        self._keys = {
+            generation: _derive_key(secret, self._cluster_id).public_key()
+            for generation, secret in secrets.items()
+        }
+        for callback in self.key_change_callbacks:
+            callback()
 
     def verify(self, token: str, now_s: float) -> Grant:
         """Verify a token at the Unix time ``now_s``, and return its grant.
@@ -202,7 +237,8 @@ class TokenVerifier:
             raise malformed_token_error() from error
         signer = str(header.get("kid", ""))
         if self._external_issuer is not None and not signer.startswith(_ISSUER_PREFIX):
-            return self._external_issuer.verify(token, header, now_s)
+            grant = self._external_issuer.verify(token, header, now_s)
+            return replace(grant, generation=max(self._keys), is_self_renewing=True)
         if header.get("alg") != ALGORITHM:
             raise TokenRejected(
                 TokenRejectionReason.ALGORITHM,
@@ -212,7 +248,19 @@ class TokenVerifier:
             raise TokenRejected(
                 TokenRejectionReason.OTHER_CLUSTER, "The token was issued by another cluster."
             )
-        return verify_with_key(token, self._key, ALGORITHM, self._expected_claims, now_s)
+        for generation, key in self._keys.items():
+            try:
+                grant = verify_with_key(token, key, ALGORITHM, self._expected_claims, now_s)
+            except TokenRejected as error:
+                if error.reason is not TokenRejectionReason.SIGNATURE or not any(self._keys):
+                    raise
+            else:
+                return replace(grant, generation=generation)
+        raise TokenRejected(
+            TokenRejectionReason.SIGNATURE,
+            "The token's signature is invalid. If it was issued before the cluster's credentials "
+            "were rotated, get a new token.",
+        )
 
 
 def verify_with_key(
@@ -245,7 +293,14 @@ def verify_with_key(
     if now_s + ISSUER_CLOCK_SKEW_MAX_S < not_before_s:
         text = f"The token is not valid before {format_time(not_before_s * 1000)} UTC."
         raise TokenRejected(TokenRejectionReason.NOT_YET_VALID, text, standard.sub)
-    return Grant(standard.sub, tenant, scopes, int(standard.iat), expires_s)
+    return Grant(
+        standard.sub,
+        tenant,
+        scopes,
+        int(standard.iat),
+        expires_s,
+        is_self_renewing=_CONSOLE_CLAIM in claims,
+    )
 
 
 def _verify_and_decode_claims(

@@ -10,6 +10,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     backup.py       the messages of backups and restores
     erasure.py      the request and the receipt of an erasure
     settings.py     a node's settings, and the findings from comparing them
+    credentials.py  the stage of a rotation, and the tokens in use
     former_disks.py the disks that have left the cluster
 
     cluster.py      node states and replication lag, derived from all responses

@@ -147,6 +147,8 @@ class BackupClusterInfo(msgspec.Struct, frozen=True):
     secure: bool | None = None
     #: How long tombstones are kept; 0 from releases that have no generations.
     retention_ms: int = 0
+    #: The number of completed rotations of the credentials.
+    rotations: int = 0
 
 
 def merge_token_and_quota_entries(

@@ -10,6 +10,7 @@ and run ``make reference`` to update docs/troubleshooting.md.
 from collections.abc import Mapping
 from typing import Final, Literal
 
+from kvnode.views.pasting import copy_node_file_command
 from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import (
     FindingType,
@@ -38,6 +39,7 @@ FindingCode = Literal[
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
     "erasure-undelivered", "unwiped", "few-copies", "settings-unread", "settings-overridden",
     "settings-restart", "settings-failed", "edge-settings", "one-host",
+    "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -255,10 +257,57 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                     "replace the files named under [tls] in its cluster file; the node reloads them"
                 ),
                 "refused": "install a matching certificate and key; the node reloads them",
-                "authority": (
-                    "a CA certificate cannot be renewed; before it expires, move the documents to "
-                    "a new cluster (`stele cluster new`)"
+                "authority": ("replace the CA before it expires, with `stele rotate start`"),
+            },
+        ),
+        "token-expiring": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"expires in {format_values(v['why'])}, used by {format_values(v['host'])}"
+            ),
+            advice=lambda v: f"replace it with `stele token new {first_value(v['arguments'])}`",
+            cause=(
+                "A token that was used within the last day expires soon. The warning ends when a "
+                "newer token of the same name has taken its place, or when it is revoked."
+            ),
+            degrades_cluster=False,
+        ),
+        "rotation-unfinished": FindingType(
+            Severity.WARNING,
+            symptom="still accepts its old credentials, because a rotation is unfinished",
+            advice="give clients the new ca.crt and new tokens, then run `stele rotate finish`",
+            cause="Old node files, operator files and tokens work until the rotation is finished.",
+            degrades_cluster=False,
+        ),
+        "rotation-lagging": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: format_values(v["why"]),
+            advice=lambda v: f"update it with `stele rotate {first_value(v['phase'])}`",
+            cause=(
+                "The process missed a step of a rotation. It may reject new tokens, or accept old "
+                "ones after the rotation (critical)."
+            ),
+            advice_by_kind={
+                "service": lambda v: (
+                    f"update it with `stele rotate {first_value(v['phase'])} --service "
+                    "HOST:OPS_PORT`, unless it is not yours"
                 ),
+            },
+        ),
+        "rotation-missed": FindingType(
+            Severity.CRITICAL,
+            symptom="runs with credentials that a rotation has retired",
+            advice=lambda v: (
+                "install its current node file with "
+                f"`{copy_node_file_command(first_value(v['file']), first_value(v['host']))}`; "
+                "a running node loads it within ten seconds"
+            ),
+            cause=(
+                "The rotation was finished without this node. Its peers reject it, and it still "
+                "accepts old tokens."
+            ),
+            advice_by_kind={
+                "restart": lambda v: f"load its current node file with `stele restart {v['nodes']}`"
             },
         ),
         "provider": FindingType(

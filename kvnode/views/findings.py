@@ -109,6 +109,19 @@ def group_findings(findings: Iterable[Finding]) -> list[Finding]:
         if finding.code.startswith("no-database")
         for name in finding.nodes
     }
+    # The general advice for a rejected certificate does not help a node that missed a rotation.
+    outdated = {
+        name
+        for finding in findings
+        if finding.code.startswith("rotation-")
+        for name in finding.nodes
+    }
+    findings = [
+        finding
+        for finding in findings
+        if finding.code not in ("barred", "broken-off", "hellos")
+        or outdated.isdisjoint(finding.nodes)
+    ]
     groups: dict[tuple[str, Severity], list[Finding]] = {}
     for finding in findings:
         if finding.code != "down" or without_database.isdisjoint(finding.nodes):

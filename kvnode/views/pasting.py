@@ -14,6 +14,7 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import format_list
 
 _BACKQUOTED_COMMAND_PATTERN: Final = re.compile(r"`[^`]*`")
+DEFAULT_NODE_FILE_PATH: Final = "/etc/stele/node.stele"
 _CLUSTER_OPTION_PATTERN: Final = re.compile(r"--var|--cluster")
 
 #: The commands that start or stop all nodes.
@@ -72,6 +73,13 @@ _SYSTEMD_COMMAND_BY_VERB: Final = {
 _NODE_STOPPING_COMMANDS: Final = ("stop", "restart", "replace")
 #: The DNS name of a pod, as the Helm chart writes it.
 _POD_DNS_NAME_PATTERN: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)\.svc")
+
+
+def copy_node_file_command(file: str, host: str) -> str:
+    """Return the command that installs a node file on a host."""
+    target = shlex.quote(f"root@[{host}]" if ":" in host else f"root@{host}")
+    source = shlex.quote(f"./{file}" if file.startswith("-") else file)
+    return f"scp {source} {target}:{DEFAULT_NODE_FILE_PATH}"
 
 
 def host_part_of_node_id(node: str) -> str:

@@ -98,7 +98,10 @@ ADVICE_BY_REJECTION: Final[Mapping[HandshakeRejection, str]] = {
     HandshakeRejection.CERTIFICATE_NOT_YET_VALID: (
         "correct its clock, and check that NTP is running"
     ),
-    HandshakeRejection.WRONG_CERTIFICATE: "start it with its own node file from this cluster",
+    HandshakeRejection.WRONG_CERTIFICATE: (
+        "start it with its own node file from this cluster; after a rotation, both sides need "
+        "current files"
+    ),
     HandshakeRejection.OPERATOR_NOT_ACCEPTED: (
         "create a new operator file with `stele operator new NAME`, on the machine that has ca.key"
     ),

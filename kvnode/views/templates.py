@@ -56,6 +56,10 @@ class FindingValues(TypedDict, total=False):
     #: The path of a log file.
     log: TextOrList
     directory: TextOrList
+    #: The path of a node file.
+    file: TextOrList
+    #: The arguments of the suggested command.
+    arguments: TextOrList
     #: The directory of a local cluster.
     root: TextOrList
     #: The settings that differ between nodes.

@@ -45,7 +45,7 @@ LAYERS = """
     cluster cluster.edge
     cluster.admin cluster.planner
     cluster.directory
-    cluster.hosts.files cluster.hosts.plan
+    cluster.hosts.ca_key cluster.hosts.files cluster.hosts.plan
     cluster.local
     cluster.hosts cluster.loading
     cluster.backup

@@ -161,7 +161,9 @@ def brought(monkeypatch):
 
     def first_answer(nodes, ask):
         if ask is restore.fetch_backup_info:
-            return SimpleNamespace(secret_id="", cluster_id="5e" * 16, record_version=1, now_ms=0)
+            return SimpleNamespace(
+                secret_id="", cluster_id="5e" * 16, record_version=1, now_ms=0, rotations=0
+            )
         told.append(ask)
         return None
 

@@ -50,6 +50,7 @@ def node():
             cluster_id="ab" * 16, http=HttpSettings(allowed_hosts=()), node=()
         ),
         capacity=Fake(shortage_warnings={}),
+        config=Fake(keys_awaiting_restart=[], problems={}),
         certificates=None,
         unwiped_nodes=list,
         transport=Fake(connected=lambda peer: peer != "a3"),
@@ -355,7 +356,7 @@ def test_expiry_advice_depends_on_the_kind_of_certificate():
     """The on-call operator should only have to paste the command."""
     for of, has_ended, severity, do in (
         ("node", False, Severity.WARNING, "stele renew a1"),
-        ("authority", False, Severity.WARNING, "a new cluster"),
+        ("authority", False, Severity.WARNING, "stele rotate start"),
         ("clients", True, Severity.CRITICAL, "[tls]"),
     ):
         its = [CertificateWarning(of, "has a certificate that ends in 9 days", has_ended)]

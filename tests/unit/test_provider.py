@@ -90,7 +90,12 @@ def reason(text, now_s=NOW_S):
 def test_tokens_signed_with_each_supported_key_type_are_accepted(algorithm):
     """Scopes for other services are ignored. Revocations are compared with the issue time."""
     grant = Grant(
-        "auth0|ann", "shop", frozenset({Scope.READ, Scope.DELETE}), NOW_S - 10, NOW_S + 10
+        "auth0|ann",
+        "shop",
+        frozenset({Scope.READ, Scope.DELETE}),
+        NOW_S - 10,
+        NOW_S + 10,
+        is_self_renewing=True,
     )
     assert VERIFIER.verify(token(algorithm, nbf=NOW_S - 5), NOW_S) == grant
 

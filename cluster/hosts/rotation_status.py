@@ -1,0 +1,144 @@
+"""Compares the nodes' credentials with the operator's files, for ``rotate`` and ``doctor``."""
+
+import shlex
+import ssl
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from cluster.admin import api
+from cluster.admin.api import NoResponse
+from cluster.admin.fanout import TIMEOUT_S, map_in_threads, try_request
+from cluster.directory import ClusterDirectory
+from cluster.hosts.files import ClusterFiles
+from kvnode.security.trust import Stage, newest_authority_fingerprint
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.credentials import CredentialsView, TokenUse, tokens_in_use
+from kvnode.views.findings import Finding, Severity, make_finding
+from kvnode.views.formatting import format_duration
+
+CREDENTIALS_PATH: Final = "/admin/credentials"
+credentials_request = api.get(CREDENTIALS_PATH, CredentialsView)
+#: Each process's report, or the reason why there is none.
+Reports = Mapping[str, CredentialsView | NoResponse]
+
+
+def fetch_reports(nodes: Sequence[NodeSettings]) -> Reports:
+    return dict(
+        map_in_threads(lambda node: (node.id, try_request(node, credentials_request)), nodes)
+    )
+
+
+def received_views(reports: Reports) -> list[CredentialsView]:
+    return [view for view in reports.values() if isinstance(view, CredentialsView)]
+
+
+def describe_lag(view: CredentialsView, stage: Stage, authority: str) -> str:
+    """Return how a process falls short of a stage, or "" if it has reached that stage."""
+    if view.stage.number < stage.number:
+        return f"still has the credentials of {view.stage}"
+    is_same_ca = view.authority == newest_authority_fingerprint(authority)
+    if view.stage.generation == stage.generation and not is_same_ca:
+        return "has a CA from a rotation that was started elsewhere"
+    return ""
+
+
+def service_name(address: str) -> str:
+    return f"document service on {address}"
+
+
+def find_lagging(reports: Reports, stage: Stage, authority: str) -> dict[str, str]:
+    """Return each process that is not known to have reached a stage, with the reason."""
+    lagging = {}
+    for view in received_views(reports):
+        # To a node that is ahead, as in another region, processes at this stage lag too.
+        if view.stage == stage:
+            for name in (*view.lagging_nodes, *map(service_name, view.lagging_services)):
+                lagging[name] = "is connected with earlier credentials"
+    for name, report in reports.items():
+        if isinstance(report, NoResponse):
+            reason = report.reason if isinstance(report, api.AccessDenied) else report
+            lagging[name] = f"cannot be queried ({reason})"
+        elif lag := describe_lag(report, stage, authority):
+            lagging[name] = lag
+    return dict(sorted(lagging.items()))
+
+
+def used_tokens(reports: Reports) -> list[TokenUse]:
+    return tokens_in_use(use for view in received_views(reports) for use in view.tokens)
+
+
+def token_arguments(use: TokenUse) -> str:
+    """Return the arguments of ``stele token new`` that replace a token."""
+    tenant = ["--tenant", use.tenant] if use.tenant else []
+    return shlex.join([use.name, "--allow", ",".join(use.scopes), *tenant])
+
+
+def repeatable_step(stage: Stage) -> str:
+    """Return the subcommand of ``stele rotate`` that brings lagging processes to a stage."""
+    return "start" if stage.phase == "overlap" else "finish"
+
+
+def left_behind_finding(var: ClusterDirectory, node: NodeSettings, file: Path) -> Finding:
+    """Return the finding for a node that can get the current credentials only as a file."""
+    return make_finding(
+        "rotation-missed",
+        node.id,
+        kind="copy" if var.is_remote and not node.host.endswith(".svc") else "restart",
+        host=node.host,
+        file=str(file),
+    )
+
+
+def credentials_findings(
+    var: ClusterDirectory, responding: Sequence[NodeSettings], unresponsive: Sequence[NodeSettings]
+) -> Iterator[Finding]:
+    """Yield the findings about expiring tokens, an unfinished rotation, and processes that lag."""
+    files, reports = ClusterFiles(var), fetch_reports(responding)
+    for use in used_tokens(reports):
+        if use.expires_soon:
+            yield make_finding(
+                "token-expiring",
+                f"token {use.name}",
+                why=format_duration(use.left_s),
+                host=use.client,
+                arguments=token_arguments(use),
+            )
+    own, views = files.operator_bundle(), received_views(reports)
+    stage = max([own.stage, *(view.stage for view in views)], key=lambda stage: stage.number)
+    if stage.is_rotating:
+        yield make_finding("rotation-unfinished", "the cluster")
+    if not own.generation:
+        return
+    step = repeatable_step(stage)
+    for name, reason in find_lagging(reports, own.stage, own.authority).items():
+        kind = "service" if name.startswith(service_name("")) else "node"
+        severity = None if stage.is_rotating else Severity.CRITICAL
+        yield make_finding(
+            "rotation-lagging", name, severity=severity, why=reason, phase=step, kind=kind
+        )
+    generations = map_in_threads(_presented_generation, unresponsive)
+    for node, generation in zip(unresponsive, generations, strict=True):
+        if generation is None or generation >= stage.generation:
+            continue
+        if generation in stage.accepted_generations:
+            why = "does not accept the new credentials"
+            yield make_finding("rotation-lagging", node.id, why=why, phase=step, kind="node")
+        else:
+            yield left_behind_finding(var, node, files.node_file_path(node.id))
+
+
+def _presented_generation(node: NodeSettings) -> int | None:
+    """Return the generation of a node's certificate, or None if it presents none of its own.
+
+    The certificate is not verified, because its CA may be retired. The result only selects advice.
+    """
+    from kvnode.security import authority  # noqa: PLC0415 (slow to import)
+
+    try:
+        certificate = ssl.get_server_certificate((node.host, node.ops_port), timeout=TIMEOUT_S / 5)
+        subject = authority.certificate_subject(certificate)
+    except (OSError, ValueError):
+        return None
+    is_own = subject == ("node", node.cluster_id, node.id)
+    return authority.certificate_generation(certificate) if is_own else None

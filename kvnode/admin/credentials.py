@@ -1,0 +1,93 @@
+"""The admin routes and metrics with which a node or a document service takes part in a rotation.
+
+Only the holder of the newest CA's key may change the credentials. A token is not enough, because
+every node file can sign one.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+from prometheus_client.core import Metric
+
+from kvnode.admin.listener import Route
+from kvnode.admin.metrics.families import gauge
+from kvnode.admin.token_usage import TokenUsage
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
+from kvnode.rpc.reopening import LaggingPeers
+from kvnode.security.authority import certificate_hosts_in_order
+from kvnode.security.certificates import Certificates
+from kvnode.security.tokens import Grant
+from kvnode.security.trust import ROTATION_FORMAT, newest_authority_fingerprint
+from kvnode.views.credentials import CredentialsUpdate, CredentialsView, tokens_in_use
+
+_TOKEN_LABELS_MAX: Final = 50
+
+
+class CredentialsEndpoints(msgspec.Struct):
+    """Reports and replaces the credentials of one process."""
+
+    certificates: Certificates
+    usage: TokenUsage
+    cluster_format: Callable[[], int]
+    lagging_peers: Callable[[], LaggingPeers]
+
+    def routes(self) -> Sequence[Route]:
+        return [
+            Route("GET", "credentials", self.report),
+            Route("POST", "credentials", self.update, CredentialsUpdate, needs_operator_grant=True),
+        ]
+
+    def report(self) -> CredentialsView:
+        trust, own, lagging = self.certificates.trust, self.certificates.own, self.lagging_peers()
+        return CredentialsView(
+            stage=trust.stage,
+            authority=newest_authority_fingerprint(trust.authority),
+            kind=own.kind,
+            name=own.name,
+            hosts=certificate_hosts_in_order(own.certificate),
+            lagging_nodes=sorted(lagging.nodes),
+            lagging_services=sorted(lagging.service_addresses),
+            tokens=self.usage.report(trust.stage.accepted_generations),
+        )
+
+    def update(self, update: CredentialsUpdate, operator: Grant) -> CredentialsView:
+        """Install and save a later stage. Raises MalformedAdminRequest or AdminRequestRefused."""
+        stage = self.certificates.trust.stage
+        if not operator.holds_ca_key or operator.generation != stage.generation:
+            raise AdminRequestRefused(
+                f"changing the credentials needs the CA key of generation {stage.generation}; use "
+                "`stele rotate` in the directory that has the current ca.key"
+            )
+        if not stage.number and self.cluster_format() < ROTATION_FORMAT:
+            raise AdminRequestRefused(
+                f"a rotation needs cluster format {ROTATION_FORMAT}; run `stele upgrade finalize`"
+            )
+        try:
+            self.certificates.rotate(update.trust, update.credentials)
+        except ValueError as error:
+            raise MalformedAdminRequest(f"the credentials were not installed: {error}") from error
+        except OSError as error:
+            raise AdminRequestRefused(f"the credentials cannot be saved: {error}") from error
+        return self.report()
+
+    def metrics(self) -> Iterator[Metric]:
+        stage = self.certificates.trust.stage
+        yield gauge(
+            "stele_credentials_generation",
+            "Generation of the newest CA and signing secret. Each rotation adds 1.",
+            stage.generation,
+        )
+        yield gauge(
+            "stele_credentials_rotating",
+            "1 while the previous CA and signing secret are still accepted.",
+            int(stage.is_rotating),
+        )
+        in_use = tokens_in_use(self.usage.report(stage.accepted_generations))
+        soonest = sorted((use.left_s, use.name) for use in in_use if use.expires_soon)
+        yield gauge(
+            "stele_expiring_token_seconds",
+            "Remaining lifetime of each token that is in use and expires soon.",
+            {name: left_s for left_s, name in reversed(soonest[:_TOKEN_LABELS_MAX])},
+            by="token",
+        )

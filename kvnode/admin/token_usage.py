@@ -1,0 +1,55 @@
+"""Records which tokens a process has recently accepted. The records are kept only in memory."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvnode.ports import Clock
+from kvnode.replica.access import AccessRegistry
+from kvnode.security.identity import is_valid_name
+from kvnode.security.tokens import Grant, Scope
+from kvnode.views.credentials import COMMAND_TOKEN_NAME, TOKEN_IN_USE_S, TokenUse
+
+#: Beyond this limit, the least recently used token is evicted.
+TRACKED_TOKENS_MAX: Final = 2_000
+
+
+class TokenUsage:
+    """The latest use of each token that an operator would have to replace."""
+
+    def __init__(self, access: AccessRegistry, clock: Clock) -> None:
+        self._access, self._clock = access, clock
+        #: The time and the client's address, least recently used first.
+        self._last_uses: dict[Grant, tuple[int, str]] = {}
+
+    def record(self, grant: Grant, address: str) -> None:
+        if grant.is_self_renewing or grant.name == COMMAND_TOKEN_NAME:
+            return
+        # A thief can sign any name, and operators see it in their terminals.
+        if not is_valid_name(grant.name):
+            grant = replace(grant, name="_invalid")
+        self._last_uses.pop(grant, None)
+        self._last_uses[grant] = self._clock.wall_ms() // 1000, address
+        if len(self._last_uses) > TRACKED_TOKENS_MAX:
+            del self._last_uses[next(iter(self._last_uses))]
+
+    def report(self, accepted_generations: range) -> list[TokenUse]:
+        """Return the recently used tokens that are still valid."""
+        now_s = self._clock.wall_ms() // 1000
+        return [
+            TokenUse(
+                name=grant.name,
+                tenant=grant.tenant,
+                scopes=[scope.value for scope in Scope if scope in grant.scopes],
+                generation=grant.generation,
+                expires_at_s=grant.expires_at_s,
+                issued_at_s=grant.issued_at_s,
+                last_used_at_s=used_s,
+                idle_s=now_s - used_s,
+                client=address,
+            )
+            for grant, (used_s, address) in self._last_uses.items()
+            if now_s < min(grant.expires_at_s, used_s + TOKEN_IN_USE_S)
+            and grant.generation in accepted_generations
+            and not self._access.is_revoked(grant.name, grant.issued_at_s)
+        ]

@@ -131,6 +131,8 @@ class WriteStarter:
         elif not self.may_coordinate:
             detail = "this node is joining or leaving its region: use another node"
             return NotActiveMember(detail, required=required)
+        elif self._context.node_state.is_layout_unconfirmed:
+            detail = "this node is waiting for another node of its region to confirm its disk"
         elif plan.quorum_eligible_node_count < required:
             reachable = plan.quorum_eligible_node_count
             replicas = format_count(required, "required replica")

@@ -40,6 +40,9 @@ class NodeState:
         regions: Sequence[str],
     ) -> None:
         self._engine = engine
+        #: Whether this node waits to learn if its region still keeps only one copy
+        #: (``kvnode.services.membership.lease_manager``, rule 11).
+        self.is_layout_unconfirmed = False
         self.clock_guard = ClockGuard(clock, lifecycle)
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)

@@ -28,6 +28,8 @@ class Rings:
 
     def __init__(self, layouts: Iterable[Layout], region_of: dict[NodeId, str]) -> None:
         self.layouts: Final = {layout.region: layout for layout in layouts}
+        #: The replication factor of the first layouts, which come from the cluster file.
+        self.initial_copies: Final = min(layout.copies for layout in self.layouts.values())
         self.by_region: Final[dict[str, Ring]] = {}
         #: The region of every node that was ever known, because a departed node may still be
         #: connected.

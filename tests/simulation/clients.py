@@ -16,7 +16,7 @@ from docservice.documents import DEFAULT_TENANT, CreateSuccess
 from docservice.keys import KeyService
 from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import StoreError
-from kvnode.store import ReadOptions, WriteOptions
+from kvnode.store import ReadOptions, WriteOptions, fit_quorum
 from kvnode.topology.ids import id_from_idempotency_key
 from kvnode.work import await_callback_result
 from tests.simulation.checker.history import Kind, NoAnswer, Operation, Refused
@@ -29,6 +29,7 @@ MAJORITY = 2
 #: drift.
 PATIENCE_S = 0.5
 
+_LEVELS = {1: "", 2: "quorum", 3: "all"}
 _TOKENS = SessionTokenCodec(SECRET)
 
 
@@ -67,6 +68,9 @@ class Clients:
         #: The ids of the keys that have had a request by key, and so may be reused.
         self.reused_ids = set()
         self.labels = Labels()
+        #: Whether the quorums 1, 2 and 3 stand for "one", "quorum" and "all"
+        #: (``Operation.is_by_level``).
+        self.sends_levels = False
         #: The tenants of the stored ids that clients know. The history has only stored ids.
         self._tenant_by_id = {}
         self._on_success = on_success
@@ -164,6 +168,7 @@ class Clients:
     def _invoke(self, kind, via, options, timeout_s):
         now_s = self.loop.time()
         operation = Operation(len(self.history) + 1, kind, via, options, now_s, now_s + timeout_s)
+        operation.is_by_level = self.sends_levels
         self.history.append(operation)
         return operation
 
@@ -173,7 +178,9 @@ class Clients:
 
         self.reused_ids.add(id_of_key(key))
         how |= {"key": key, "sloppy": options.sloppy, "each_region": options.quorum_in_each_region}
-        return await self._request(with_keys, kind, via, id_of_key(key), options.quorum, **how)
+        return await self._request(
+            with_keys, kind, via, id_of_key(key), quorum_of_three(options), **how
+        )
 
     async def _request(
         self,
@@ -236,7 +243,11 @@ class Clients:
         timeout_s = operation.deadline_s - operation.invoked_s
         deadline_s = machine.clock.monotonic_s() + timeout_s
         process, documents = machine.process, machine.documents.for_tenant(tenant)
-        task = self.loop.spawn(process, call(documents, operation.options, deadline_s, seen))
+        options = operation.options
+        if operation.is_by_level:
+            # As from a document service that has never learned of more than one copy.
+            options = msgspec.structs.replace(options, quorum=1, level=_LEVELS[options.quorum])
+        task = self.loop.spawn(process, call(documents, options, deadline_s, seen))
         await asyncio.wait(
             [task, machine.gone],
             timeout=timeout_s + PATIENCE_S,
@@ -249,6 +260,11 @@ class Clients:
             operation.disturbed = True
         task.add_done_callback(ignore_late_answer)
         raise NoAnswer(f"{operation.via} did not answer")
+
+
+def quorum_of_three(options):
+    """Return the quorum that the options have at a replication factor of three."""
+    return fit_quorum(options, 3).quorum
 
 
 def id_of_key(key):

@@ -30,7 +30,7 @@ from kvnode.topology.settings import (
     ReplicationSettings,
 )
 from tests.simulation.clients import Clients, id_of_key
-from tests.simulation.invariants import DiskWatch
+from tests.simulation.invariants import BOUNDS, DiskWatch
 from tests.simulation.labels import CLUSTER_ID
 from tests.simulation.loop import TEST
 from tests.simulation.machine import NodeMachine, ServiceMachine
@@ -58,6 +58,7 @@ def settings_of(
     between=None,
     gossip=None,
     spares=0,
+    copies=3,
 ):
     """Return the settings for nodes a1, a2, ..., assigned to zones z1, z2, ... in turn.
 
@@ -70,7 +71,7 @@ def settings_of(
     """
     return ClusterSettings(
         cluster_id=CLUSTER_ID,
-        replication=ReplicationSettings(partitions=partitions),
+        replication=ReplicationSettings(partitions=partitions, copies=copies),
         hints=hints or HintSettings(),
         antientropy=antientropy or AntiEntropySettings(),
         lifecycle=lifecycle or LifecycleSettings(),
@@ -148,6 +149,7 @@ class SimCluster(Clients):
                 loop.network.latency_s[one.name, other.name] = REGION_LATENCY_S
         machines = {**self.nodes, DOCS: self.docs}
         super().__init__(loop, machines, self.watch.acknowledged, self._has_old_format)
+        self.sends_levels = settings.replication.copies != BOUNDS.copies
 
     @property
     def ring(self):
@@ -352,6 +354,8 @@ class SimCluster(Clients):
         """Whether a machine's check-in is still waiting for a peer to confirm its disk."""
         running = [other.name for other in self.alive() if other is not machine]
         lease_manager = machine.serving.lease_manager
+        if machine.serving.state.is_layout_unconfirmed and running:
+            return True
         return bool(lease_manager.peers_yet_to_confirm_our_disk) or any(
             owner in running
             for part in lease_manager.partitions_without_lease

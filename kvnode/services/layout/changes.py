@@ -23,6 +23,7 @@ from typing import Final
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, UpgradeNotFinalized
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job, JobState
+from kvnode.services.layout.courier import LayoutCourier
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.repair.ledger import RepairLedger
@@ -71,6 +72,7 @@ class LayoutChangeService(ServiceBase):
         self._transfer = transfer
         self._ledger = ledger
         self._connect_to_node = connect
+        self._courier = LayoutCourier(context)
         self.staged_changes = StagedChanges()
         #: The total number of replica moves in the current change, as far as this process has seen.
         self.moves_total = 0
@@ -316,6 +318,7 @@ class LayoutChangeService(ServiceBase):
             )
             if self._rebuild_job.items_done >= self._rebuild_job.items_total:
                 self._jobs.end(self._rebuild_job)
+        await self._courier.deliver_if_disconnected()
         return RunOutcome.IDLE
 
     def _update_job_progress(self, job: Job) -> None:

@@ -56,9 +56,13 @@ Rules for leases
    two clocks run at the same rate. The lease's timer keeps running while this machine is suspended
    (``Clock.monotonic_with_suspend_s``), because the other nodes keep running too.
 9. If a partition has other replicas, the first lease after a start needs at least one confirmation.
-   Otherwise no other node would have verified this disk. A sole replica needs no confirmation.
+   Otherwise no other node would have verified this disk.
 10. With one or two replicas, no majority can exclude this node, so its lease never expires. Such a
     lease is obtained again when the partition gains a replica.
+11. A layout with one copy may come from an empty or old disk, and the replication factor may have
+    been raised since. So a sole replica gets no lease and coordinates no write until any node of
+    its region has confirmed it, which implies that this node has that node's layout. A region's
+    only member may have no such node, so its wait is limited (``_layout_confirmation_timeout_s``).
 
 Limitation
 ----------
@@ -79,8 +83,10 @@ from kvnode.replica.cluster_state import Incarnation, parse_incarnation_field
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.layout.courier import LAYOUT_DELIVERY_MAX_S
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId, PartitionId
+from kvnode.topology.settings import is_loopback
 from kvnode.topology.watching import is_too_large_for_full_mesh
 
 #: The length of a lease, as a fraction of the tombstone retention. The remaining margin is far
@@ -137,7 +143,34 @@ class LeaseManager(ServiceBase):
         #: The other replicas of each partition in all regions. Joining waits for their responses.
         self._replicas_in_all_regions: dict[PartitionId, list[NodeId]] = {}
         self._lease_granting_peers: dict[NodeId, None] = {}
+        timeout_s = self._layout_confirmation_timeout_s()
+        self._layout_trusted_from_s = self._clock.monotonic_with_suspend_s() + timeout_s
+        self._node_state.is_layout_unconfirmed = timeout_s > 0
         self.layout_changed()
+
+    def _layout_confirmation_timeout_s(self) -> float:
+        """Return how long this node waits for a peer before it serves a sole replica (rule 11)."""
+        layout = self._rings.layouts[self._region]
+        if layout.copies_in_effect > 1 or self._node not in layout.ids:
+            return 0.0
+        if len(layout.ids) > 1:
+            return inf
+        is_new = not self._node_state.incarnations.newest_peer_incarnations() and not any(
+            self._replica.records.first_page_of_partition(partition, 1)
+            for partition in self._rings.partitions_of(self._node)
+        )
+        if len(self._context.settings.region_nodes(self._region)) > 1:
+            return inf if is_new else LAYOUT_DELIVERY_MAX_S
+        # Nodes on loopback share one cluster file, which therefore lists them all.
+        may_have_peers = is_new and not is_loopback(self._context.node_settings.host)
+        return LAYOUT_DELIVERY_MAX_S if may_have_peers else 0.0
+
+    def _trust_layout(self) -> None:
+        if self._node_state.is_layout_unconfirmed:
+            self._node_state.is_layout_unconfirmed = False
+            for partition, others in self._same_region_replicas.items():
+                if not others:
+                    self._replica.leased_until_s[partition] = inf
 
     def layout_changed(self) -> None:
         """Recompute each partition's replicas after a layout change.
@@ -161,7 +194,8 @@ class LeaseManager(ServiceBase):
         )
         for partition, others in self._same_region_replicas.items():
             if partition not in before or self._has_outgrown_lease(partition, before[partition]):
-                self._replica.leased_until_s[partition] = -inf if others else inf
+                must_wait = others or self._node_state.is_layout_unconfirmed
+                self._replica.leased_until_s[partition] = -inf if must_wait else inf
                 if self._confirmed_checkin_sent_at_s:
                     self._renew_lease(partition)
 
@@ -255,6 +289,8 @@ class LeaseManager(ServiceBase):
 
     async def run_once(self) -> RunOutcome:
         """Request the peer confirmations that are needed to obtain or renew partition leases."""
+        if self._clock.monotonic_with_suspend_s() >= self._layout_trusted_from_s:
+            self._trust_layout()
         due_s = self._clock.monotonic_with_suspend_s() - self._renewal_interval_s
         joining = self.partitions_without_lease
         # A peer can be up without an open connection, in which case no check-in has been sent to
@@ -314,6 +350,8 @@ class LeaseManager(ServiceBase):
             return
         self._peers_awaiting_checkin.pop(peer, None)
         self._confirmed_checkin_sent_at_s[peer] = sent_s
+        if self._rings.region_of[peer] == self._region:
+            self._trust_layout()
         for partition in self._same_region_replicas:
             if peer in self._replicas_in_all_regions[partition]:
                 self._renew_lease(partition)
@@ -324,6 +362,8 @@ class LeaseManager(ServiceBase):
         A partition that has no lease gets one only after all its reachable replicas have responded,
         because any one of them may know that this node's disk is outdated.
         """
+        if self._node_state.is_layout_unconfirmed:
+            return
         now_s, others = (
             self._clock.monotonic_with_suspend_s(),
             self._same_region_replicas[partition],

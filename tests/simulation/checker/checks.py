@@ -237,7 +237,7 @@ def _left(write, evidence, later):
 def _guesses(document_id, operations, evidence):
     copies = evidence.bounds.copies
     for op in operations:
-        if isinstance(op.answer, DocumentNotFound):
+        if isinstance(op.answer, DocumentNotFound) and not op.is_by_level:
             if op.answer.acked < max(op.options.quorum, copies // 2 + 1):
                 yield "I2", f"too few said so: {op}"
             assert op.answered_s is not None

@@ -13,7 +13,7 @@ from math import inf
 
 import msgspec
 
-from docservice.documents import CreateSuccess, FoundDocument
+from docservice.documents import CreateSuccess, DocumentNotFound, FoundDocument
 from docservice.keys import UnchangedPutResult
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import Record
@@ -69,6 +69,9 @@ class Operation(msgspec.Struct, eq=False):
     answer: Answer = None
     #: Whether some node used a cluster format in which keys have no generations.
     is_old_format: bool = False
+    #: Whether the quorum 1, 2 or 3 was sent as "one", "quorum" or "all". A level must keep the
+    #: promises that it has with three copies, whatever the replication factor is at the time.
+    is_by_level: bool = False
     #: Whether that machine was paused or died meanwhile.
     disturbed: bool = False
     #: The number of its session, and the earlier answers in that session, oldest first.
@@ -117,7 +120,7 @@ class Operation(msgspec.Struct, eq=False):
         """
         stored = self.stored
         if stored is not None and self.options.quorum_in_each_region:
-            return self.options.quorum
+            return 1 if self.is_by_level else self.options.quorum
         return stored.acked - stored.hints if stored is not None else 0
 
     @property
@@ -130,6 +133,8 @@ class Operation(msgspec.Struct, eq=False):
         rule 2).
         """
         stored = self.stored
+        if stored is not None and self.is_by_level:
+            return self.options.quorum if stored.acked - stored.hints >= stored.required else 0
         if stored is None or self.options.quorum_in_each_region:
             return self.replicas
         return max(0, self.replicas - max(0, stored.required - self.options.quorum))
@@ -148,6 +153,8 @@ class Operation(msgspec.Struct, eq=False):
 
     def heard(self, answered):
         """How many replicas of one region responded to a read."""
+        if self.is_by_level and answered:
+            return max(self.options.quorum, 2 * isinstance(self.answer, DocumentNotFound))
         return self.options.quorum if self.options.quorum_in_each_region else answered
 
     @property

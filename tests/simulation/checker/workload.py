@@ -17,7 +17,7 @@ from docservice.keys import object_quorums, redis_quorums
 from kvnode.errors import StoreError
 from kvnode.topology.ids import DocumentId
 from tests.simulation.checker.history import NoAnswer
-from tests.simulation.clients import SimSession, id_of_key
+from tests.simulation.clients import SimSession, id_of_key, quorum_of_three
 from tests.simulation.plan import Trouble
 
 #: How long a key is used. This is less than the tombstone retention, which frees the key again.
@@ -288,7 +288,7 @@ class KeyClients(Trouble):
         via, quorums = chance.choice(list(cluster.machines)), self._quorums_of(index)
         how = {"timeout_s": chance.choice(_TIMEOUTS_S), "session": session}
         write, erase = quorums.write, chance.random() < 0.5
-        by_id = {"write": write.quorum, "sloppy": write.sloppy, **how}
+        by_id = {"write": quorum_of_three(write), "sloppy": write.sloppy, **how}
         by_id["each_region"] = write.quorum_in_each_region
         # The checks recognise a reused key by its first request.
         match kind if id_of_key(key) in cluster.reused_ids else "put":

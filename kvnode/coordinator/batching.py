@@ -25,6 +25,7 @@ import asyncio
 from collections.abc import Callable, Hashable
 from typing import Any, Final, TypeVar
 
+from kvnode.coordinator.backpressure import UNDELAYED_BYTES_MAX
 from kvnode.ports import Clock
 from kvnode.store import (
     BATCH_BYTES_MAX,
@@ -122,7 +123,9 @@ class WriteBatcher:
             start_batch_write(write, [item], options, deadline_s, [done])
             return
         now_s = self._now_s()
-        kind = write, options, round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)
+        timeout = round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)
+        # Backpressure may delay a batch of large documents, so small ones must not join it.
+        kind = write, options, timeout, size_bytes > UNDELAYED_BYTES_MAX
         queue = self._queues.get(kind)
         if queue is None:
             if len(self._queues) >= _QUEUES_MAX:

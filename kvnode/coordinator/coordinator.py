@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.codec import required_format, verify
+from kvnode.coordinator.backpressure import UNDELAYED_RECORD_BYTES_MAX, Backpressure
 from kvnode.coordinator.batching import WriteBatcher
 from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
@@ -87,6 +88,7 @@ class Coordinator:
         self._cluster_format = context.node_state.format
         self._erasure_orders = context.replica.erasure_orders
         self._partition_count = context.placement.ring.partitions
+        self._backpressure = Backpressure(context)
         self._batcher = WriteBatcher(context.loop, self.clock, self._batch_group_of)
         self.batch = self._batcher.add
 
@@ -143,6 +145,8 @@ class Coordinator:
     ) -> Sequence[WriteResultOrError]:
         """Store new documents, as ``kvnode.store.DocumentStore`` describes."""
         context, records = self.context, EncodedRecords.from_pairs(records)
+        if max(map(len, records.flat), default=0) > UNDELAYED_RECORD_BYTES_MAX:
+            await self._backpressure.wait(records.flat[::2], deadline_s)
         guard = context.clock_guard
         if guard.is_wrong or context.replica.disk_low:
             return [wrong_clock_error(guard) if guard.is_wrong else self._disk_low_error()] * len(

@@ -25,7 +25,7 @@
     cluster_state.py   durable cluster state: node starts, region states, layouts, data format
     access.py          the replicated registry of tokens, quotas and node addresses
     old_databases.py   recovers data from a database that was wrongly replaced as corrupt
-    handlers.py        the handlers of MERGE, FETCH and INSPECT
+    handlers.py        the handlers of MERGE, FETCH, WRITE_DELAY and INSPECT
 
 Invariant: a stored record changes only through ``merge``, in any order and any number of times.
 Related changes are made without an ``await`` between them, so they are committed in one batch.

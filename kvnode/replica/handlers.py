@@ -1,4 +1,4 @@
-"""RPC handlers of this node's replica: MERGE, FETCH and INSPECT.
+"""RPC handlers of this node's replica: MERGE, FETCH, WRITE_DELAY and INSPECT.
 
 INSPECT shows operators what this node stores for a document, without the content. It also reports
 records that the node does not currently serve, and the reason.
@@ -33,6 +33,7 @@ class ReplicaHandlers:
         return {
             Op.MERGE: self._handle_merge,
             Op.FETCH: self._handle_fetch,
+            Op.WRITE_DELAY: self._handle_write_delay,
             Op.INSPECT: self._handle_inspect,
         }
 
@@ -102,6 +103,13 @@ class ReplicaHandlers:
                 # still be sent, because older nodes also use FETCH for repairs.
                 response[0] = FetchResult.UNKNOWN
         connection.reply(request_id, response, len(encoded) if encoded else 0)
+
+    def _handle_write_delay(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
+        if fields:
+            raise ValueError("a WRITE_DELAY request has no fields")
+        connection.reply(request_id, [round(1000 * self._replica.write_delay_s())], 0)
 
     def _handle_inspect(
         self, connection: Responder, request_id: int, _: float, fields: Fields

@@ -808,6 +808,10 @@ class Replica:
         """The recent average duration of a commit; 0 if there was none."""
         return self._engine.average_commit_duration_s()
 
+    def write_delay_s(self) -> float:
+        """Return how long a large write should wait, so that compaction can keep up."""
+        return self._engine.write_delay_s()
+
     async def wait_until_durable(self) -> None:
         """Wait until all changes so far are durable."""
         await self._engine.wait_until_durable()

@@ -48,6 +48,8 @@ class Op(IntEnum):
     MERGE = 16
     #: Reads one record from a replica.
     FETCH = 17
+    #: Fetches how long large writes to the receiver should wait. Only in cluster format 6.
+    WRITE_DELAY = 90
 
     # The election of a key's document (kvnode.replica.key_voter). Only in cluster format 6.
     #: Requests a promise for a ballot, and the replica's record and vote.
@@ -268,6 +270,7 @@ _READ_RESPONSE_TYPE: Final = _define_response_struct(
 #: whose callers validate them: MERGE, INSPECT, TRACES, erasure, gossip and anti-entropy.
 RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.FETCH: _FetchResponse,
+    Op.WRITE_DELAY: _define_response_struct(delay_ms=int),
     Op.VOTE: _define_response_struct(fingerprint=bytes, record=bytes | None),
     Op.PREPARE: PrepareResponse,
     Op.ACCEPT: _define_response_struct(is_accepted=bool),

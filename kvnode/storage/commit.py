@@ -94,6 +94,7 @@ class Engine(ABC):
         "_commit_ended_s",
         "_commit_start_handle",
         "_commit_started_s",
+        "_committed_bytes",
         "_has_deferrable_barrier",
         "_has_waiting_client",
         "_in_flight_has_deferrable_barrier",
@@ -121,6 +122,8 @@ class Engine(ABC):
         self._before_commit_hook: Callable[[], int] = int
         self._pending: KeyValueChanges = {}
         self._pending_bytes = 0
+        #: The total size of all batches whose commit has started.
+        self._committed_bytes = 0
         self._pending_barriers: list[Callable[[], None]] = []
         #: The batch that is being written; empty if there is none.
         self.batch_in_flight: KeyValueChanges = {}
@@ -270,6 +273,10 @@ class Engine(ABC):
     def is_overloaded_for_large_values(self) -> bool:
         return self._pending_bytes > PENDING_BYTES_MAX_FOR_LARGE_VALUES
 
+    def write_delay_s(self) -> float:
+        """Return how long a large write should wait first (``kvnode.storage.backlog``)."""
+        return 0.0
+
     def average_commit_duration_s(self) -> float:
         """Return the recent average duration of a commit; 0 if there was none recently."""
         return (
@@ -407,6 +414,7 @@ class Engine(ABC):
         self._commit_start_handle = None
         self.batch_in_flight, self._pending = self._pending, {}
         self._barriers_in_flight, self._pending_barriers = self._pending_barriers, []
+        self._committed_bytes += self._pending_bytes
         self._pending_bytes = 0
         self._in_flight_has_waiting_client, self._in_flight_has_deferrable_barrier = (
             self._has_waiting_client,

@@ -32,7 +32,14 @@ from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.native import core, leveldb
 from kvnode.ports import CorruptionTolerantScanResult
 from kvnode.storage import writer
-from kvnode.storage.commit import WRITE_BUFFER_BYTES, DiskErasureFailed, Engine, KeyValueChanges
+from kvnode.storage.backlog import CompactionBacklog
+from kvnode.storage.commit import (
+    PENDING_BYTES_MAX_FOR_LARGE_VALUES,
+    WRITE_BUFFER_BYTES,
+    DiskErasureFailed,
+    Engine,
+    KeyValueChanges,
+)
 from kvnode.storage.database import (
     can_open_read_only,
     has_space_to_open,
@@ -58,6 +65,8 @@ SPACE_CHECK_INTERVAL_S: Final = 1.0
 #: much more. That takes about 100 GB of compactions.
 REOPEN_SLACK_BYTES: Final = 8 * 1024 * 1024
 REOPEN_CHECK_INTERVAL_S: Final = 10.0
+#: The tables in level 0 are counted whenever this much has been committed.
+_BACKLOG_CHECK_BYTES: Final = 256 * 1024
 #: Parameters of mallopt(3).
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
@@ -102,6 +111,7 @@ class LevelDBEngine(Engine):
         super().__init__(loop, failed)
         self._directory = directory
         self._write_buffer_bytes = write_buffer_bytes
+        self._backlog = CompactionBacklog(write_buffer_bytes)
         self._release_space = release_space
         #: Whether the batch in flight has already failed once because the disk was full.
         self._has_retried_on_full_disk = False
@@ -340,6 +350,24 @@ class LevelDBEngine(Engine):
         self._last_compaction_task = future = self._compaction_executor.submit(call)
         return await asyncio.wrap_future(future)
 
+    def write_delay_s(self) -> float:
+        self._update_backlog()
+        return self._backlog.write_delay_s
+
+    def is_overloaded_for_large_values(self) -> bool:
+        if self._backlog.is_full:
+            # While writes are rejected, no commit would notice that compaction has caught up.
+            self._update_backlog()
+        return self._backlog.is_full or self._pending_bytes > PENDING_BYTES_MAX_FOR_LARGE_VALUES
+
+    def _update_backlog(self) -> None:
+        self._backlog.update(self._level0_tables(), self._committed_bytes, self._loop.time())
+
+    def _level0_tables(self) -> int:
+        if self._database.closed:
+            return 0
+        return int(self._database.get_property(b"leveldb.num-files-at-level0"))
+
     def size_bytes(self, start: bytes, stop: bytes) -> int:
         return int(self._database.approximate_size(start, stop))
 
@@ -397,6 +425,8 @@ class LevelDBEngine(Engine):
             self._last_fsync_s = now_s
         elif self._fsync_policy == "interval" and self._fsync_timer is None:
             self._fsync_timer = self._loop.call_later(FSYNC_INTERVAL_S, self._force_fsync)
+        if self._committed_bytes - self._backlog.committed_bytes >= _BACKLOG_CHECK_BYTES:
+            self._update_backlog()
         self._writer.write(self._database, changes, sync)
 
     def _force_fsync(self) -> None:

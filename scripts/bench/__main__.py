@@ -30,6 +30,7 @@ from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
 from scripts.bench.scaling import measure_scaling
 from scripts.bench.tables import balancers_table, default_table, requests_table
 from scripts.bench.traffic import Plan, measure_kinds
+from scripts.bench.uploads import measure_uploads
 from scripts.bench.versions import THIS_TREE, check_out
 from scripts.command import run
 from scripts.stage.balancers import missing
@@ -64,6 +65,7 @@ _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "databases": measure_databases,
     "growth": measure_growth,
     "large": measure_large,
+    "uploads": measure_uploads,
 }
 _ONLY_HELP: Final = " ".join(
     (

@@ -328,6 +328,7 @@ RECORDED = {
     Op.DELETE: ([ID, TOMBSTONE, 1, True, False], [TOMBSTONE, 2, 2, 3, 1]),
     Op.READ_HERE: ([ID, 1, False, None], [ENCODED, 1, 1, 3]),
     Op.WRITE_HERE: ([ID, ENCODED], [ENCODED, 2, 2, 3, 0]),
+    Op.WRITE_DELAY: ([], [0]),
     Op.INSPECT: ([ID], [True, None, None, False, [], None]),
     Op.TRACES: ([[], b""], [[]]),
     Op.ERASE: ([ID, encode(ID, Record(None, Tombstone(1, 2, True)))], [None, "", [], 0, []]),

@@ -22,6 +22,7 @@ from scripts.bench.large import measure_large
 from scripts.bench.latency import measure_latency
 from scripts.bench.operations import measure_operations
 from scripts.bench.peers import table as peers
+from scripts.bench.peers.targets import TARGETS, measure_targets
 from scripts.bench.regions import measure_regions
 from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
@@ -42,6 +43,7 @@ _REQUESTS: Final = (15, 1_000)
 _DEFAULT: Final = (5, 6_000)
 _OPERATIONS: Final = (20, 2_000)
 _OPERATIONS_COMPARED: Final = (60, 600)
+_TARGETS: Final = (7, 1_000)
 _PEER_ROUNDS: Final = 10
 _QUICK: Final = (3, 600)
 _QUICK_DOCUMENTS: Final = 2_000
@@ -50,6 +52,7 @@ _TABLES: Final = {
     "default": [kind.name for kind in DEFAULT_CLUSTER],
     "requests": [kind.name for kind in KINDS],
     "operations": [row.name for row in ROWS],
+    "targets": list(TARGETS),
     "peers": list(peers.ROWS_BY_NAME),
     "scaling": ["scaling"],
     "calls": list(counting.ROWS_BY_NAME),
@@ -80,7 +83,7 @@ def _say(message: str) -> None:
     typer.echo(message, err=True)
 
 
-def bench(
+def bench(  # noqa: C901 (one branch for each table)
     rounds: Annotated[
         int | None, typer.Option(min=ROUNDS_MIN, help="Measured rounds (5 to 60 by default).")
     ] = None,
@@ -126,8 +129,8 @@ def bench(
     ] = Path("bench"),
 ) -> None:
     """Measure the throughput and the CPU cost of requests."""
-    by_default = ["peers"] if with_peers else _DEFAULT_TABLES
-    if on_page:
+    by_default = ["targets", "peers"] if with_peers else _DEFAULT_TABLES
+    if on_page and not with_peers:
         by_default = [*_TABLES, "regions"]
     names = _row_names(only or by_default, on_page=on_page)
     documents = documents or (_QUICK_DOCUMENTS if quick else None)
@@ -158,6 +161,8 @@ def bench(
                 requests=size.requests,
             )
         )
+    if TARGETS.keys() & names:
+        work.append(partial(measure_targets, names=names, say=_say, plan=plan(_TARGETS)))
     if peers.ROWS_BY_NAME.keys() & names:
         for message in peers.missing():
             _say(message)

@@ -49,6 +49,7 @@ class Lane:
 
     def __init__(self, name: str, servers: Servers, work: Work) -> None:
         self.name = name
+        self.request_s_max = _REQUEST_S_MAX + (1 / work.rate_per_s if work.rate_per_s else 0.0)
         #: The CPU microseconds per operation, with one entry for each round.
         self.cpu_us: list[float] = []
         self.balancer_cpu_us: list[float] = []
@@ -101,7 +102,7 @@ class Lane:
 async def interleave(lanes: Sequence[Lane], rounds: int, requests: int) -> None:
     """Run a warm-up round and up to ``rounds`` measured rounds of ``requests`` per lane."""
     random = Random(1)
-    round_s_max = len(lanes) * (_BURST_S_MAX + requests * _REQUEST_S_MAX)
+    round_s_max = sum(_BURST_S_MAX + requests * lane.request_s_max for lane in lanes)
     deadline_s = time.monotonic() + (rounds + 1) * round_s_max
     try:
         for number in range(rounds + 1):

@@ -64,7 +64,7 @@ def test_manual_has_a_marker_for_every_result_table():
     text = "".join(page.read_text() for page in PAGES)
     for name in (
         *("default", "requests", "balancers", "rows"),
-        *("peers", "large", "uploads", "calls"),
+        *("peers", "large", "uploads", "calls", "targets"),
         *("latency", "regions", "repair", "databases", "processes"),
     ):
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))

@@ -23,7 +23,7 @@ from scripts.bench.servers import Servers
 from scripts.bench.versions import check_out
 from scripts.stage.cluster import ClusterError
 
-TEXTS = [f"{number:04}" * 256 for number in range(60)]
+TEXTS = [f"{number:04}" * 256 for number in range(120)]
 
 
 @pytest.fixture

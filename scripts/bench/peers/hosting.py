@@ -68,6 +68,12 @@ class Host:
         order = Random(1).sample(range(len(self.texts)), len(self.texts))
         return (request(f"loaded-{number}") for number in cycle(order))
 
+    def removals(self, *requests: Callable[[str], Request]) -> list[Iterator[Request]]:
+        """Return a stream of each kind of request. Together they name each loaded key once."""
+        order = Random(1).sample(range(len(self.texts)), len(self.texts))
+        keys = (f"loaded-{number}" for number in order)
+        return [map(request, keys) for request in requests]
+
     async def fill(self, endpoints: Sequence[Endpoint], put: Put) -> None:
         async with connected(endpoints, 8) as load:
             (await load.send(islice(self.puts(put, "loaded"), len(self.texts)))).require_success()

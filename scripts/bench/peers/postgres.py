@@ -10,6 +10,7 @@ import shutil
 import struct
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,7 @@ _STATEMENTS: Final = {
     b"get": b"select content from documents where id = $1",
     b"put": b"insert into documents values ($1, $2)",
     b"delete": b"delete from documents where id = $1",
+    b"take": b"delete from documents where id = $1 returning content",
 }
 _SYNC: Final = b"S\0\0\0\4"
 
@@ -62,13 +64,15 @@ async def start(host: Host) -> list[Store]:
     await host.fill(primary_only, _put)
     for endpoint in all_servers:
         await wait_until_served(endpoint, _get(f"loaded-{len(host.texts) - 1}"))
+    deletes, takes = host.removals(partial(_execute, b"delete"), partial(_execute, b"take"))
     works = {
         "read-1": Work(all_servers, host.on_loaded(_get)),
         "read-2": Work(primary_only, host.on_loaded(_get)),
         "create-1": Work(primary_only, host.puts(_put, "create-1")),
         "create-2": Work(with_replica, host.puts(_put, "create-2")),
         "keyed-2": Work(with_replica, host.puts(_put, "keyed-2")),
-        "delete-2": Work(with_replica, host.on_loaded(lambda key: _execute(b"delete", key))),
+        "delete-2": Work(with_replica, deletes),
+        "take": Work(with_replica, takes),
     }
     return [
         Store(with_version("PostgreSQL", f"{_bin_directory()}/postgres"), ProcessTrees(pids), works)

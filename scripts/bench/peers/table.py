@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from scripts.bench.clusters import Stele
 from scripts.bench.peers import etcd, floor, postgres, valkey
 from scripts.bench.peers.hosting import Host, Store
-from scripts.bench.requests import DELETE_2, KEYED_2, ROWS, contents
+from scripts.bench.requests import DELETE_2, KEYED_2, ROWS, TAKE, Material, contents
 from scripts.bench.results import Line, Table, machine
 from scripts.bench.rounds import CONNECTIONS, Lane, interleave, measure_idle, ratio
 from scripts.bench.servers import Work
@@ -18,11 +18,12 @@ from scripts.bench.versions import THIS_TREE
 
 _STORES: Final = (postgres, valkey, etcd, floor)
 _BASELINE: Final = "PostgreSQL"
-#: Reads come first and deletes last, because they use the same documents.
+#: Reads come first, and deletes and takes last, because they use the same documents.
 OPERATIONS: Final = (
     *(row for row in ROWS if row.name in {"read-1", "read-2", "create-1", "create-2"}),
     KEYED_2,
     DELETE_2,
+    TAKE,
 )
 
 
@@ -85,8 +86,8 @@ async def measure_peers(
         list(machine(directory)),
         [row for name, row in ROWS_BY_NAME.items() if name in names],
     )
-    # Load enough documents that none is deleted twice, counting warm-up and new connections.
-    deleted = (rounds + 1) * sum(pace.requests + 3 * CONNECTIONS for pace in PACES)
+    # Load enough documents that none is removed twice, counting warm-up and new connections.
+    deleted = 2 * (rounds + 1) * sum(pace.requests + 3 * CONNECTIONS for pace in PACES)
     texts = list(contents(max(documents or 0, deleted), Random(1)))
     with ExitStack() as running:
         say(f"loading {len(texts):,} documents into each store ...")
@@ -126,8 +127,16 @@ async def _start_stele(
     cluster.up()
     servers, nodes = cluster.serving()
     material = await cluster.load(nodes, texts)
-    works = {row.name: Work(nodes, row.sent(material)) for row in OPERATIONS}
+    works = stele_works(Work(nodes, iter(())), material)
     return Store("Stele" if name == THIS_TREE else name, servers, works)
+
+
+def stele_works(route: Work, material: Material) -> dict[str, Work]:
+    """Return the work for each operation, which is sent in the same way as ``route``."""
+    shares = dict(zip((DELETE_2, TAKE), material.split(2), strict=True))
+    return {
+        row.name: route._replace(requests=row.sent(shares.get(row, material))) for row in OPERATIONS
+    }
 
 
 def _line(title: str, lanes: Sequence[Lane], versions: Sequence[str]) -> Line:

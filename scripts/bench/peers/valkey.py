@@ -51,13 +51,15 @@ async def start(host: Host) -> list[Store]:
     await host.fill(primaries, partial(_write, 0, "SET"))
     # Replicas serve reads too, so they must have caught up.
     await wait_until_served(primary, replicated_write)
+    deletes, takes = host.removals(partial(_write, 1, "DEL"), partial(_write, 1, "GETDEL"))
     works = {
         "read-1": Work(endpoints, host.on_loaded(_get)),
         "read-2": Work(primaries, host.on_loaded(_get)),
         "create-1": Work(primaries, host.puts(partial(_write, 0, "SET"), "create-1")),
         "create-2": Work(primaries, host.puts(partial(_write, 1, "SET"), "create-2")),
         "keyed-2": Work(primaries, host.puts(partial(_write, 1, "SET"), "keyed-2")),
-        "delete-2": Work(primaries, host.on_loaded(partial(_write, 1, "DEL"))),
+        "delete-2": Work(primaries, deletes),
+        "take": Work(primaries, takes),
     }
     stores = [Store(with_version(_PROGRAMS[program], program), Servers(pids), works)]
     return [*stores, await _webdis(host, primary, pids)] if shutil.which("webdis") else stores

@@ -4,6 +4,7 @@
     authentication.py  checks tokens                   quotas.py   per-tenant rate limits
     documents.py       creates, reads, deletes and takes documents
     keys.py            the rules for write-once keys, for /objects and Redis
+    localgets.py       the fast path of a get at a quorum of two
     generations.py     limits a delete to one generation of a key
     subjects.py        the people whose data a document holds
     key_hashes.py      hashes keys with the cluster secret, so that ids do not reveal them

@@ -28,9 +28,9 @@ from typing import Final
 import msgspec
 
 from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE
+from docservice.localgets import PreparedGet
 from docservice.redis.client import UNAUTHENTICATED_COMMAND_BYTES_MAX, Client
-from docservice.redis.dispatch import Command, Dispatcher, KeyCommand
-from docservice.redis.keyspace import ReplyOrCoroutine
+from docservice.redis.dispatch import Command, CommandOutcome, Dispatcher, KeyCommand
 from docservice.redis.parser import (
     ARGUMENTS_MAX,
     CommandTooLarge,
@@ -67,7 +67,7 @@ class _ReplySlot(msgspec.Struct, eq=False):
 
     reserved_bytes: int
     reply: bytes | None = None
-    running_command: SuspendedCoroutine[bytes] | None = None
+    running_command: SuspendedCoroutine[bytes] | PreparedGet | None = None
 
 
 class Connection(ClientSocket):
@@ -340,7 +340,7 @@ class Connection(ClientSocket):
             if not reserved:
                 return False
         if not reserved and size > SMALL_BYTES_MAX and not self._admit_large_command(size):
-            outcome: ReplyOrCoroutine = dispatcher.reject(ShortOfMemory(), command)
+            outcome: CommandOutcome = dispatcher.reject(ShortOfMemory(), command)
         elif listener.requests_in_flight < listener.requests_max or not isinstance(
             command, KeyCommand
         ):
@@ -362,7 +362,12 @@ class Connection(ClientSocket):
         self._reply_slots.append(slot)
         self._keys_in_flight.add(key)
         listener.requests_in_flight += 1
-        slot.running_command = start(outcome, partial(self._on_reply, slot, key))
+        done = partial(self._on_reply, slot, key)
+        if isinstance(outcome, PreparedGet):
+            slot.running_command = outcome
+            outcome.start(done)
+        else:
+            slot.running_command = start(outcome, done)
         return True
 
     def _admit_large_command(self, size: int) -> bool:
@@ -429,11 +434,13 @@ class Connection(ClientSocket):
         while slots and (due := slots[0].reply) is not None:
             released += slots.popleft().reserved_bytes
             self._send_reply(due)
-        self._command_memory.resize(self._command_memory.size - released)
+        self._command_memory.force(self._command_memory.size - released)
         if self.transport is None:
             self._unregister()
-        else:
+        elif self._input_memory.size or self._blocked_command or self._is_closing:
             self._process_commands()
+        else:
+            self._last_active_s = self._listener.now_s
 
     def _too_large_error(self, large: CommandTooLarge) -> CommandError:
         if not self._client.is_authenticated:

@@ -16,14 +16,17 @@ from typing import Any, Final
 import msgspec
 
 from docservice.authentication import TokenMissing
-from docservice.keys import KeyService
+from docservice.keys import KeyQuorums, KeyService, redis_quorums
+from docservice.localgets import QUORUM_OF_TWO, LocalGetFastPath, PreparedGet
 from docservice.quotas import QuotaAccount
 from docservice.redis import replies
+from docservice.redis.arguments import to_idempotency_key
 from docservice.redis.client import NO_TRANSACTIONS_MESSAGE, Client, ClientCommands
-from docservice.redis.keyspace import KeyCommands, ReplyOrCoroutine
+from docservice.redis.keyspace import KeyCommands, ReplyOrCoroutine, resume_get
 from docservice.redis.metrics import UNKNOWN_COMMAND_LABEL, RedisMetrics
 from docservice.redis.parser import ARGUMENTS_MAX
 from docservice.service import Caller, Service
+from kvnode import native
 from kvnode.admin.metrics.requests import DurationHistogram
 from kvnode.errors import drop_tracebacks
 from kvnode.log import Log
@@ -69,6 +72,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
 
 
 Command = ClientCommand | KeyCommand
+CommandOutcome = ReplyOrCoroutine | PreparedGet
 
 
 class Dispatcher:
@@ -106,12 +110,20 @@ class Dispatcher:
             metrics.create_histogram(UNKNOWN_COMMAND_LABEL),
             _reject_unknown_command,
         )
+        self._get = self._commands[b"GET"]
+        self._local_gets: LocalGetFastPath | None = None
+        replica, quorums = service.local_replica, redis_quorums(settings)
+        if native.core is not None and replica is not None and quorums.read.quorum == QUORUM_OF_TWO:
+            histogram = self._get.latency_histogram
+            self._local_gets = LocalGetFastPath(
+                service, replica, quorums, clock, replies.bulk_string, histogram, self._resume_get
+            )
 
     def find_command(self, name: bytes) -> Command:
         return self._commands.get(name) or self._commands.get(name.upper(), self._unknown_command)
 
-    def run(self, client: Client, command: Command, arguments: list[bytes]) -> ReplyOrCoroutine:
-        """Run a command, and return its encoded reply or a coroutine that produces the reply.
+    def run(self, client: Client, command: Command, arguments: list[bytes]) -> CommandOutcome:
+        """Run a command, and return its encoded reply or the work that produces the reply.
 
         Exceptions are never raised; they become error replies.
         """
@@ -122,6 +134,12 @@ class Dispatcher:
                 caller = self._service.anonymous_caller or self._authorize_and_charge_quota(
                     client, command, arguments
                 )
+                if command is self._get and (gets := self._local_gets) is not None:
+                    null = replies.NULL_REPLY_BY_PROTOCOL[client.resp_version]
+                    key = to_idempotency_key(arguments[1])
+                    prepared = gets.prepare(caller, key, null, started_s)
+                    if prepared is not None:
+                        return prepared
                 account = caller.quota_account
                 outcome = command.run(client, caller.key_service, arguments)
             else:
@@ -158,6 +176,10 @@ class Dispatcher:
             more_keys = len(arguments) - 2 if command.takes_many_keys else 0
             caller.quota_account.charge(sum(map(len, arguments)), requests=more_keys)
         return caller
+
+    def _resume_get(self, get: PreparedGet, quorums: KeyQuorums) -> Coroutine[Any, Any, bytes]:
+        account = get.caller.quota_account
+        return self._await_reply(self._get, resume_get(get, quorums), account, get.started_s)
 
     async def _await_reply(
         self,

@@ -16,7 +16,8 @@ from typing import Any, Final
 
 from docservice.creation import NewDocument
 from docservice.documents import FoundDocument
-from docservice.keys import KeyNotFound, KeyService, UnchangedPutResult, redis_quorums
+from docservice.keys import KeyNotFound, KeyQuorums, KeyService, UnchangedPutResult, redis_quorums
+from docservice.localgets import PreparedGet
 from docservice.redis.arguments import parse_set_options, to_idempotency_key, ttl_seconds
 from docservice.redis.client import Client
 from docservice.redis.replies import (
@@ -263,6 +264,15 @@ class KeyCommands:
             if remaining:
                 # Local reads never suspend, so a long command would keep other clients waiting.
                 await next_iteration()
+
+
+async def resume_get(get: PreparedGet, quorums: KeyQuorums) -> bytes:
+    """Finish a GET whose local record no peer has confirmed."""
+    try:
+        found = await get.caller.key_service.get(get.key, quorums, get.deadline_s, Session())
+    except KeyNotFound:
+        return get.missing_reply
+    return bulk_string(found.stored_document.content)
 
 
 def _redis_protocol_log_fields() -> dict[str, str]:

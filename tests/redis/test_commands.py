@@ -207,6 +207,8 @@ async def test_commands_use_the_configured_consistency_levels(regions, settings,
                 compares_only_content=name == "SET",
                 level="quorum",
             )
+        if served.http.own is not None:
+            served.http.own.confirms = False
         before = store.arrived
         assert await served.call("GET", "SET") == bulk("v")
         is_local = reads.quorum == 1 and served.http.own is not None

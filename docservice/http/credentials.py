@@ -23,14 +23,17 @@ from docservice.http.headers import (
     first_header_value,
     joined_header_values,
 )
-from docservice.http.server.messages import Headers, HttpExchange
+from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, HttpExchange
 
 _WWW_AUTHENTICATE_BEARER: Final = 'WWW-Authenticate: Bearer realm="stele"'
 
 
 def bearer_token(headers: Headers) -> str:
     """Return the token, or an empty string if the request has none."""
-    scheme, _, token = first_header_value(headers.get(AUTHORIZATION, "")).partition(" ")
+    value = headers.get(AUTHORIZATION, "")
+    if value[:7] == "Bearer " and REPEATED_HEADER_SEPARATOR not in value:
+        return value[7:].strip()
+    scheme, _, token = first_header_value(value).partition(" ")
     if scheme.lower() == "bearer":
         return token.strip()
     return _basic_password(token.strip()) if scheme.lower() == "basic" else ""

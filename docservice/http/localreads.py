@@ -51,6 +51,8 @@ from kvnode.work import start
 
 #: The read quorum of rule 3: this node and one peer.
 _QUORUM_OF_TWO: Final = 2
+#: A read that only has a token has none of these headers, so one test covers them all.
+_READ_OPTION_HEADERS: Final = CONDITIONAL_HEADERS | {SESSION_HEADER, ACCEPT, TIMEOUT_HEADER}
 
 
 class LocalReadFastPath:
@@ -126,7 +128,7 @@ class LocalReadFastPath:
                     key, parameters = extract_key_parameter(query)
                     name = caller.document_service.id_of_key(key)
                 options = self._api.parse_quorums(parameters).read
-            if headers:
+            if headers and not _READ_OPTION_HEADERS.isdisjoint(headers):
                 session = headers.get(SESSION_HEADER)
                 if not CONDITIONAL_HEADERS.isdisjoint(headers) or (session and "," in session):
                     return None

@@ -2,6 +2,7 @@
 
 Only the Python client repeats requests. The other two send a request at most once, so that the
 history has the outcome of each attempt. If a connection is refused, they try the next address.
+The token and the CA certificates are reloaded when their files change, as in a rotation.
 """
 
 import asyncio
@@ -62,22 +63,32 @@ class Connections:
             "how": How(target.consistency),  # type: ignore[arg-type]
             "session": False,
         }
-        self._token, headers = "", {"Stele-Region": region}
+        self._ca_file, self._token_file = target.ca, target.tokens.get(tenant)
+        self._token = self._authorities = ""
         if self._tls is not None:
             options["ca"] = self._tls
         if target.tokens:
-            options["token"] = token_file = Path(target.tokens[tenant])
-            self._token = token_file.read_text("ascii").strip()
-            headers["Authorization"] = f"Bearer {self._token}"
+            options["token"] = Path(target.tokens[tenant])
         self.client = AsyncClient(target.http, **options)
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True),
             timeout=aiohttp.ClientTimeout(total=_TIMEOUT_S, connect=_CONNECT_TIMEOUT_S),
-            headers=headers,
+            headers={"Stele-Region": region},
             skip_auto_headers=["Content-Type"],
             middlewares=[_never_repeat],
         )
-        self._idle_streams: dict[str, list[_Stream]] = {name: [] for name in self._redis_addresses}
+        #: By address, and by the token with which they have authenticated.
+        self._idle_streams: dict[tuple[str, str], list[_Stream]] = {}
+
+    def _reload_credentials(self) -> None:
+        # An empty file is being rewritten.
+        if self._tls is not None and self._ca_file:
+            authorities = Path(self._ca_file).read_text("ascii")
+            if authorities not in ("", self._authorities):
+                self._tls.load_verify_locations(cadata=authorities)
+                self._authorities = authorities
+        if self._token_file:
+            self._token = Path(self._token_file).read_text("ascii").strip() or self._token
 
     async def close(self) -> None:
         await self.client.close()
@@ -90,6 +101,9 @@ class Connections:
         self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] = {}
     ) -> Response:
         """Send an HTTP request. Raises NotSent or NoResponse."""
+        self._reload_credentials()
+        if self._token:
+            headers = {"Authorization": f"Bearer {self._token}", **headers}
 
         async def send(url: str) -> Response:
             try:
@@ -107,7 +121,8 @@ class Connections:
         return await _send_to_any(self._redis_addresses, partial(self._send_command, words))
 
     async def _send_command(self, words: Sequence[str | bytes], address: str) -> RedisReply:
-        idle = self._idle_streams[address]
+        self._reload_credentials()
+        idle = self._idle_streams.setdefault((address, self._token), [])
         while idle and (idle[-1][0].at_eof() or idle[-1][1].is_closing()):
             idle.pop()[1].close()
         stream = idle.pop() if idle else await self._connect(address)

@@ -1,6 +1,6 @@
 # docs/kubernetes.md explains how to install, scale, back up and upgrade a release.
 
-# The number of nodes, at least three. When it is lowered, the last nodes hand over their data
+# The number of nodes, from 3 to 400. When it is lowered, the last nodes hand over their data
 # before their pods and volumes are deleted.
 nodes: 3
 
@@ -35,6 +35,7 @@ resources:
 # Settings in the cluster file's TOML syntax, such as "[http]\ntrusted_proxies = [\"10.0.0.9\"]".
 # To set deleted keys again at once, add "[documents]\nreuse_deleted_keys = true".
 # A change restarts the nodes one at a time. A setting that is removed reverts to its default.
+# `stele config set` cannot override these settings.
 config: ""
 
 # Each application gets a Secret NAME-token-APPLICATION with a token and the CA certificate:
@@ -216,7 +217,8 @@ startupProbe: {}
 livenessProbe: {}
 readinessProbe: {}
 # How long a removed node's pod may keep running to hand over its data. If that takes longer, the
-# pod is restarted and continues. Any other termination takes at most 60 seconds.
+# pod is restarted and continues. A rolling restart waits this long per pod for a rebalancing to
+# finish. Any other termination takes at most 60 seconds.
 terminationGracePeriodSeconds: 3600
 podDisruptionBudget:
   enabled: true

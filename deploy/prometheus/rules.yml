@@ -279,3 +279,23 @@ groups:
         annotations:
           summary: "the cluster has had no complete backup since it was created"
           do: "Schedule `stele backup TARGET`. If it is scheduled, check its log. Silence this alert for a cluster that needs no backups."
+
+  # Only the Helm chart has a controller.
+  - name: stele-controller
+    rules:
+      - alert: SteleControllerFailing
+        expr: |
+          max by (stele_cluster, namespace, service) (
+            stele_controller_failing == 1 or up{job="stele-controller"} == 0
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the Helm chart's controller is failing or down"
+          do: "`kubectl --namespace {{ $labels.namespace }} logs deployment/{{ $labels.service }}` shows the cause. The nodes keep serving, but changed values may not be applied, and certificates and tokens may not be renewed."
+      - alert: SteleControllerStuck
+        expr: stele_controller_unreconciled_seconds > 6 * 3600 unless stele_controller_failing == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster has not matched its Helm values for {{ $value | humanizeDuration }}"
+          do: "`kubectl --namespace {{ $labels.namespace }} logs deployment/{{ $labels.service }}` shows what the controller is waiting for. A large rebalancing or restore can take this long."

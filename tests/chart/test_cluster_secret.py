@@ -8,14 +8,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.hosts.files import create_cluster_directory
+from cluster.directory import ClusterDirectory
+from cluster.hosts.files import ClusterFiles, create_cluster_directory
 from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart import cli
 from deploy.helm.stele_chart.errors import Blocked
+from deploy.helm.stele_chart.packing import unpack
 from deploy.helm.stele_chart.release import Release, ordinal_of, zone_name
 from deploy.helm.stele_chart.settings import to_toml
 from deploy.helm.stele_chart.startup import write_node_file
-from deploy.helm.stele_chart.state import Cluster, State, check_can_create
+from deploy.helm.stele_chart.state import Cluster, State, check_can_create, has_key
 from deploy.helm.stele_chart.store import Store
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
@@ -101,7 +103,7 @@ def test_chart_does_not_create_a_new_cluster_when_its_secret_is_lost():
 def test_saved_certificate_host_names_are_discarded_if_a_node_file_changed(files):
     """Regression: during a rollback, chart 0.1.0 renewed the certificates with fewer names."""
     state = State(names=["docs.prod.svc.cluster.local"], rights={"shop": ["/read"]})
-    data = Cluster(files, state).to_secret()
+    data = Cluster(files, state, unpacked=True).to_secret()
     assert Cluster.from_secret(data).state == state
     data["docs-1.stele"] += "\n"
     assert Cluster.from_secret(data).state == replace(state, names=[])
@@ -109,7 +111,7 @@ def test_saved_certificate_host_names_are_discarded_if_a_node_file_changed(files
 
 def test_pods_do_not_get_the_ca_private_key(files):
     key = tomllib.loads(files["ca.key"])["key"].splitlines()[1]
-    published = Cluster(files, State()).for_pods(PROD)
+    published = unpack(Cluster(files, State()).for_pods(PROD))
     assert "docs-2.stele" in published
     assert not any(key in text for text in published.values())
 
@@ -160,6 +162,35 @@ def test_node_with_invalid_config_falls_back_to_the_last_valid_config(start, con
 def test_a_removed_setting_reverts_to_its_default(start):
     problem, settings = start("[log]\ndocuments_per_s = 3")
     assert (problem, settings.log.documents_per_s, settings.http.idle_timeout_s) == ("", 3, 75)
+
+
+def test_the_settings_that_a_node_takes_from_the_values_are_pinned(start, tmp_path):
+    for config, key, other in (
+        ("log.documents_per_s = 3", "log.documents_per_s", "http.idle_timeout_s"),
+        ("log.documents_per_s = 'x'", "http.idle_timeout_s", "log.documents_per_s"),
+    ):
+        start(config)
+        pinned = set((tmp_path / "pinned").read_text().split(","))
+        assert {key, "redis.enabled", "replication.copies"} <= pinned
+        assert other not in pinned
+
+
+def test_renewal_completes_the_file_of_a_member_that_an_older_secret_lacks(files, tmp_path):
+    """Regression: the controller tried to replace the running node, and stalled."""
+    blank = Cluster(files, State()).with_blank_files(PROD, {3: "y"})
+    assert not has_key(blank["docs-3.stele"])
+    cli._write(tmp_path, blank)
+    node = read_cluster_file(tmp_path / "docs-0.stele").node[-1]
+    assert (node.id, node.host, node.zone, node.joins) == ("docs-3", PROD.host(3), "y", True)
+    issued = ClusterFiles(ClusterDirectory(tmp_path)).renew_node_certificates([node])
+    assert read_trust_bundle(tmp_path / "docs-3.stele").credentials == (issued["docs-3"],)
+    assert has_key((tmp_path / "docs-3.stele").read_text())
+
+
+def test_a_corrupt_secret_blocks_the_controller(files):
+    data = Cluster(files, State()).to_secret() | {"node-files": "AAAA"}
+    with pytest.raises(Blocked, match="docs-cluster is corrupt: the key node-files"):
+        Store(Secrets({"docs-cluster": data}), PROD).load()
 
 
 def test_removed_config_table_is_omitted_from_the_operator_file(files):

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from deploy.helm.stele_chart.errors import Blocked
+from deploy.helm.stele_chart.errors import Blocked, Transient
 from deploy.helm.stele_chart.plan import (
     OVERDUE_S,
     RENEW_AFTER_S,
@@ -16,6 +16,7 @@ from deploy.helm.stele_chart.plan import (
     Observed,
     Pod,
     Step,
+    delays_rollout,
     founder_zone,
     may_stop,
     next_step,
@@ -38,6 +39,7 @@ class Model:
         self.claims = dict.fromkeys(range(nodes), "stamp")
         self.terminating, self.held, self.leaving, self.drained = set(), set(), set(), set()
         self.stable, self.epoch = True, 1
+        self.outdated, self.delayed = set(), set()
 
     def layout(self):
         members = dict.fromkeys(self.members, "z")
@@ -46,7 +48,8 @@ class Model:
 
     def pod(self, n):
         ready = n in self.members - self.drained
-        return Pod("m", "", "address" * (n in self.files), ready, n in self.terminating, "r")
+        revision = "old" if n in self.outdated else "r"
+        return Pod("m", "", "address" * (n in self.files), ready, n in self.terminating, revision)
 
     def observed(self):
         pods = {n: self.pod(n) for n in self.pods}
@@ -58,13 +61,26 @@ class Model:
     def apply(self, nodes):
         self.goal = self.replicas = nodes
 
+    def change_template(self):
+        self.outdated = set(self.pods)
+
     def kubernetes(self):
         self.terminating |= {n for n in self.pods if n >= self.replicas}
         for n in set(range(self.replicas)) - self.pods:
             self.pods.add(n)
             self.claims.setdefault(n, "")
+        # A rolling update goes from the highest ordinal down, and waits for each pod to be ready.
+        for n in reversed(range(self.replicas)):
+            if n in self.outdated:
+                self.terminating.add(n)
+            if not self.pod(n).serves:
+                break
         stopped_members = 0
         for n in sorted(self.terminating):
+            if n in self.outdated - self.held and delays_rollout(n, self.replicas, self.layout()):
+                self.delayed.add(n)
+                continue
+            self.held |= self.delayed & {n}
             higher = [m for m in self.members if n < m < self.replicas]
             serve = all(m in self.pods and self.pod(m).serves for m in higher)
             if may_stop(n, self.replicas, self.layout(), held=n in self.held, higher_serve=serve):
@@ -76,8 +92,9 @@ class Model:
         assert stopped_members <= 1
 
     def kill(self, n):
-        for group in (self.pods, self.terminating, self.held, self.drained):
+        for group in (self.pods, self.terminating, self.held, self.drained, self.outdated):
             group.discard(n)
+        self.delayed.discard(n)
 
     def rebalance(self):
         if not self.stable and self.members <= self.pods:
@@ -126,6 +143,7 @@ class Model:
 
 EVENTS = st.one_of(
     st.sampled_from([("kubernetes",), ("controller",), ("controller",), ("rebalance",)]),
+    st.just(("change_template",)),
     st.tuples(st.just("apply"), st.integers(3, 7)),
     st.tuples(st.just("kill"), st.integers(0, 6)),
 )
@@ -151,6 +169,25 @@ def test_cluster_converges_if_a_scale_down_is_rolled_back_at_any_point(rounds):
         model.controller()
     model.apply(5)
     model.settle()
+
+
+@pytest.mark.parametrize("nodes", [3, 6])
+def test_scaling_and_a_rolling_restart_happen_one_after_the_other(nodes):
+    """Regression: pods restarted during the rebalancing, and takes failed."""
+    model = Model(4)
+    model.apply(nodes)
+    model.change_template()
+    for _ in range(20):
+        model.kubernetes()
+        model.controller()
+    assert (model.stable, model.outdated) == (False, {0, 1, 2, 3})
+    model.settle()
+    assert not model.outdated
+
+
+def test_controller_fails_if_it_cannot_reach_nodes_that_are_ready():
+    with pytest.raises(Transient, match="none responds to the controller"):
+        step_for(layout=None)
 
 
 def test_controller_starts_the_decommission_and_then_drains_the_node_when_scaling_down():
@@ -189,7 +226,7 @@ def test_certificates_are_renewed_after_a_month_or_when_host_names_change():
     assert step_for(values={"names": ["docs.example"]}).action is Action.RENEW
     month = NOW_S + RENEW_AFTER_S + 1
     assert step_for(now_s=month).action is Action.RENEW
-    assert step_for(now_s=month, layout=None).action is Action.WAIT
+    assert step_for(now_s=month, layout=None, pods={}).action is Action.WAIT
     assert step_for(now_s=NOW_S + OVERDUE_S + 1, layout=None).action is Action.RENEW
 
 
@@ -199,8 +236,8 @@ def test_regions_can_be_removed_but_not_added():
         step_for(values={"region": "a", "regions": {"a": "a{n}", "b": "b{n}"}})
 
 
-def test_controller_replaces_a_node_whose_node_file_is_missing():
-    assert step_for(files=frozenset({0, 1})) == Step(Action.REPLACE, (2,))
+def test_controller_issues_a_missing_node_file():
+    assert step_for(files=frozenset({0, 1})) == Step(Action.REISSUE, (2,))
 
 
 def test_pre_stop_hook_does_not_delay_a_restart_or_an_uninstall():

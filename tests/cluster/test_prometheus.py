@@ -9,6 +9,7 @@ from typing import Any, Final
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from deploy.helm.stele_chart.health import Health
 from docservice.redis.metrics import RedisMetrics
 from scripts.stage.cluster import ClusterError, call, wait_until
 from tests.cluster.test_metrics import exposed
@@ -126,6 +127,7 @@ def test_rules_and_dashboard_use_only_exported_metrics(two):
     # age of a backup.
     others = ("certificate_expires", "backup_complete")
     known |= {*recorded(), *(f"stele_{name}_timestamp_seconds" for name in others)}
+    known |= set(names_in(Health(0).metrics(0)))
     # The Redis port is off in this cluster.
     known |= {f"{one.name}{suffix}" for one in RedisMetrics().collect() for suffix in suffixes}
     asked = {name for text in [*expressions(), *dashboard_expressions()] for name in names_in(text)}

@@ -121,6 +121,14 @@ SteleBackupOld 1h 26h 27h warning backup=any_location
     stele_last_backup_timestamp_seconds{stele_cluster="other"} 90000x30
 SteleBackupMissing 1h 25h 27h warning stele_cluster
     stele_last_backup_timestamp_seconds 0x30
+SteleControllerFailing 1m 11m 13m warning namespace service
+    stele_controller_failing{namespace="prod",service="docs-controller"} 1 0 1x20
+    up{job="stele-controller",namespace="prod",service="docs-controller"} 1x22
+SteleControllerFailing 1m 11m 13m warning namespace service
+    up{job="stele-controller",namespace="prod",service="docs-controller"} 1 1 0x20
+SteleControllerStuck 1h 6h 7h warning
+    stele_controller_unreconciled_seconds 0+3600x9
+    stele_controller_failing 0x9
 """  # noqa: E501 (a series is one line)
 
 if shutil.which("promtool") is None:

@@ -5,9 +5,11 @@ Decisions, without IO:
     errors.py      transient failures, and those that need an operator
     release.py     the chart's values, and the names that follow from them
     settings.py    merging the `config` value into cluster files
+    packing.py     fitting the node files into a Secret
     state.py       the cluster's files and the controller's state, as kept in a Secret
     plan.py        the controller's next step, and when a terminating node may stop
     tokens.py      which application tokens to issue and revoke
+    health.py      the controller's readiness and metrics
 
 Adapters:
 
@@ -15,6 +17,7 @@ Adapters:
     admin.py       the nodes' admin API
     cli.py         the `stele` commands that edit the cluster's files
     store.py       the Secrets that hold these files
+    reporting.py   the controller's log, Events, probe and metrics port
 
 Entry points:
 

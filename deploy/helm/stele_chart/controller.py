@@ -1,7 +1,7 @@
 """The controller: observes the release, takes the step that `plan` chooses, and repeats.
 
 Its pod becomes ready once the cluster matches the values, which is what `helm --wait` and GitOps
-tools wait for. It stays ready during later repairs, unless it is blocked.
+tools wait for. It stays ready during later repairs, unless it fails.
 """
 
 import json
@@ -18,25 +18,24 @@ from typing import Any, Final, assert_never
 from . import cli
 from .admin import Admin
 from .errors import Blocked, Transient
+from .health import Outcome
 from .kube import ZONE_LABEL, Forbidden, Kubernetes, Object, data_of, pod_of
 from .plan import Action, Layout, Observed, Pod, Step, founder_zone, next_step, zone_for
 from .release import Release, zone_name
+from .reporting import Reporter, log, serve_metrics
 from .settings import copies_of
-from .state import Cluster, State, check_can_create, stamp_of
+from .state import Cluster, State, check_can_create, has_key, stamp_of
 from .store import Store
 from .tokens import LIFETIME_DAYS, Change, changes_for, read_token, rights_of
 
 REVISION: Final = "stele/revision"
 STAMP: Final = "stele/cluster"
-#: The readiness probe prints the status file, and succeeds if the ready file exists.
-_STATUS: Final = Path("/tmp/status")  # noqa: S108 (the pod's own volume)
-_READY: Final = Path("/tmp/ready")  # noqa: S108
 _BUSY_POLL_S: Final = 2.0
 _IDLE_POLL_S: Final = 15.0
 
 
-def log(text: str) -> None:
-    print(time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), text, flush=True)
+def _describe(step: Step, release: Release) -> str:
+    return " ".join([step.action, *map(release.pod, step.nodes), step.detail]).strip()
 
 
 class Reconciliation:
@@ -127,7 +126,7 @@ class Reconciliation:
     def _execute(self, step: Step) -> None:  # noqa: C901, PLR0912 (one branch per action)
         release, nodes = self._release, step.nodes
         if step.action not in (Action.WAIT, Action.DONE):
-            log(" ".join([step.action, *map(release.pod, nodes), step.detail]).strip())
+            log(_describe(step, release))
         match step.action:
             case Action.WAIT:
                 pass
@@ -143,9 +142,8 @@ class Reconciliation:
                 self._edit_files(
                     "add", release.place(nodes[0], self._zone_for(nodes[0])), "--no-wait"
                 )
-            case Action.REPLACE:
-                place = f"{release.node_id(nodes[0])}={release.host(nodes[0])}"
-                self._edit_files("replace", place, "--no-wait")
+            case Action.REISSUE:
+                self._reissue(nodes)
             case Action.JOIN:
                 self._join(nodes)
             case Action.LEAVE:
@@ -237,6 +235,17 @@ class Reconciliation:
             renewed_s=seen.now_s,
             restore_pending=bool(release.restore_from),
         )
+
+    def _reissue(self, nodes: tuple[int, ...]) -> None:
+        """Issue the files of members that an older copy of the Secret lacks."""
+        release = self._release
+        files = self._cluster.with_blank_files(release, {n: self._layout.members[n] for n in nodes})
+        result = cli.run(files, "renew", *map(release.node_id, nodes))
+        renewed = self._cluster.edited(result.files)
+        # The command also fails if a node is down, as when its pod is waiting for this very file.
+        if not all(map(has_key, renewed.node_files(release).values())):
+            raise Transient(result.error)
+        self._save(renewed)
 
     def _join(self, nodes: tuple[int, ...]) -> None:
         listed = self._cluster.nodes_of(self._release.own_region)
@@ -345,6 +354,21 @@ class Reconciliation:
         self._store.write(self._release.token_secret(name), data)
 
 
+def _iterate(kubernetes: Kubernetes, release: Release) -> tuple[Outcome, str, float]:
+    """Take one step. Return its outcome, a message, and the seconds until the next step."""
+    try:
+        step = Reconciliation(kubernetes, release).run()
+    except Transient as error:
+        return Outcome.RETRYING, f"Retrying: {error}", _BUSY_POLL_S
+    except Blocked as error:
+        return Outcome.BLOCKED, f"Blocked: {error}", _IDLE_POLL_S
+    if step.action is Action.DONE:
+        return Outcome.RECONCILED, "The cluster matches the values.", _IDLE_POLL_S
+    if step.action is Action.WAIT:
+        return Outcome.WAITING, f"Waiting for {step.detail}", _BUSY_POLL_S
+    return Outcome.PROGRESSING, _describe(step, release), 0.2
+
+
 def main() -> None:
     # A core dump would hold the CA's key.
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
@@ -352,26 +376,11 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     release = Release.from_environment()
     kubernetes = Kubernetes(release.namespace)
-    reported = ""
+    reporter = Reporter(kubernetes, release, Path("/tmp"))  # noqa: S108 (the pod's own volume)
+    serve_metrics(reporter)
     while True:
-        try:
-            step = Reconciliation(kubernetes, release).run()
-        except Transient as error:
-            status, pause_s = f"Retrying: {error}", _BUSY_POLL_S
-        except Blocked as error:
-            status, pause_s = f"Blocked: {error}", _IDLE_POLL_S
-            _READY.unlink(missing_ok=True)
-        else:
-            if step.action is Action.DONE:
-                status, pause_s = "The cluster matches the values.", _IDLE_POLL_S
-                _READY.touch()
-            elif step.action is Action.WAIT:
-                status, pause_s = f"Waiting for {step.detail}", _BUSY_POLL_S
-            else:
-                status, pause_s = reported, 0.2
-        if status != reported:
-            log(reported := status)
-            _STATUS.write_text(status, encoding="utf-8")
+        outcome, status, pause_s = _iterate(kubernetes, release)
+        reporter.report(outcome, status, time.monotonic())
         time.sleep(pause_s)
 
 

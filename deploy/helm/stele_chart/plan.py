@@ -9,6 +9,8 @@ Rules
    the controller raises `replicas` again.
 3. A volume claim is deleted only after its node has left the layout and its pod is gone, while all
    remaining nodes are ready and agree on the layout.
+4. A rolling restart waits for nodes to join and leave, because takes need the old and the new
+   replicas meanwhile. Kubernetes starts both at once, so the preStop hook delays the restart.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,7 +18,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from .errors import Blocked
+from .errors import Blocked, Transient
 from .release import Release
 from .state import State
 
@@ -93,7 +95,7 @@ class Action(StrEnum):
     CREATE = "create"
     STAMP = "stamp"
     ADD = "add"
-    REPLACE = "replace"
+    REISSUE = "issue the missing node file of"
     JOIN = "join"
     LEAVE = "leave"
     DRAIN = "drain"
@@ -117,7 +119,7 @@ class Step(NamedTuple):
 
 
 def next_step(release: Release, seen: Observed) -> Step:  # noqa: PLR0911 (a list of rules)
-    """Return the next step towards the values. Raises Blocked."""
+    """Return the next step towards the values. Raises Blocked and Transient."""
     if seen.replicas == 0:
         return _wait("the StatefulSet to be scaled up from zero")
     members = seen.layout.members if seen.layout else {}
@@ -130,6 +132,11 @@ def next_step(release: Release, seen: Observed) -> Step:  # noqa: PLR0911 (a lis
     if all_run and 0 < seen.state.renewed_s < seen.now_s - OVERDUE_S:
         return Step(Action.RENEW)
     if seen.layout is None:
+        if any(pod.serves for pod in seen.pods.values()):
+            raise Transient(
+                "the nodes are ready, but none responds to the controller. Check that the network "
+                "lets it reach port 10000, and that the cluster's Secret is the current one."
+            )
         return _wait("a node to respond")
     if unstamped := tuple(n for n in sorted(members) if seen.claims.get(n) == ""):
         return Step(Action.STAMP, unstamped)
@@ -173,7 +180,7 @@ def _region_step(release: Release, seen: Observed) -> Step | None:
 
 def _membership_step(release: Release, seen: Observed, layout: Layout) -> Step | None:  # noqa: PLR0911
     if lost := [n for n in sorted(layout.members) if n not in seen.files]:
-        return Step(Action.REPLACE, (lost[0],))
+        return Step(Action.REISSUE, tuple(lost))
     if seen.undrained:
         return Step(Action.DRAIN, tuple(sorted(seen.undrained)))
     if not layout.stable:
@@ -258,6 +265,13 @@ def zone_for(real: str, zones: Sequence[str], founders: Mapping[int, str]) -> st
     return min(placeholders, key=zones.count, default=real)
 
 
+def delays_rollout(ordinal: int, replicas: int, layout: Layout | None) -> bool:
+    """Return whether a member must wait before it restarts with a new pod template (rule 4)."""
+    if layout is None or ordinal not in layout.members or ordinal >= replicas:
+        return False
+    return not layout.stable or set(layout.members) != set(range(replicas))
+
+
 def may_stop(
     ordinal: int, replicas: int, layout: Layout | None, *, held: bool, higher_serve: bool
 ) -> bool:
@@ -274,5 +288,6 @@ def may_stop(
         return False
     if not held:
         return True
-    # The scale-down was rolled back. Held members restart one at a time, the highest first.
+    # The scale-down was rolled back, or a rolling restart was delayed (rule 4). Held members
+    # restart one at a time, the highest first.
     return higher_serve and layout is not None and ordinal not in layout.leaving

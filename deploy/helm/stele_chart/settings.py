@@ -16,6 +16,15 @@ _RESERVED: Final = (*_NOT_SETTINGS, "cluster_id", "secure", "insecure")
 #: Replication settings that determine where documents are stored, and so can never change.
 _FIXED: Final = ("copies", "partitions")
 _COPIES_DEFAULT: Final = 3
+#: Settings that follow the values even if those omit them. The chart opens the Redis port, mounts
+#: the certificate, and must know how many nodes the cluster needs.
+_ALWAYS_PINNED: Final = (
+    "redis.enabled",
+    "redis.port_offset",
+    "replication.copies",
+    "tls.certificate",
+    "tls.key",
+)
 
 
 def parse_config(config: str, overrides: Tables) -> Tables:
@@ -34,6 +43,11 @@ def keys_of(tables: Tables) -> list[str]:
         if isinstance(table, dict)
         for key in table
     )
+
+
+def pinned(keys: Collection[str]) -> str:
+    """Return STELE_PINNED_SETTINGS for a node that gets these settings from the values."""
+    return ",".join(sorted({*keys, *_ALWAYS_PINNED}))
 
 
 def copies_of(tables: Tables) -> int:

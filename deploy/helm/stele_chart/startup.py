@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Final
 
 from . import cli
+from .packing import unpack
 from .release import Release
-from .settings import Tables, configured, to_toml
+from .settings import Tables, configured, keys_of, pinned, to_toml
 from .state import ACCEPTED_FILE, OWNER_FILE
 
 _MOUNTED: Final = Path("/files")
@@ -29,6 +30,8 @@ _POLL_S: Final = 0.2
 
 def write_node_file(release: Release, base: str, accepted: list[str] | None, to: Path) -> str:
     """Write the node's file. Return why the pod's settings were rejected; empty if they were not.
+
+    The file `pinned` beside it lists the settings that `stele config set` must not override.
 
     Args:
         base: The node's file, with the last accepted settings.
@@ -48,7 +51,9 @@ def write_node_file(release: Release, base: str, accepted: list[str] | None, to:
         if accepted is None:
             raise SystemExit(f"The value `config` is invalid: {error}") from error
         to.write_text(base, encoding="utf-8")
+        to.with_name("pinned").write_text(pinned(accepted), encoding="utf-8")
         return str(error)
+    to.with_name("pinned").write_text(pinned(keys_of(release.tables())), encoding="utf-8")
     return ""
 
 
@@ -70,6 +75,7 @@ def _wait_for_files(release: Release, name: str) -> tuple[str, list[str] | None]
             files = {path.name: path.read_text(encoding="utf-8") for path in version.iterdir()}
         except FileNotFoundError:
             files = {}
+        files = unpack(files)
         # A copy of another release's Secret would make this pod impersonate that release's node.
         if name in files and files.get(OWNER_FILE) == release.owner:
             return files[name], json.loads(files.get(ACCEPTED_FILE, "null"))

@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import Final
 
 from .errors import Blocked
+from .packing import SECRET_BYTES_MAX, is_node_file, pack, size_of, split_credentials, unpack
 from .release import Release, ordinal_of
 from .settings import Tables, configured, keys_of, to_toml, with_settings_of
 
@@ -21,6 +22,8 @@ ACCEPTED_FILE: Final = "accepted-keys.json"
 _STATE_FILE: Final = "state.json"
 _CHECKSUM_KEY: Final = "files_sha256"
 _SUFFIX: Final = ".stele"
+#: Finalizing this cluster format rules out a rollback to 0.2.0, whose chart cannot unpack files.
+_PACKED_FROM_FORMAT: Final = 6
 
 
 @dataclass(frozen=True)
@@ -48,22 +51,30 @@ class Cluster:
 
     files: Mapping[str, str]
     state: State
+    #: Whether the Secret has complete node files, as charts up to 0.2.0 wrote and need them.
+    unpacked: bool = False
 
     @classmethod
     def from_secret(cls, data: Mapping[str, str]) -> "Cluster":
+        """Parse a Secret's data. Raises ValueError if it is corrupt."""
         stored = json.loads(data.get(_STATE_FILE, "{}"))
         # Ignore unknown fields, which a later chart version may have written before a rollback.
         state = State(**{f.name: stored[f.name] for f in fields(State) if f.name in stored})
-        files = {name: text for name, text in data.items() if name != _STATE_FILE}
+        files = {name: text for name, text in unpack(data).items() if name != _STATE_FILE}
         # During a rollback, chart 0.1.0 renews the certificates with its own host names and leaves
         # the state as it is. Forgetting the names makes the controller renew them again.
         if stored.get(_CHECKSUM_KEY) != _checksum(files):
             state = replace(state, names=[])
-        return cls(files, state)
+        return cls(files, state, unpacked=any(map(is_node_file, data)))
 
     def to_secret(self) -> dict[str, str]:
         stored = asdict(self.state) | {_CHECKSUM_KEY: _checksum(self.files)}
-        return {**self.files, _STATE_FILE: json.dumps(stored)}
+        return self._stored({**self.files, _STATE_FILE: json.dumps(stored)})
+
+    def _stored(self, data: dict[str, str]) -> dict[str, str]:
+        """Pack a Secret's data, unless a rollback to a chart that cannot unpack it is possible."""
+        may_roll_back = self.unpacked and self.state.finalized_format < _PACKED_FROM_FORMAT
+        return data if may_roll_back and size_of(data) <= SECRET_BYTES_MAX else pack(data)
 
     @cached_property
     def operator(self) -> Tables:
@@ -100,13 +111,13 @@ class Cluster:
         data |= {OPERATOR_FILE: self.files[OPERATOR_FILE], OWNER_FILE: release.owner}
         if self.state.accepted is not None:
             data[ACCEPTED_FILE] = json.dumps(keys_of(self.state.accepted))
-        return data
+        return self._stored(data)
 
     def accepting(self, tables: Tables) -> "Cluster":
         """Return the cluster with these settings in all files, as the fallback for invalid ones."""
         previous = keys_of(self.state.accepted or {})
         files = _with_settings(self.files, configured(self.operator, tables, previous))
-        return Cluster(files, replace(self.state, accepted=tables))
+        return replace(self, files=files, state=replace(self.state, accepted=tables))
 
     def edited(self, files: Mapping[str, str]) -> "Cluster":
         """Return the cluster with the files that a `stele` command wrote, but the same settings.
@@ -114,7 +125,31 @@ class Cluster:
         Commands copy the running nodes' settings into the files. During a rollout those are not
         accepted yet, and would outlive a rollback.
         """
-        return Cluster(_with_settings(files, self.operator), self.state)
+        return replace(self, files=_with_settings(files, self.operator))
+
+    def with_blank_files(self, release: Release, zones: Mapping[int, str]) -> dict[str, str]:
+        """Return the files, plus one for each of these members, for `stele renew` to complete.
+
+        Each added file has another node's certificate, and no key. Raises Blocked.
+        """
+        existing = self.node_files(release)
+        if not existing:
+            raise Blocked("The cluster's Secret has no node file. Restore it from your copy.")
+        model = tomllib.loads(existing[min(existing)])
+        files, nodes = dict(self.files), {node["id"]: node for node in self.operator["node"]}
+        for n, zone in zones.items():
+            name = release.node_id(n)
+            place = {"id": name, "host": release.host(n), "zone": zone, "joins": True}
+            nodes.setdefault(name, nodes[release.node_id(min(existing))] | place)
+            credentials = [model["credentials"][0] | {"name": name, "key": ""}]
+            files[f"{name}{_SUFFIX}"] = to_toml(model | {"credentials": credentials})
+        files[OPERATOR_FILE] = to_toml(self.operator | {"node": list(nodes.values())})
+        return _with_settings(files, self.operator)
+
+
+def has_key(text: str) -> bool:
+    """Return whether a node file has a private key."""
+    return bool(tomllib.loads(split_credentials(text)[1])["credentials"][0]["key"])
 
 
 def _checksum(files: Mapping[str, str]) -> str:
@@ -122,10 +157,11 @@ def _checksum(files: Mapping[str, str]) -> str:
 
 
 def _with_settings(files: Mapping[str, str], source: Tables) -> dict[str, str]:
+    """Give all files these settings, and the operator file's nodes, which are parsed only once."""
+    operator = with_settings_of(tomllib.loads(files[OPERATOR_FILE]), source)
+    shared = split_credentials(to_toml(operator))[0]
     return {
-        name: to_toml(with_settings_of(tomllib.loads(text), source))
-        if name.endswith(_SUFFIX)
-        else text
+        name: shared + split_credentials(text)[1] if name.endswith(_SUFFIX) else text
         for name, text in files.items()
     }
 

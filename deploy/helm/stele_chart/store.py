@@ -63,7 +63,7 @@ class Store:
                 f"The Secret {name} lacks {' or '.join(IDENTITY_FILES)}. Restore it from your "
                 "copy, or set fullnameOverride if it belongs to something else."
             )
-        cluster = Cluster.from_secret(data)
+        cluster = _parse(name, data)
         if owner := foreign_owner(cluster, release):
             raise Blocked(
                 f"The Secret {name} belongs to {owner}, so nothing was changed. If this release "
@@ -83,7 +83,7 @@ class Store:
                 continue
             if name == release.name:
                 return secret
-            if not foreign_owner(Cluster.from_secret(data), replace(release, name=name)):
+            if not foreign_owner(_parse(name, data), replace(release, name=name)):
                 raise Blocked(
                     f"This release already has a cluster named {name}, and would now create an "
                     f"empty one named {release.name}. Set fullnameOverride={name}."
@@ -112,9 +112,9 @@ class Store:
             ) from error
         # Two clusters with one authority would accept each other's nodes when a pod address is
         # reused. A Secret with files for pods was written by a release, so check who owns it.
-        source = Cluster.from_secret(data)
+        source = _parse(name, data)
         has_pods = any(
-            node["host"].endswith(".svc") and f"{node['id']}.stele" in data
+            node["host"].endswith(".svc") and f"{node['id']}.stele" in source.files
             for node in source.operator.get("node", ())
         )
         if release.existing_secret and has_pods and (owner := foreign_owner(source, release)):
@@ -123,3 +123,12 @@ class Store:
                 f"cluster, set restore.identitySecret={name} instead."
             )
         return cluster_id, files
+
+
+def _parse(name: str, data: Mapping[str, str]) -> Cluster:
+    try:
+        return Cluster.from_secret(data)
+    except ValueError as error:
+        raise Blocked(
+            f"The Secret {name} is corrupt: {error}. Restore it from your copy."
+        ) from error

@@ -90,6 +90,9 @@ spec:
       {{- include "stele.container" $root | nindent 6 }}
       command: {{ toJson .command }}
       resources: {{ toJson $v.jobs.resources }}
+      {{- if eq .component "controller" }}
+      ports: [{name: metrics, containerPort: 8080}]
+      {{- end }}
       {{- with .probe }}
       readinessProbe: {{ toJson . }}
       {{- end }}
@@ -249,7 +252,14 @@ spec:
     - name: stele
       {{- include "stele.container" . | nindent 6 }}
       # The long grace period is for the preStop hook. After SIGTERM, a node has 60 seconds.
-      command: [timeout, --foreground, --preserve-status, --kill-after=60, "0", stele]
+      # The init container lists the pinned settings, because Helm 3.14 cannot parse TOML.
+      command:
+        - sh
+        - -c
+        - >-
+          export STELE_PINNED_SETTINGS="`cat /etc/stele/pinned`";
+          exec timeout --foreground --preserve-status --kill-after=60 0 stele "$@"
+        - stele
       args: [run, /etc/stele/node.stele, --directory=/var/lib/stele]
       lifecycle:
         preStop:

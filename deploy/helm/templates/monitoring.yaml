@@ -31,6 +31,23 @@ spec:
           sourceLabels: [__meta_kubernetes_pod_name]
           regex: ".*-([0-9]+)"
           replacement: {{ printf "%s-${1}" (.Values.region | default $name) | quote }}
+    - port: metrics
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: stele-controller}
+        - {action: replace, targetLabel: stele_cluster, replacement: {{ quote $cluster }}}
+---
+apiVersion: v1
+kind: Service
+metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "suffix" "-controller") | nindent 2 }}
+spec:
+  clusterIP: None
+  # The controller's metrics matter most while it is not ready.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "stele.selector" . | nindent 4 }}
+    app.kubernetes.io/component: controller
+  ports:
+    - {name: metrics, port: 8080}
 {{- end }}
 {{- if .Values.prometheusRule.enabled }}
 ---

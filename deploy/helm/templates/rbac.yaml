@@ -29,7 +29,7 @@ kind: Role
 metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "suffix" "-members") | nindent 2 }}
 rules:
   # Kubernetes cannot restrict create by name.
-  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+  - {apiGroups: [""], resources: [secrets, events], verbs: [create]}
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [{{ $name }}-cluster, {{ $name }}-nodes, {{ quote $name }}]

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import typer
 
 from scripts.command import run
-from scripts.kubernetes import lifecycle, recovery
+from scripts.kubernetes import changes, lifecycle, monitoring, recovery
 from scripts.kubernetes.release import Setup
 from scripts.stage.cluster import ClusterError
 from scripts.stage.releases import LAST_RELEASE, RELEASES
@@ -25,6 +25,8 @@ _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "apply": (partial(lifecycle.lifecycle, gitops=True), ""),
     "restricted": (lifecycle.restricted, ""),
     "faults": (lifecycle.faults, ""),
+    "settings": (changes.settings, ""),
+    "monitoring": (monitoring.monitoring, ""),
     "secrets": (recovery.own_secrets, ""),
     "backup": (recovery.backup, "s3"),
     "regions": (recovery.regions, ""),

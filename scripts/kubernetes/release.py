@@ -112,6 +112,10 @@ class Release:
         data = self.get("secret", name)["data"]
         return {key: base64.b64decode(text).decode() for key, text in data.items()}
 
+    def replace_secret(self, name: str, data: Mapping[str, str]) -> None:
+        body = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}}
+        self.kubectl("replace", "--filename=-", stdin=json.dumps(body | {"stringData": data}))
+
     def stele(self, *words: str) -> str:
         return self.kubectl("exec", f"{NAME}-0", "--", "stele", *words)
 

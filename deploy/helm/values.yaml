@@ -35,7 +35,8 @@ resources:
 # Settings in the cluster file's TOML syntax, such as "[http]\ntrusted_proxies = [\"10.0.0.9\"]".
 # To set deleted keys again at once, add "[documents]\nreuse_deleted_keys = true".
 # A change restarts the nodes one at a time. A setting that is removed reverts to its default.
-# `stele config set` cannot override these settings.
+# `stele config set` cannot override these settings. replication.copies can be raised, without a
+# restart, but never lowered.
 config: ""
 
 # Each application gets a Secret NAME-token-APPLICATION with a token and the CA certificate:
@@ -81,9 +82,19 @@ redis:
   port: 6379
 
 upgrade:
-  # Set this to the new cluster format (5 for Stele 0.2) to enable the new release's features. It
-  # runs `stele upgrade finalize`, after which you cannot roll back to the previous image.
+  # Set this to the new cluster format (see docs/upgrade.md) to enable the new release's features.
+  # It runs `stele upgrade finalize`, after which you cannot roll back to the previous image.
   finalizeFormat: 0
+
+# Replaces the CA, all certificates and the secret that signs tokens. Rotations are numbered from 1.
+rotation:
+  # Raise this by one to start a rotation. Old and new credentials then both work, and the token
+  # Secrets get a new token and both CA certificates.
+  start: 0
+  # Set this to the same number once applications have loaded them. Old credentials then fail.
+  finish: 0
+  # Set this to the same number to continue although nodes are down or old tokens are in use.
+  force: 0
 
 service:
   # ClusterIP, NodePort or LoadBalancer.

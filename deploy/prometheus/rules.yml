@@ -172,7 +172,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }} ({{ $labels.certificate }})"
-          do: "Run `stele renew {{ $labels.node }}`; no restart is needed. For the certificate that clients see, replace the files named under [tls]. `stele doctor` has details."
+          do: "Run `stele renew {{ $labels.node }}`; no restart is needed. For the CA, run `stele rotate start`. For the certificate that clients see, replace the files named under [tls]. `stele doctor` has details."
+      - alert: SteleTokenExpires
+        # Nodes export this only for tokens that are in use and near the end of their lifetime.
+        expr: min by (stele_cluster, token) (stele_expiring_token_seconds)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the token {{ $labels.token }} is in use, and expires in {{ $value | humanizeDuration }}"
+          do: "Give the application a new token under the same name. `stele doctor` names the client, and prints the command."
+      - alert: SteleRotationUnfinished
+        expr: max by (stele_cluster) (stele_credentials_rotating) == 1
+        for: 24h
+        labels: {severity: warning}
+        annotations:
+          summary: "a rotation started a day ago, and the old credentials still work"
+          do: "`stele rotate status` lists the old tokens in use. Give applications the new ca.crt and new tokens, then run `stele rotate finish`."
       - alert: SteleCorruption
         expr: increase(stele_scrub_corrupt_total[10m]) + increase(stele_corrupt_records_total[10m]) > 0
         labels: {severity: critical}

@@ -26,6 +26,8 @@ _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "restricted": (lifecycle.restricted, ""),
     "faults": (lifecycle.faults, ""),
     "settings": (changes.settings, ""),
+    "copies": (changes.copies, ""),
+    "rotation": (changes.rotation, ""),
     "monitoring": (monitoring.monitoring, ""),
     "secrets": (recovery.own_secrets, ""),
     "backup": (recovery.backup, "s3"),

@@ -43,7 +43,7 @@ def succeeded(monitor: LoadMonitor) -> bool:
     return monitor.end() and not monitor.failures
 
 
-def _expect_failure(action: Callable[[], object], text: str) -> None:
+def expect_failure(action: Callable[[], object], text: str) -> None:
     try:
         action()
     except ClusterError as error:
@@ -77,7 +77,7 @@ def _bad_setting(release: Release) -> None:
         expect(not status.get("readyReplicas"), "the controller is unready")
     else:
         before = release.uids()
-        _expect_failure(partial(release.deploy, config=_INVALID_CONFIG), "pre-upgrade hooks failed")
+        expect_failure(partial(release.deploy, config=_INVALID_CONFIG), "pre-upgrade hooks failed")
         expect(release.uids() == before, "no pod restarts for a rejected setting")
     release.restart(f"{NAME}-0")
     settings = release.kubectl("exec", f"{NAME}-0", "--", "grep", "idle_", "/etc/stele/node.stele")
@@ -123,7 +123,7 @@ def restricted(setup: Setup) -> bool:
         release.kubectl("create", "quota", "team", f"--hard={quota}")
         release.kubectl("create", "rolebinding", "team", "--clusterrole=admin", "--user=team")
         release.user = "team"
-        _expect_failure(partial(release.kubectl, "get", "nodes"), "Forbidden")
+        expect_failure(partial(release.kubectl, "get", "nodes"), "Forbidden")
         # As in a subchart, whose parent may have a Secret with the release's name.
         release.create("Secret", NAME, stringData={"password": "unrelated"})
         release.deploy(
@@ -156,7 +156,7 @@ def _evict(release: Release, pod: str) -> None:
         release.restart(pod, "create", f"--raw={path}", f"--filename={file}")
 
 
-def _lose_volume(release: Release, pod: str) -> None:
+def lose_volume(release: Release, pod: str) -> None:
     release.kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
     release.restart(pod, "delete", "pod", pod, "--grace-period=0", "--force")
 
@@ -194,7 +194,7 @@ def faults(setup: Setup) -> bool:
             update = {"image": {"name": setup.later or setup.image}, "podLabels": {"round": "2"}}
             monitor.run_step("rolling update", partial(release.deploy, **update))
             monitor.run_step("pod evicted", partial(_evict, release, f"{NAME}-1"))
-            monitor.run_step("volume lost", partial(_lose_volume, release, f"{NAME}-2"))
+            monitor.run_step("volume lost", partial(lose_volume, release, f"{NAME}-2"))
             monitor.run_step("tokens revoked", partial(_narrow_and_remove_token, release))
             monitor.run_step("Secret deleted", partial(_lose_secret, release))
             good = succeeded(monitor)
@@ -251,9 +251,13 @@ def _finalize(release: Release, load: Load) -> None:
     before, newest = _cluster_formats(release)
     previous = release.setup.previous_release.format
     expect(before == previous, f"the format stays {previous} until the values change it")
+    published = partial(release.secret, f"{NAME}-nodes")
+    expect(f"{NAME}-0.stele" in published(), "the previous chart can still read the node files")
     release.deploy(upgrade={"finalizeFormat": newest})
+    expect(f"{NAME}-0.stele" not in published(), "the node files are packed")
     expect(_cluster_formats(release)[0] == newest, "the upgrade is finalized")
     load.note_finalized()
+    release.restart(f"{NAME}-1")
 
 
 def _retire_and_shrink(release: Release) -> None:

@@ -122,6 +122,25 @@ def _new_identity(release: Release) -> dict[str, str]:
     return files
 
 
+def _rotate_regions(first: Release, other: Release) -> None:
+    """Rotate the credentials of two regions, as the manual describes."""
+    secret = partial(first.secret, f"{NAME}-cluster")
+    old = secret()["ca.crt"]
+    for release in (first, other):
+        release.submit({"rotation": {"start": 1}})
+    other.wait_for_log("needs the new CA of region eu")
+    until("the new CA exists", lambda: secret()["ca.crt"] != old)
+    other.replace_secret("identity", other.secret("identity") | {"ca.key": secret()["ca.key"]})
+    for release in (first, other):
+        release.wait()
+    for release in (first, other):
+        release.submit({"rotation": {"start": 1, "finish": 1}})
+    for release in (first, other):
+        release.wait()
+    new = other.secret(f"{NAME}-cluster")["ca.crt"]
+    expect(new == secret()["ca.crt"] and old not in new, "both regions trust only the new CA")
+
+
 def _lose_region(survivor: Release, lost: Release, written: Sequence[Operation]) -> None:
     lost.remove()
     wrong = clients.wrong_documents(survivor, written)
@@ -159,7 +178,7 @@ def _failed_only_to_confirm_misses(monitor: LoadMonitor, history: Sequence[Opera
 
 
 def regions(setup: Setup) -> bool:
-    """Run two regions in two namespaces, grow one, and delete the other."""
+    """Run two regions in two namespaces, grow one, rotate the credentials, and delete the other."""
     with namespace("eu", setup) as eu, namespace("us", setup) as us:
         identity, both = _new_identity(eu), {"eu": eu, "us": us}
         places = {name: {"namespace": release.namespace} for name, release in both.items()}
@@ -168,10 +187,11 @@ def regions(setup: Setup) -> bool:
             release.deploy(region=name, regions=places, existingSecret="identity")
         eu.wait_until_healthy()
         say("installed both regions")
-        clients.start_pod(us)
         with clients.inside(eu) as load:
             monitor = LoadMonitor({"eu": load})
             monitor.run_step("eu: 3 to 4 nodes", partial(eu.deploy, nodes=4, names=["eu.example"]))
+            monitor.run_step("rotation", partial(_rotate_regions, eu, us))
+            clients.start_pod(us)
             written = clients.write_ledger(us)
             until("us has replicated to eu", lambda: not clients.wrong_documents(eu, written))
             monitor.run_step("us is deleted", partial(_lose_region, eu, us, written))

@@ -187,6 +187,27 @@ def test_renewal_completes_the_file_of_a_member_that_an_older_secret_lacks(files
     assert has_key((tmp_path / "docs-3.stele").read_text())
 
 
+def test_node_file_keeps_its_first_replication_factor(start):
+    problem, settings = start("replication = {copies = 5}")
+    assert (problem, settings.replication.copies) == ("", 3)
+
+
+def test_a_secret_from_before_a_rotation_is_never_used(files):
+    published = Cluster(files, State()).for_pods(PROD)
+    store = Store(Secrets({"docs-cluster": files, "docs-nodes": published}), PROD)
+    assert store.load().files == files
+    table = "\n[trust]\n"
+    published["operator.stele"] = files["operator.stele"].replace(table, f"{table}generation = 1\n")
+    with pytest.raises(Blocked, match="docs-cluster predates the last step of rotation 1"):
+        store.load()
+
+
+def test_a_rotation_does_not_adopt_gossiped_addresses(files):
+    cluster = Cluster(files, State())
+    moved = {name: text.replace(PROD.host(1), "other.example") for name, text in files.items()}
+    assert cluster.rotated(moved) == cluster.edited(files)
+
+
 def test_a_corrupt_secret_blocks_the_controller(files):
     data = Cluster(files, State()).to_secret() | {"node-files": "AAAA"}
     with pytest.raises(Blocked, match="docs-cluster is corrupt: the key node-files"):

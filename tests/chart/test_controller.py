@@ -23,6 +23,7 @@ from deploy.helm.stele_chart.plan import (
     zone_for,
 )
 from deploy.helm.stele_chart.release import Release
+from deploy.helm.stele_chart.rotation import Stage
 from deploy.helm.stele_chart.shutdown import replicas_of
 from deploy.helm.stele_chart.state import State
 
@@ -228,6 +229,57 @@ def test_certificates_are_renewed_after_a_month_or_when_host_names_change():
     assert step_for(now_s=month).action is Action.RENEW
     assert step_for(now_s=month, layout=None, pods={}).action is Action.WAIT
     assert step_for(now_s=NOW_S + OVERDUE_S + 1, layout=None).action is Action.RENEW
+
+
+def test_copies_are_raised_after_nodes_have_joined_and_are_never_lowered():
+    def step(wanted, current, nodes=3):
+        state = replace(SETTLED, accepted={"replication": {"copies": wanted}})
+        layout = replace(Model(3).layout(), copies=current)
+        values = {"config": f"replication.copies = {wanted}"}
+        return step_for(nodes, values, state=state, layout=layout)
+
+    assert step(3, 1) == Step(Action.RAISE_COPIES, detail="3")
+    assert step(3, 3).action is step(3, 0).action is Action.DONE
+    assert step(5, 3, nodes=5).action is Action.SCALE
+    assert step_for(layout=replace(Model(3).layout(), copies=1)).action is Action.DONE
+    with pytest.raises(Blocked, match="cannot be lowered from 3 to 1"):
+        step(1, 3)
+    with pytest.raises(Blocked, match="Raise `nodes`"):
+        step(5, 3)
+
+
+@pytest.mark.parametrize(
+    ("start", "finish", "stage", "is_confirmed", "command"),
+    [
+        (0, 0, Stage(), True, ""),
+        (1, 0, Stage(), True, "start"),
+        (1, 1, Stage(1, "overlap"), False, "start"),
+        (1, 0, Stage(1, "overlap"), True, ""),
+        (1, 1, Stage(1, "overlap"), True, "finish"),
+        (2, 1, Stage(1), False, "finish"),
+        (1, 1, Stage(1), True, ""),
+        (2, 1, Stage(1), True, "start"),
+        # The values were rolled back.
+        (0, 0, Stage(1, "overlap"), True, ""),
+        (0, 0, Stage(1, "switching"), False, "finish"),
+        (0, 0, Stage(1), True, ""),
+    ],
+)
+def test_rotation_follows_the_values_but_never_goes_back(
+    start, finish, stage, is_confirmed, command
+):
+    state = replace(SETTLED, confirmed_stage=stage.number - (not is_confirmed))
+    values = {"rotation_start": start, "rotation_finish": finish}
+    step = step_for(values=values, stage=stage, state=state)
+    assert step == Step(Action.ROTATE if command else Action.DONE, detail=command)
+
+
+@pytest.mark.parametrize(("force", "action"), [(1, Action.WAIT), (2, Action.ROTATE)])
+def test_only_the_forced_rotation_starts_while_a_node_is_down(force, action):
+    values = {"rotation_start": 2, "rotation_finish": 1, "rotation_force": force}
+    state = replace(SETTLED, confirmed_stage=Stage(1).number)
+    pods = {**Model(3).observed().pods, 1: Pod()}
+    assert step_for(values=values, stage=Stage(1), state=state, pods=pods).action is action
 
 
 def test_regions_can_be_removed_but_not_added():

@@ -123,10 +123,11 @@ def test_rules_and_dashboard_use_only_exported_metrics(two):
     families = text_string_to_metric_families(exposed(two, "a1"))
     suffixes = ("", "_total", "_count", "_bucket")
     known = {f"{one.name}{suffix}" for one in families for suffix in suffixes}
-    # Only secure nodes export certificate expiry, and only `stele prometheus backup` exports the
-    # age of a backup.
+    # Only secure nodes export metrics on credentials, and only `stele prometheus backup` exports
+    # the age of a backup.
     others = ("certificate_expires", "backup_complete")
     known |= {*recorded(), *(f"stele_{name}_timestamp_seconds" for name in others)}
+    known |= {"stele_expiring_token_seconds", "stele_credentials_rotating"}
     known |= set(names_in(Health(0).metrics(0)))
     # The Redis port is off in this cluster.
     known |= {f"{one.name}{suffix}" for one in RedisMetrics().collect() for suffix in suffixes}

@@ -97,6 +97,7 @@ def test_alerts_advise_only_commands_that_work_in_a_pod():
     assert advice.items() >= yaml.safe_load((CHART / "prometheus-advice.yml").read_text()).items()
     for text in advice.values():
         assert not re.search(r"`(stele (start|restart|replace|renew|logs)|journalctl)", text)
+        assert not re.search(r"`stele rotate (start|finish)", text)
 
 
 def test_regions_of_one_cluster_share_their_prometheus_label():
@@ -129,6 +130,9 @@ def test_helm_lint_passes():
     ("values", "message"),
     [
         (["nodes=2"], "values don't meet"),
+        (["nodes=401"], "values don't meet"),
+        (["rotation.finish=1"], "start the rotation first"),
+        (["rotation.start=2"], "finish each rotation before"),
         (["node=5"], "values don't meet"),
         (["storage.class=a", "storage.provisioner=b"], "only one of them"),
         (["tokens.shop.allow={write}"], "values don't meet"),
@@ -158,6 +162,25 @@ def test_scaling_changes_the_replica_count_but_not_the_pod_template():
     )
     assert (before["replicas"], after["replicas"]) == (5, 7)
     assert before["template"] == after["template"]
+
+
+def test_more_copies_and_a_rotation_restart_no_node():
+    before = rendered("config=[replication]\ncopies = 1")
+    after = rendered("config=[replication]\ncopies = 3  # more", "rotation.start=1")
+    assert before["StatefulSet", "docs"]["spec"] == after["StatefulSet", "docs"]["spec"]
+    release = controller_release(after)
+    assert (release.tables(), release.rotation_start) == ({"replication": {"copies": 3}}, 1)
+
+
+def test_prometheus_scrapes_the_controller_also_while_it_is_not_ready():
+    manifests = rendered(*RELEASED)
+    monitor = manifests["ServiceMonitor", "docs"]["spec"]
+    service = manifests["Service", "docs-controller"]
+    pod = manifests["Deployment", "docs-controller"]["spec"]["template"]
+    assert monitor["selector"]["matchLabels"].items() <= service["metadata"]["labels"].items()
+    assert service["spec"]["selector"].items() <= pod["metadata"]["labels"].items()
+    assert monitor["endpoints"][1]["port"] == service["spec"]["ports"][0]["name"]
+    assert service["spec"]["publishNotReadyAddresses"]
 
 
 def test_helm_upgrade_does_not_modify_existing_jobs_or_pods_or_the_mounted_config_map():

@@ -72,6 +72,11 @@ SteleProviderAway 1s 120s 131s warning
 SteleCertificateEnds 1s 9s 13s warning
     stele_certificate_expires_timestamp_seconds{certificate="node"} 2592010x99
     stele_certificate_expires_timestamp_seconds{certificate="clients"} 2592010x99
+SteleTokenExpires 1m 6m 8m warning token
+    stele_expiring_token_seconds{token="shop"} _ _ 1740-60x9
+    stele_expiring_token_seconds{token="shop",node="a2"} _ _ 1740-60x9
+SteleRotationUnfinished 1h 24h 26h warning stele_cluster
+    stele_credentials_rotating 0 1x30
 SteleCorruption 1s 9s 12s critical
     stele_scrub_corrupt_total 0x9 1x99
     stele_corrupt_records_total 0x9 0x99

@@ -6,6 +6,7 @@ Decisions, without IO:
     release.py     the chart's values, and the names that follow from them
     settings.py    merging the `config` value into cluster files
     packing.py     fitting the node files into a Secret
+    rotation.py    how a rotation of the credentials continues
     state.py       the cluster's files and the controller's state, as kept in a Secret
     plan.py        the controller's next step, and when a terminating node may stop
     tokens.py      which application tokens to issue and revoke

@@ -84,6 +84,7 @@ def layout_of(views: list[Tables]) -> Layout | None:
         members={ordinal_of(member["id"]): member["zone"] for member in own["members"]},
         stable=own["phase"] == "stable",
         leaving=frozenset(ordinal_of(m["id"]) for m in own["members"] if m.get("leaving")),
+        copies=own.get("copies", 0),
         coordinator=ordinal_of(newest["begins_at"]),
         known_by=frozenset(ordinal_of(node) for node in epochs if epochs[node] == own["epoch"]),
     )

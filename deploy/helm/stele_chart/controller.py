@@ -9,10 +9,12 @@ import resource
 import signal
 import sys
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import datetime
 from itertools import count
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any, Final, assert_never
 
 from . import cli
@@ -23,13 +25,18 @@ from .kube import ZONE_LABEL, Forbidden, Kubernetes, Object, data_of, pod_of
 from .plan import Action, Layout, Observed, Pod, Step, founder_zone, next_step, zone_for
 from .release import Release, zone_name
 from .reporting import Reporter, log, serve_metrics
-from .settings import copies_of
+from .rotation import Stage, describe_obstacles, is_forced
+from .settings import copies_of, with_copies
 from .state import Cluster, State, check_can_create, has_key, stamp_of
 from .store import Store
 from .tokens import LIFETIME_DAYS, Change, changes_for, read_token, rights_of
 
 REVISION: Final = "stele/revision"
 STAMP: Final = "stele/cluster"
+#: On volume claims: the first replication factor, with which a lost Secret is derived again.
+FOUNDING_COPIES: Final = "stele/founding-copies"
+#: The cluster format from which credentials can be rotated and copies raised.
+_ONLINE_CHANGES_FORMAT: Final = 6
 _BUSY_POLL_S: Final = 2.0
 _IDLE_POLL_S: Final = 15.0
 
@@ -89,8 +96,7 @@ class Reconciliation:
         if cluster is None:
             return seen
         self._cluster = cluster
-        addresses = {n: pod.address for n, pod in pods.items() if pod.address}
-        self._admin = Admin(cluster.operator, addresses)
+        self._connect(pods)
         layout = self._admin.layout()
         leaving = layout.leaving & layout.known_by if layout else ()
         return replace(
@@ -99,10 +105,16 @@ class Reconciliation:
             files=files,
             regions=frozenset(cluster.regions),
             layout=layout,
+            stage=cluster.stage,
+            founding_copies=copies_of(cluster.operator),
             undrained=frozenset(
                 n for n in leaving if self._admin.request(n, "GET", "status")["stage"] == "serving"
             ),
         )
+
+    def _connect(self, pods: Mapping[int, Pod]) -> None:
+        addresses = {n: pod.address for n, pod in pods.items() if pod.address}
+        self._admin = Admin(self._cluster.operator, addresses)
 
     def _publish(self) -> None:
         """Write the Secret that pods mount, and prompt waiting pods to reload it."""
@@ -135,9 +147,7 @@ class Reconciliation:
             case Action.CREATE:
                 self._create()
             case Action.STAMP:
-                for claim in map(release.claim, nodes):
-                    stamp = self._cluster.stamp
-                    self._kubernetes.annotate("persistentvolumeclaims", claim, STAMP, stamp)
+                self._stamp(nodes)
             case Action.ADD:
                 self._edit_files(
                     "add", release.place(nodes[0], self._zone_for(nodes[0])), "--no-wait"
@@ -166,11 +176,29 @@ class Reconciliation:
                 self._renew_certificates()
             case Action.RESTORE:
                 self._restore()
+            case Action.ROTATE:
+                self._rotate(step.detail)
+            case Action.RAISE_COPIES:
+                self._raise_copies(int(step.detail))
             case Action.DONE:
                 self._check_identity()
                 self._finalize_upgrade()
             case _:
                 assert_never(step.action)
+
+    def _stamp(self, nodes: tuple[int, ...]) -> None:
+        annotations = {STAMP: self._cluster.stamp, FOUNDING_COPIES: str(self._seen.founding_copies)}
+        for claim in map(self._release.claim, nodes):
+            patch = {"metadata": {"annotations": annotations}}
+            self._kubernetes.request("PATCH", "persistentvolumeclaims", claim, patch)
+
+    def _founding_copies(self) -> int:
+        """Return the replication factor that the cluster had, or will have, when created."""
+        for name in map(self._release.claim, self._seen.claims):
+            claim = self._kubernetes.get("persistentvolumeclaims", name) or {"metadata": {}}
+            if copies := claim["metadata"].get("annotations", {}).get(FOUNDING_COPIES):
+                return int(copies)
+        return copies_of(self._release.tables())
 
     def _scale(self, replicas: int) -> None:
         # The resource version makes this fail if a new manifest was applied in the meantime.
@@ -214,6 +242,7 @@ class Reconciliation:
             stamp=stamp_of(cluster_id, derived=True) if derived else "",
         )
         if derived:
+            tables = with_copies(tables, self._founding_copies())
             regions, founders = sorted(release.regions) or [""], range(copies_of(tables))
             places = [release.place(n, founder_zone(n), r) for r in regions for n in founders]
         else:
@@ -221,6 +250,8 @@ class Reconciliation:
         options = [f"--node={place}" for place in places] + ["--same-ca"] * derived
         options += [f"--name={name}" for name in release.names]
         created = Cluster(cli.create(release.name, options, tables, identity_files), State())
+        if derived:
+            self._store.check_not_retired(created, release.existing_secret)
         # Each region issues the certificates of its own nodes.
         others = {
             f"{node}.stele"
@@ -230,7 +261,7 @@ class Reconciliation:
         self._save(
             replace(created, files={k: v for k, v in created.files.items() if k not in others}),
             derived=derived,
-            accepted=tables,
+            accepted=release.tables(),
             names=sorted(release.names),
             renewed_s=seen.now_s,
             restore_pending=bool(release.restore_from),
@@ -271,6 +302,63 @@ class Reconciliation:
         self._save(self._cluster.edited(result.files))
         result.check()
         self._save(self._cluster, names=sorted(release.names), renewed_s=self._seen.now_s)
+
+    def _raise_copies(self, copies: int) -> None:
+        self._require_format("Raising replication.copies")
+        # Chart 0.2.0 did not record the first replication factor.
+        self._stamp(tuple(self._layout.members))
+        self._admin.request(self._layout.coordinator, "POST", "layout/copies", {"copies": copies})
+
+    def _require_format(self, change: str) -> None:
+        self._finalize_upgrade()
+        current = self._admin.request(min(self._layout.known_by), "GET", "upgrade")["format"]
+        if current < _ONLINE_CHANGES_FORMAT:
+            raise Blocked(
+                f"{change} needs cluster format {_ONLINE_CHANGES_FORMAT}, but the cluster has "
+                f"{current}. Upgrade the image, and set upgrade.finalizeFormat."
+            )
+
+    def _rotate(self, command: str) -> None:
+        """Send the saved stage of a rotation to the nodes, and save the next stage."""
+        release, stage = self._release, self._cluster.stage
+        words = ["rotate", command, "--one-step", "--output=json"]
+        words += ["--force"] * is_forced(release, stage, command)
+        with NamedTemporaryFile("w", encoding="utf-8") as file:
+            if command == "start" and stage.phase == "complete":
+                self._require_format("A rotation")
+                if successor := self._supplied_ca_key(stage.generation + 1):
+                    print(successor, file=file, flush=True)
+                    words.append(f"--from={file.name}")
+            result = cli.run(self._cluster.files, *words)
+        if result.error:
+            is_waiting = '"phase"' in result.output
+            raise Transient(
+                describe_obstacles(json.loads(result.output)) if is_waiting else result.error
+            )
+        self._save(self._cluster.rotated(result.files))
+        for n in self._seen.pods:
+            # This makes the kubelet refresh the operator file that the preStop hook uses.
+            self._kubernetes.annotate("pods", release.pod(n), "stele/woken", str(time.time()))
+        if json.loads(result.output)["done"]:
+            if command == "start":
+                # Only the operator's new certificate gets tokens that outlast the rotation.
+                self._connect(self._seen.pods)
+                for name in release.tokens:
+                    self._issue(min(self._layout.known_by), name)
+            self._save(self._cluster, confirmed_stage=stage.number)
+
+    def _supplied_ca_key(self, generation: int) -> str:
+        """Return the next ca.key from `existingSecret`; empty if this release generates it."""
+        release = self._release
+        identity = self._store.identity() if release.existing_secret else None
+        if identity and Stage.of_files(identity[1]).generation == generation:
+            return identity[1]["ca.key"]
+        if release.regions and release.region != (first := min(release.regions)):
+            raise Blocked(
+                f"Rotation {generation} needs the new CA of region {first}. Start it there, then "
+                f"copy ca.key from that release's cluster Secret to {release.existing_secret}."
+            )
+        return ""
 
     def _restore(self) -> None:
         if source := self._release.restore_from:

@@ -20,6 +20,8 @@ from typing import Final, NamedTuple
 
 from .errors import Blocked, Transient
 from .release import Release
+from .rotation import Stage, is_forced, next_command
+from .settings import copies_of
 from .state import State
 
 _DAY_S: Final = 86_400
@@ -62,6 +64,8 @@ class Layout:
     coordinator: int = 0
     #: The nodes that reported this epoch.
     known_by: frozenset[int] = frozenset()
+    #: The replication factor; 0 if the nodes are too old to report it.
+    copies: int = 0
 
 
 @dataclass(frozen=True)
@@ -85,6 +89,9 @@ class Observed:
     layout: Layout | None = None
     #: The leaving members that still accept clients.
     undrained: frozenset[int] = frozenset()
+    #: The stage of the credentials, and the replication factor, in the cluster's files.
+    stage: Stage = field(default_factory=Stage)
+    founding_copies: int = 3
 
 
 class Action(StrEnum):
@@ -105,6 +112,8 @@ class Action(StrEnum):
     ACCEPT = "accept the settings"
     RENEW = "renew the certificates"
     RESTORE = "restore"
+    ROTATE = "rotate"
+    RAISE_COPIES = "raise the replication factor to"
     DONE = "done"
 
 
@@ -114,7 +123,8 @@ class Step(NamedTuple):
     action: Action
     #: The ordinals that the step applies to. For SCALE, all ordinals that should have a pod.
     nodes: tuple[int, ...] = ()
-    #: For WAIT, what is awaited. For FORGET_REGION, the region.
+    #: For WAIT, what is awaited. For FORGET_REGION, the region. For ROTATE, the subcommand. For
+    #: RAISE_COPIES, the number.
     detail: str = ""
 
 
@@ -140,12 +150,17 @@ def next_step(release: Release, seen: Observed) -> Step:  # noqa: PLR0911 (a lis
         return _wait("a node to respond")
     if unstamped := tuple(n for n in sorted(members) if seen.claims.get(n) == ""):
         return Step(Action.STAMP, unstamped)
+    command = next_command(release, seen.stage, seen.state.confirmed_stage)
+    if is_forced(release, seen.stage, command) and seen.files >= members.keys():
+        return Step(Action.ROTATE, detail=command)
     return (
         _region_step(release, seen)
         or _membership_step(release, seen, seen.layout)
         or _rollout_step(release, seen)
         or _cleanup_step(release, seen, seen.layout)
         or _maintenance_step(release, seen, seen.state)
+        or _copies_step(release, seen.layout.copies or seen.founding_copies)
+        or Step(Action.DONE)
     )
 
 
@@ -233,12 +248,32 @@ def _cleanup_step(release: Release, seen: Observed, layout: Layout) -> Step | No
     return None
 
 
-def _maintenance_step(release: Release, seen: Observed, state: State) -> Step:
+def _maintenance_step(release: Release, seen: Observed, state: State) -> Step | None:
     if state.accepted != release.tables():
         return Step(Action.ACCEPT)
+    command = next_command(release, seen.stage, state.confirmed_stage)
+    # Nodes reject renewed certificates of a stage that they have not reached.
+    if state.confirmed_stage < seen.stage.number:
+        return Step(Action.ROTATE, detail=command)
     if state.names != sorted(release.names) or state.renewed_s < seen.now_s - RENEW_AFTER_S:
         return Step(Action.RENEW)
-    return Step(Action.RESTORE if state.restore_pending else Action.DONE)
+    if state.restore_pending:
+        return Step(Action.RESTORE)
+    return Step(Action.ROTATE, detail=command) if command else None
+
+
+def _copies_step(release: Release, current: int) -> Step | None:
+    wanted = copies_of(release.tables(), current)
+    if wanted < current:
+        raise Blocked(
+            f"replication.copies cannot be lowered from {current} to {wanted}. Set it to {current} "
+            "in `config`."
+        )
+    if wanted > release.nodes:
+        raise Blocked(
+            f"replication.copies is {wanted}, but there are {release.nodes} nodes. Raise `nodes`."
+        )
+    return Step(Action.RAISE_COPIES, detail=str(wanted)) if wanted > current else None
 
 
 def founder_zone(ordinal: int) -> str:

@@ -48,6 +48,10 @@ class Release:
     restore_from: str = ""
     #: The cluster format that an upgrade should be finalized to; 0 means do not finalize.
     finalize_format: int = 0
+    #: The numbers of the last rotation to start, of the last to finish, and of the one to force.
+    rotation_start: int = 0
+    rotation_finish: int = 0
+    rotation_force: int = 0
 
     @classmethod
     def from_environment(cls) -> "Release":

@@ -13,7 +13,7 @@ Tables = dict[str, Any]
 
 _NOT_SETTINGS: Final = ("node", "trust", "credentials")
 _RESERVED: Final = (*_NOT_SETTINGS, "cluster_id", "secure", "insecure")
-#: Replication settings that determine where documents are stored, and so can never change.
+#: Nodes compute the first layout from these replication settings, so files keep them for good.
 _FIXED: Final = ("copies", "partitions")
 _COPIES_DEFAULT: Final = 3
 #: Settings that follow the values even if those omit them. The chart opens the Redis port, mounts
@@ -50,17 +50,26 @@ def pinned(keys: Collection[str]) -> str:
     return ",".join(sorted({*keys, *_ALWAYS_PINNED}))
 
 
-def copies_of(tables: Tables) -> int:
-    copies = tables.get("replication", {}).get("copies")
-    return copies if isinstance(copies, int) else _COPIES_DEFAULT
+def copies_of(tables: Tables, default: int = _COPIES_DEFAULT) -> int:
+    replication = tables.get("replication")
+    copies = replication.get("copies") if isinstance(replication, dict) else None
+    return copies if isinstance(copies, int) else default
+
+
+def with_copies(tables: Tables, copies: int) -> Tables:
+    return _merged(tables, {"replication": {"copies": copies}})
 
 
 def configured(file: Tables, wanted: Tables, previous_keys: Collection[str]) -> Tables:
     """Return a cluster file with the wanted settings. Other previous keys revert to defaults.
 
+    The file keeps its number of copies, because the controller raises that in the layout.
+
     Raises:
-        ValueError: The settings change the number of copies or partitions.
+        ValueError: The settings change the number of partitions, or lower that of copies.
     """
+    if copies_of(wanted, 0) > copies_of(file):
+        wanted = with_copies(wanted, copies_of(file))
     stale = set(previous_keys) - {f"replication.{key}" for key in _FIXED}
     kept = {
         name: {key: value for key, value in table.items() if f"{name}.{key}" not in stale}

@@ -11,6 +11,7 @@ from typing import Final
 from .errors import Blocked
 from .packing import SECRET_BYTES_MAX, is_node_file, pack, size_of, split_credentials, unpack
 from .release import Release, ordinal_of
+from .rotation import Stage
 from .settings import Tables, configured, keys_of, to_toml, with_settings_of
 
 OPERATOR_FILE: Final = "operator.stele"
@@ -43,6 +44,8 @@ class State:
     restore_pending: bool = False
     #: The cluster format that the nodes are known to have reached.
     finalized_format: int = 0
+    #: The number of the last stage of a rotation that the nodes have confirmed.
+    confirmed_stage: int = 0
 
 
 @dataclass(frozen=True)
@@ -83,6 +86,10 @@ class Cluster:
     @property
     def id(self) -> str:
         return str(self.operator["cluster_id"])
+
+    @property
+    def stage(self) -> Stage:
+        return Stage.of_files(self.files)
 
     @property
     def stamp(self) -> str:
@@ -126,6 +133,15 @@ class Cluster:
         accepted yet, and would outlive a rollback.
         """
         return replace(self, files=_with_settings(files, self.operator))
+
+    def rotated(self, files: Mapping[str, str]) -> "Cluster":
+        """Return the cluster with the credentials in these files, but the same nodes.
+
+        Commands copy gossiped addresses into the files, and a stolen node file can alter those.
+        """
+        shared = split_credentials(self.files[OPERATOR_FILE])[0]
+        credentials = split_credentials(files[OPERATOR_FILE])[1]
+        return self.edited({**files, OPERATOR_FILE: shared + credentials})
 
     def with_blank_files(self, release: Release, zones: Mapping[int, str]) -> dict[str, str]:
         """Return the files, plus one for each of these members, for `stele renew` to complete.

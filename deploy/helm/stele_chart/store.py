@@ -12,6 +12,8 @@ Rules
 1. The cluster's files are used only if they describe this release's own pods. A Secret that was
    copied from another release would otherwise let this controller change that release's nodes.
 2. A Secret is updated only if nobody has changed it since it was read.
+3. Files from before a step of a rotation are never used. A pod that started with them would accept
+   the retired credentials, and its peers would reject it.
 """
 
 import tomllib
@@ -21,7 +23,8 @@ from dataclasses import replace
 from .errors import Blocked
 from .kube import Kubernetes, Object, data_of
 from .release import Release
-from .state import IDENTITY_FILES, OPERATOR_FILE, Cluster, foreign_owner, is_cluster
+from .rotation import Stage
+from .state import IDENTITY_FILES, OPERATOR_FILE, OWNER_FILE, Cluster, foreign_owner, is_cluster
 
 
 class Store:
@@ -70,7 +73,22 @@ class Store:
                 "owns it, revert the change of fullnameOverride, region or regions. To restore a "
                 "backup here, copy the Secret under another name and set restore.identitySecret."
             )
+        self.check_not_retired(cluster, name)
         return cluster
+
+    def check_not_retired(self, cluster: Cluster, source: str) -> None:
+        """Raise Blocked if the pods have newer credentials than the Secret `source` (rule 3)."""
+        published = data_of(self.read(f"{self._release.name}-nodes"))
+        if published.get(OWNER_FILE) != self._release.owner:
+            return
+        operator = tomllib.loads(published.get(OPERATOR_FILE, ""))
+        stage = Stage.of(operator.get("trust", {}))
+        if operator.get("cluster_id") == cluster.id and cluster.stage.number < stage.number:
+            raise Blocked(
+                f"The Secret {source} predates the last step of rotation {stage.generation}, so "
+                "nothing was changed. Restore a copy from after that step. Without such a copy, "
+                "restore a backup into a new release."
+            )
 
     def _legacy_secret(self) -> Object | None:
         release = self._release

@@ -66,6 +66,14 @@ jobs:
 {{- if and $v.backup.url (eq (trimSuffix "/" ($v.backup.url | default "")) (trimSuffix "/" ($v.restore.from | default ""))) }}
 {{- fail "backup.url equals restore.from, so this release would write into another cluster's backup; choose another prefix" }}
 {{- end }}
+{{- with $v.rotation }}
+{{- if or (gt (int .finish) (int .start)) (gt (int .force) (int .start)) }}
+{{- fail (printf "rotation.finish and rotation.force cannot exceed rotation.start, which is %d; start the rotation first" (int .start)) }}
+{{- end }}
+{{- if gt (sub .start .finish) 1 }}
+{{- fail (printf "rotation.start is %d, but rotation.finish is %d; finish each rotation before you start the next" (int .start) (int .finish)) }}
+{{- end }}
+{{- end }}
 {{- if and $v.backup.url $v.backup.size }}
 {{- fail "backup.url and backup.size name two backup targets; set only one" }}
 {{- end }}
@@ -86,7 +94,9 @@ jobs:
 {{- if or .Values.auth.jwks.secret .Values.auth.jwks.configMap }}
 {{- $_ := set $settings "auth" (dict "jwks" (printf "/jwks/%s" .Values.auth.jwks.key)) }}
 {{- end }}
-{{- dict "name" (include "stele.fullname" .) "namespace" .Release.Namespace "config" .Values.config "settings" $settings | toJson }}
+{{- /* The controller raises the replication factor. Restarting nodes with one copy would fail requests. */}}
+{{- $config := regexReplaceAll `(?m)^[ \t]*(replication\.)?copies[ \t]*=[ \t]*[0-9]+[ \t]*(#.*)?\r?$` (.Values.config | default "") "" }}
+{{- dict "name" (include "stele.fullname" .) "namespace" .Release.Namespace "config" $config "settings" $settings | toJson }}
 {{- end }}
 
 {{- /* STELE_RELEASE for the controller, without the revision. */}}
@@ -103,6 +113,7 @@ jobs:
 {{- $tokens := include "stele.tokens" . | fromJson }}
 {{- include "stele.nodeRelease" . | fromJson | merge (dict
   "instance" .Release.Name
+  "config" $v.config
   "nodes" (int $v.nodes)
   "region" ($v.region | default "")
   "regions" $regions
@@ -113,6 +124,9 @@ jobs:
   "identity_secret" ($v.restore.identitySecret | default "")
   "restore_from" ($v.restore.from | default "")
   "finalize_format" (int $v.upgrade.finalizeFormat)
+  "rotation_start" (int ($v.rotation).start)
+  "rotation_finish" (int ($v.rotation).finish)
+  "rotation_force" (int ($v.rotation).force)
 ) | toJson }}
 {{- end }}
 

@@ -1,5 +1,6 @@
 """Clients of a release: in a pod, as an application would run, or on this machine."""
 
+import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -44,8 +45,11 @@ def start_pod(release: Release) -> None:
 
 def python(release: Release, program: str, *arguments: str, stdin: str = "") -> str:
     """Run a program in the pod, and return its output."""
+    # `kubectl exec` does not always pass on the end of the input, so the input is sent as one line.
+    program = f"import io, json, sys; sys.stdin = io.StringIO(json.loads(input()))\n{program}"
+    line = f"{json.dumps(stdin)}\n"
     return release.kubectl(
-        "exec", "-i", _POD, "--", "python", "-c", program, *arguments, stdin=stdin
+        "exec", "-i", _POD, "--", "python", "-c", program, *arguments, stdin=line
     )
 
 

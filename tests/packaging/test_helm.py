@@ -119,6 +119,8 @@ def test_failed_backup_keeps_its_pod_and_a_stuck_one_does_not_block_the_next():
     pod = backup["template"]["spec"]
     assert pod["restartPolicy"] == restore["template"]["spec"]["restartPolicy"] == "Never"
     assert 0 < pod["activeDeadlineSeconds"] < backup["activeDeadlineSeconds"] < 24 * 3600
+    short = rendered(S3, "backup.deadlineSeconds=60")["CronJob", "docs-backup"]["spec"]
+    assert short["jobTemplate"]["spec"]["activeDeadlineSeconds"] >= 60 + 120
     assert "activeDeadlineSeconds" not in restore | restore["template"]["spec"]
 
 

@@ -49,16 +49,17 @@ spec:
       backoffLimit: 3
       {{- /*
       A stuck backup would block all later ones. At a Job's deadline Kubernetes deletes the pod and
-      its log, so the pod has an earlier deadline, after which it is kept.
+      its log, so the pod has an earlier deadline, after which it is kept. The margin covers the
+      time to schedule and to stop the pod.
       */}}
       {{- $deadline := ternary (int ($backup.deadlineSeconds | default 82800)) 0 (eq $component "backup") }}
       {{- with $deadline }}
-      activeDeadlineSeconds: {{ . }}
+      activeDeadlineSeconds: {{ add . 120 (div . 100) }}
       {{- end }}
       template:
         {{- include "stele.jobPod" (dict
           "root" $ "component" $component "restartPolicy" "Never" "account" "backup"
-          "deadline" (div (mul $deadline 9) 10)
+          "deadline" $deadline
           "operator" true "claim" $claim "s3" (not $claim)
           "env" (dict "TARGET" ($backup.url | default "/backup/stele"))
           "command" (list "sh" "-c" $command)

@@ -71,6 +71,14 @@ _SYSTEMD_COMMAND_BY_VERB: Final = {
 }
 #: The commands that interrupt a node's service.
 _NODE_STOPPING_COMMANDS: Final = ("stop", "restart", "replace")
+#: The changes of the Helm chart's values that do the work of these commands.
+_CHART_VALUES_BY_COMMAND: Final = {
+    "add": "raise the value nodes",
+    "leave": "lower the value nodes",
+    "config set replication.copies": "raise replication.copies in the value config",
+    "rotate start": "set rotation.start to the rotation's number",
+    "rotate finish": "set rotation.finish to the value of rotation.start",
+}
 #: The DNS name of a pod, as the Helm chart writes it.
 _POD_DNS_NAME_PATTERN: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)\.svc")
 
@@ -108,11 +116,32 @@ class RemoteCommandRewriter:
         _, verb, *rest = text.split()
         # `stele replace NODE=HOST` prepares another host, and runs on the operator's machine.
         names_host = any("=" in argument for argument in rest)
+        if equivalent := self._chart_equivalent(verb, rest):
+            return equivalent
         if verb not in _SYSTEMD_COMMAND_BY_VERB or rest in ([], ["--all"]) or names_host:
             return f"`{' '.join((self._command_prefix, verb, *rest))}`"
         hosts = dict.fromkeys(self._host_by_name.get(name, "HOST") for name in rest)
         commands = "; ".join(_ssh_or_kubectl_command(verb, host) for host in hosts)
         return f"`{commands}`{self._describe_command_side_effects(verb, rest, hosts)}"
+
+    def _chart_equivalent(self, verb: str, arguments: Sequence[str]) -> str:
+        """Return what replaces a command that only the Helm chart's controller may run, or ""."""
+        pods = {node.id: _POD_DNS_NAME_PATTERN.fullmatch(node.host) for node in self._nodes}
+        if not pods or not all(pods.values()):
+            return ""
+        command = " ".join((verb, *arguments))
+        for prefix, values in _CHART_VALUES_BY_COMMAND.items():
+            if f"{command} ".startswith(f"{prefix} ") and "--service" not in arguments:
+                return f"`helm upgrade` ({values})"
+        if verb in ("renew", "forget") or (verb == "replace" and "=" in command):
+            # A region that is to be forgotten has no controller any more.
+            named = [pods.get(name) for name in arguments if verb == "renew"]
+            others = [pod for name, pod in pods.items() if name not in arguments]
+            pod = next(filter(None, (*named, *others, *pods.values())))
+            deployment = f"deployment/{host_part_of_node_id(pod['name'])}-controller"
+            logs = f"kubectl --namespace {pod['namespace']} logs {deployment}"
+            return f"the chart's controller (it follows the Helm values; see `{logs}`)"
+        return ""
 
     def _describe_command_side_effects(
         self, verb: str, names: Sequence[str], hosts: Collection[str]
@@ -125,7 +154,10 @@ class RemoteCommandRewriter:
         if verb not in _NODE_STOPPING_COMMANDS:
             return ""
         if any(map(_POD_DNS_NAME_PATTERN.fullmatch, hosts)):
-            return " (Kubernetes then restarts the node)" if verb == "stop" else ""
+            return {
+                "stop": " (Kubernetes then restarts the node)",
+                "replace": " (this discards the volume)",
+            }.get(verb, "")
         # One service runs all nodes of a host.
         others = [
             node.id
@@ -172,5 +204,9 @@ def _ssh_or_kubectl_command(verb: str, host: str) -> str:
     pod = _POD_DNS_NAME_PATTERN.fullmatch(host)
     if pod is None:
         return f"ssh {shlex.quote(f'root@{host}')} {_SYSTEMD_COMMAND_BY_VERB[verb]}"
+    if verb == "replace":
+        # A new pod would get the same volume.
+        objects = f"pvc/data-{pod['name']} pod/{pod['name']}"
+        return f"kubectl --namespace {pod['namespace']} delete {objects}"
     action = "logs --tail=20" if verb == "logs" else "delete pod"
     return f"kubectl --namespace {pod['namespace']} {action} {pod['name']}"

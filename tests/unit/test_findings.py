@@ -352,6 +352,25 @@ def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
         assert RemoteCommandRewriter("stele", "prod", nodes).rewrite_command(words) == f"`{typed}`"
 
 
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("renew shop-0", "`kubectl --namespace corp logs deployment/shop-controller`"),
+        ("forget shop-0", "the chart's controller"),
+        ("replace shop-0=HOST", "the chart's controller"),
+        ("replace shop-0", "delete pvc/data-shop-0 pod/shop-0` (this discards the volume)"),
+        ("rotate finish", "`helm upgrade` (set rotation.finish"),
+        ("config set replication.copies 3", "`helm upgrade` (raise replication.copies"),
+        ("rotate status", "`stele --cluster prod rotate status`"),
+    ],
+)
+def test_advice_in_a_pod_leaves_the_clusters_files_to_the_controller(command, expected):
+    ports = {"http_port": 1, "rpc_port": 2, "ops_port": 3}
+    pod = NodeSettings(id="shop-0", region="a", zone="z", host="shop-0.n.corp.svc", **ports)
+    rewriter = RemoteCommandRewriter("stele", "prod", [pod])
+    assert expected in rewriter.rewrite_command(f"stele {command}")
+
+
 def test_expiry_advice_depends_on_the_kind_of_certificate():
     """The on-call operator should only have to paste the command."""
     for of, has_ended, severity, do in (

@@ -21,6 +21,7 @@ from scripts.mutants.forks import run_in_forks
 from tests.simulation.cluster import SimCluster
 from tests.simulation.histories import (
     random_clocks,
+    random_copies,
     random_erasures,
     random_history,
     random_keys,
@@ -57,6 +58,7 @@ class Kind(NamedTuple):
 
 
 KINDS = {
+    "copies": Kind(random_copies, met_in_history),
     "clocks": Kind(random_clocks, met_in_history),
     "erasures": Kind(random_erasures, met_in_erasures),
     "histories": Kind(random_history, met_in_history),

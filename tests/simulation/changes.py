@@ -7,10 +7,11 @@ Rules
 """
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 from kvnode.errors import AdminRequestRefused
-from kvnode.topology.layout import start_layout_change
+from kvnode.topology.layout import start_layout_change, start_raising_copies
 from tests.simulation.plan import Trouble
 
 _QUIET_S = (0.1, 6.0)
@@ -43,7 +44,8 @@ class Changes(Trouble):
         steps = sum(
             layout.replica_moves_left() > 0 for layout in self._cluster.rings.layouts.values()
         )
-        within_s = _STEP_S * (steps * self._cluster.settings.replication.copies + 1)
+        copies = max(layout.copies for layout in self._cluster.rings.layouts.values())
+        within_s = _STEP_S * (steps * copies + 1)
         await self._cluster.until(self._is_over, within_s, lambda: progress(self._cluster))
 
     async def _wait_for(self, met):
@@ -93,6 +95,38 @@ class Changes(Trouble):
                 if machine.serving.layouts.versions != cluster.rings.layout_versions:
                     return False
         return True
+
+
+class Raises(Changes):
+    """Lets all nodes join, and raises each region's replication factor to ``copies``.
+
+    The regions start at different times, and each goes there at once or step by step.
+    """
+
+    stream = "raises"
+
+    def __init__(self, cluster, copies):
+        super().__init__(cluster)
+        self._copies = copies
+
+    async def run(self):
+        await asyncio.gather(*map(self._raise, self._cluster.rings.by_region))
+        await self._wait_for(self._is_over)
+
+    async def _raise(self, region):
+        cluster, chance = self._cluster, self._chance
+        if joining := [node.id for node in cluster.settings.region_nodes(region) if node.joins]:
+            await self._wait_for(partial(self._begin, region, joining, [], {}))
+        while (copies := cluster.rings.layouts[region].copies) < self._copies:
+            await asyncio.sleep(chance.uniform(*_QUIET_S) * chance.choice([1, 1, 5]))
+            wanted = chance.choice([copies + 1, self._copies])
+            first = cluster.nodes[cluster.rings.layouts[region].ids[0]]
+            if first.process.running and first.documents is not None:
+                layouts = first.serving.layouts
+                with suppress(AdminRequestRefused, ValueError):
+                    layout = start_raising_copies(layouts.own_region_layout, wanted)
+                    layouts.begin_layout_change(layout)
+                    cluster.note(f"region {region} goes to {wanted} copies")
 
 
 def progress(cluster):

@@ -6,6 +6,7 @@ must be usable, and the whole history is judged.
 """
 
 import asyncio
+from math import inf
 from random import Random
 
 import msgspec
@@ -20,7 +21,7 @@ from kvnode.topology.settings import (
     LifecycleSettings,
     RegionSettings,
 )
-from tests.simulation.changes import Changes, strays
+from tests.simulation.changes import Changes, Raises, progress, strays
 from tests.simulation.checker.workload import (
     MIX,
     SHORT_LIVES,
@@ -51,6 +52,10 @@ LIFETIMES_S = 40.0
 REGIONS_S = 25.0
 LAYOUTS_S = 50.0
 RETURNS_S = 40.0
+#: Faults last for this long after each region has got its second copy, and at most twice as
+#: long before that.
+COPIES_S = 30.0
+_RAISED_S = 600.0
 CLOCKS_S = 45.0
 KEYS_S = 25.0
 _KEY_CLIENTS = 6
@@ -329,6 +334,67 @@ def random_layouts(seed, plan=None, *, erasures=False):
         await works(cluster)
         await probe(cluster)
         await works_without_one(cluster)
+
+    return simulate(scenario, seed, settings, order=order, conditions=conditions)
+
+
+def random_copies(seed, plan=None, *, erasures=False):
+    """Run and check a seed's history in which the replication factor is raised during faults.
+
+    It starts with one or two copies, in some histories on as few nodes, and in one region or two.
+    Once there is a second copy, disks are lost too.
+    """
+    plan = plan or Plan()
+    conditions = conditions_of(seed, plan, erasures=erasures)
+    chance = Random(f"{seed}/copies")
+    settings, order = _with_spares(short_lived(chance), chance), random_order(chance)
+    first, last = chance.choice([(1, 3), (1, 3), (2, 3), (2, 4)])
+    regions, count = chance.choice(["a", "a", "ab"]), chance.randint(last, 4)
+    founders = first if regions == "a" and chance.random() < 0.4 else count
+    few = settings_of(
+        founders,
+        zones=chance.randint(2, 4),
+        spares=count - founders,
+        regions=regions,
+        partitions=4,
+        copies=first,
+    )
+    settings = msgspec.structs.replace(settings, node=few.node, replication=few.replication)
+    nemeses, struck = chance.randint(0, 2), chance.random() < 0.6
+
+    async def scenario(cluster):
+        loop, rings = cluster.loop, cluster.rings.by_region.values()
+        workload = Workload(cluster, SHORT_LIVES)
+        workload.clients = 1
+        clients = [workload, KeyClients(cluster, 1)]
+        faults = [*_nemeses(cluster, plan, nemeses), PhaseNemesis(cluster, plan)]
+        if len(regions) > 1:
+            clients.append(EachRegion(cluster))
+            faults.append(RegionNemesis(cluster, plan))
+        at_work = [loop.create_task(one.run()) for one in clients]
+        striking = [loop.create_task(one.run()) for one in faults]
+        raising = loop.create_task(Raises(cluster, last).run())
+        give_up_s = loop.time() + 2 * COPIES_S
+
+        def has_second_copy():
+            return all(ring.copies > 1 for ring in rings)
+
+        await cluster.until(lambda: has_second_copy() or loop.time() > give_up_s, inf, "", 0.5)
+        await _live(cluster, [Strikes(cluster, plan)] * (struck and has_second_copy()), COPIES_S)
+        for one in faults:
+            one.stop()
+        await asyncio.gather(*striking)
+        await cluster.calm()
+        await cluster.until(raising.done, _RAISED_S, lambda: progress(cluster), 0.5)
+        for one in clients:
+            one.stop()
+        await asyncio.gather(raising, *at_work)
+        assert {len(owners) for ring in rings for owners in ring.owners} == {last}
+        await level(cluster)
+        await ended(cluster)
+        assert strays(cluster) == []
+        await works(cluster)
+        await probe(cluster)
 
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 

@@ -16,6 +16,7 @@ from kvnode.services.removal.purge import TombstonePurger
 from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
 from tests.simulation.histories import (
     large_history,
+    random_copies,
     random_erasures,
     random_history,
     random_keys,
@@ -85,6 +86,13 @@ def test_replicas_converge_under_random_layout_changes(seed):
     Some nodes start on old disks.
     """
     random_layouts(seed)
+
+
+@pytest.mark.long
+@each_seed(2)
+def test_levels_keep_their_guarantees_while_the_replication_factor_is_raised(seed):
+    """The usual invariants hold for "one", "quorum" and "all", and every region gets its copies."""
+    random_copies(seed)
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@
     waiter.py          waits for their responses, until a deadline
     format5/           the election of a cluster whose upgrade is not finalized
     take.py            read-once: reserves a document on its replicas, then erases it
+    fast_take.py       the same for a batch of documents that no other request contests
     regions.py         requests that involve other regions
     timestamps.py      restricts requests while this node's clock may be wrong
     handlers.py        RPC handlers for document services and other regions

@@ -20,6 +20,7 @@ from kvnode.coordinator.batching import WriteBatcher
 from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.fast_election import KeyElections, allows_fast_election
+from kvnode.coordinator.fast_take import FastTakes
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator
@@ -36,6 +37,7 @@ from kvnode.errors import (
 )
 from kvnode.ports import Entropy
 from kvnode.record import Record
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.store import (
     STRICT_MAJORITY_WRITE,
     EncodedRecords,
@@ -82,6 +84,7 @@ class Coordinator:
         self._now_with_suspend_s = context.clock.monotonic_with_suspend_s
         self.writes = WriteStarter(context, self.each_region)
         self.elections = KeyElections(context, self.writes, entropy)
+        self._fast_takes = FastTakes(context, self.writes, entropy)
         self._keyed_creates = IdempotentCreates(
             context, self.writes, self.elections, self.read, self._look_up_locally
         )
@@ -355,11 +358,18 @@ class Coordinator:
             raise self._disk_low_error()
         # No quorum is required here. The take counts the responding replicas itself, and a single
         # replica with a tombstone is enough to report "deleted".
-        rejection = self.writes.admission_error(
-            self.writes.plan_for_document(document_id, sloppy=False), 0
-        )
+        plan = self.writes.plan_for_document(document_id, sloppy=False)
+        rejection = self.writes.admission_error(plan, 0)
         if rejection is not None:
             raise rejection
+        deadline_s = min(deadline_s, self.clock.monotonic_s() + TAKE_TIMEOUT_MAX_S)
+        if self._fast_takes.applies_to(plan):
+            run, item = self._fast_takes.take_batch, (document_id, record)
+            taken: TakeResult | None = await await_callback_result(
+                partial(self.batch, run, item, document_id, 0, STRICT_MAJORITY_WRITE, deadline_s)
+            )
+            if taken is not None:
+                return taken
         return await take(
             context, self._entropy, self.writes.start, document_id, record, deadline_s
         )

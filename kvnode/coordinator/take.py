@@ -38,7 +38,7 @@ Rules for finishing
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -46,7 +46,7 @@ from kvnode.capacity.capacity import MemoryReservation
 from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
-from kvnode.coordinator.voters import electorate_of
+from kvnode.coordinator.voters import Electorate, electorate_of
 from kvnode.coordinator.waiter import Waiter
 from kvnode.errors import (
     CorruptRecord,
@@ -56,7 +56,7 @@ from kvnode.errors import (
     UnsupportedFormat,
     WriteTimeout,
 )
-from kvnode.ports import Entropy
+from kvnode.ports import Clock, Entropy
 from kvnode.record import Create, Record, Status, merge
 from kvnode.replica.probation import describe_probation
 from kvnode.replica.reservations import RESERVATION_TOKEN_BYTES, TAKE_TIMEOUT_MAX_S
@@ -91,6 +91,36 @@ class RegionWriteFunction(Protocol):
     ) -> "asyncio.Future[Sequence[WriteResultOrError]]": ...
 
 
+class TakeDeadline:
+    """The time limit of one attempt. ``at_s`` is a reading of ``Clock.monotonic_s``."""
+
+    def __init__(self, clock: Clock, at_s: float) -> None:
+        self.at_s, self._clock = at_s, clock
+        self._started_s = clock.monotonic_with_suspend_s()
+
+    def remaining_s(self) -> float:
+        """Return the seconds left until the deadline.
+
+        Time during which this machine was suspended counts toward TAKE_TIMEOUT_MAX_S, because other
+        nodes assume that no read-once request runs longer than that (see rule 7 in the module
+        docstring).
+        """
+        clock = self._clock
+        suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.monotonic_with_suspend_s()
+        return min(self.at_s - clock.monotonic_s(), suspended_s)
+
+
+def erasure_error(electorate: Electorate, votes: Collection[NodeId], *notes: str) -> Unavailable:
+    """Return the error of a take whose votes were too few, or else too late."""
+    why = (
+        "the read-once request erased the document, but passed its deadline and so could not "
+        "return it"
+        if electorate.is_majority(votes)
+        else "the document may or may not have been erased"
+    )
+    return electorate.build_error(WriteTimeout, votes, why, *notes)
+
+
 async def take(
     context: CoordinatorContext,
     entropy: Entropy,
@@ -101,7 +131,6 @@ async def take(
 ) -> TakeResult:
     """Return a document and erase it, as ``kvnode.store.DocumentStore.take`` specifies."""
     now_s = context.clock.monotonic_s
-    deadline_s = min(deadline_s, now_s() + TAKE_TIMEOUT_MAX_S)
     reserve_until_s, pause_s = attempt_deadline_s(now_s(), deadline_s), _RETRY_DELAY_MIN_S
     while True:
         token = entropy.random_bytes(RESERVATION_TOKEN_BYTES)
@@ -132,7 +161,7 @@ class _TakeAttempt:
         self._reservation_token = token
         self._deadline_s = deadline_s
         self._span = CURRENT_SPAN.get()
-        self._started_s = context.clock.monotonic_with_suspend_s()
+        self._remaining_s = TakeDeadline(context.clock, deadline_s).remaining_s
         self._electorate = electorate_of(context, document_id, is_global=True)
         self._is_majority = self._electorate.is_majority
         #: The replicas that were sent RESERVE and may hold a reservation.
@@ -179,10 +208,11 @@ class _TakeAttempt:
         elif self._is_reserved_by_other_take:
             return None
         elif not self._is_majority(self._nodes_that_granted_reservation):
-            raise self._build_error(
+            raise self._electorate.build_error(
                 Unavailable,
                 self._nodes_that_granted_reservation,
                 "a read-once request needs a majority in every region",
+                *self._probation_notes(),
             )
         return self._build_result(found, self._nodes_that_granted_reservation)
 
@@ -319,36 +349,14 @@ class _TakeAttempt:
             self._send_tombstone_and_request_vote(node, records.flat[1])
         deleted = self._write_in_region(records, STRICT_MAJORITY_WRITE, self._deadline_s)
         await self._waiter.until(self._is_vote_decided, self._deadline_s)
-        if not self._is_majority(self._nodes_that_voted):
-            raise self._build_error(
-                WriteTimeout,
-                self._nodes_that_voted,
-                "the document may or may not have been erased",
-            )
-        if self._remaining_s() < 0:
-            raise self._build_error(
-                WriteTimeout,
-                self._nodes_that_voted,
-                "the read-once request erased the document, but passed its deadline and so could "
-                "not return it",
-            )
+        if not self._is_majority(self._nodes_that_voted) or self._remaining_s() < 0:
+            raise erasure_error(self._electorate, self._nodes_that_voted, *self._probation_notes())
         deleted.add_done_callback(lambda _: self._waiter.wake())
         await self._waiter.until(
             lambda: deleted.done() and not self._nodes_yet_to_respond,
             context.straggler_deadline_s(self._deadline_s),
         )
         return self._build_result(records[0][1], self._nodes_that_voted, found.create)
-
-    def _remaining_s(self) -> float:
-        """Return the seconds left until the deadline.
-
-        Time during which this machine was suspended counts toward TAKE_TIMEOUT_MAX_S, because other
-        nodes assume that no read-once request runs longer than that (see rule 7 in the module
-        docstring).
-        """
-        clock = self._context.clock
-        suspended_s = self._started_s + TAKE_TIMEOUT_MAX_S - clock.monotonic_with_suspend_s()
-        return min(self._deadline_s - clock.monotonic_s(), suspended_s)
 
     def _is_vote_decided(self) -> bool:
         """Return whether this attempt has won a majority of the votes, or can no longer win."""
@@ -395,8 +403,5 @@ class _TakeAttempt:
         required, copies = self._electorate.required_votes, len(self._electorate.voters_with_epochs)
         return TakeResult(won, record, len(counted), required, copies, self._memory)
 
-    def _build_error(
-        self, kind: type[Unavailable], counted: Sequence[NodeId], why: str
-    ) -> Unavailable:
-        notes = [describe_probation(self._nodes_that_refused)] if self._nodes_that_refused else []
-        return self._electorate.build_error(kind, counted, why, *notes)
+    def _probation_notes(self) -> list[str]:
+        return [describe_probation(self._nodes_that_refused)] if self._nodes_that_refused else []

@@ -18,7 +18,7 @@ class RegionVoters(NamedTuple):
     required_votes: int
 
     def count_voters_among(self, nodes: Iterable[NodeId]) -> int:
-        return sum(node in self.voters for node in nodes)
+        return sum(map(self.voters.__contains__, nodes))
 
 
 class Electorate(NamedTuple):
@@ -37,9 +37,10 @@ class Electorate(NamedTuple):
 
     def is_majority(self, nodes: Collection[NodeId]) -> bool:
         """Return whether ``nodes`` include a majority of the replicas in each of the regions."""
-        return all(
-            group.count_voters_among(nodes) >= group.required_votes for group in self.regions
-        )
+        for group in self.regions:
+            if group.count_voters_among(nodes) < group.required_votes:
+                return False
+        return True
 
     def build_error(
         self, kind: type[Unavailable], counted: Collection[NodeId], why: str, *notes: str

@@ -26,8 +26,7 @@ Rules
 Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and Broughton, 1987.
 """
 
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -38,20 +37,23 @@ from kvnode.errors import (
     NotPartitionOwner,
     Overloaded,
     ReplicaFenced,
+    StoreError,
     UnsupportedFormat,
 )
 from kvnode.ports import Clock
 from kvnode.record import Record, supersedes
 from kvnode.replica.replica import Replica
-from kvnode.rpc.batches import check_raw_document_id
+from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import FetchResult, Fields, Op, ReserveResult
+from kvnode.rpc.operations import MERGE_RECORDS_MAX, FetchResult, Fields, Op, ReserveResult
 from kvnode.topology.ids import is_derived_from_key, partition_of
 
 #: The time limit of a take, and therefore of a reservation.
 TAKE_TIMEOUT_MAX_S: Final = 5.0
 RESERVATION_TOKEN_BYTES: Final = 16
 RESERVATIONS_MAX: Final = 65_536
+#: The result of a reservation on a replica that has the coordinator's record, or none.
+_NO_OBJECTION: Final = (ReserveResult.GRANTED, None)
 
 
 class _Reservation(NamedTuple):
@@ -131,39 +133,46 @@ class TakeReservations:
         Raises:
             Overloaded: nothing was stored.
         """
-        stored = partial(self._report_vote, document_id, token, tombstone, done)
-        self._replica.merge_all([(document_id, tombstone)], stored)
+        self._replica.merge_all(
+            [(document_id, tombstone)], lambda _: done(self._vote(document_id, token, tombstone))
+        )
+
+    def vote_on_all(self, token: bytes, tombstones: Iterable[tuple[bytes, bytes]]) -> list[int]:
+        """Vote on takes whose merges are durable, and return the positions that get no vote."""
+        return [
+            position
+            for position, (document_id, tombstone) in enumerate(tombstones)
+            if not self._vote(document_id, token, tombstone)
+        ]
 
     def release(self, document_id: bytes, token: bytes) -> None:
         if self._reservation_token(document_id) == token:
             del self._reservations[document_id]
 
-    def _report_vote(
-        self,
-        document_id: bytes,
-        token: bytes,
-        tombstone: bytes,
-        done: Callable[[bool], None],
-        _: object,
-    ) -> None:
-        taken = decode_without_verifying(tombstone)
-        is_held = self._reservation_token(document_id) == token
-        is_first = is_held and not _has_ended(taken, self._reservations[document_id].record)
-        self.release(document_id, token)
-        may_vote = self._may_vote(self._partition_of(document_id))
-        done(is_first and may_vote and self._is_deleted(document_id, taken))
+    def _vote(self, document_id: bytes, token: bytes, tombstone: bytes) -> bool:
+        """End a take's reservation, and return whether this replica votes for it (rule 2)."""
+        if self._reservation_token(document_id) != token:
+            return False
+        before = self._reservations.pop(document_id).record
+        return (
+            (before is None or not _has_ended(decode_without_verifying(tombstone), before))
+            and self._may_vote(self._partition_of(document_id))
+            and self._is_deleted(document_id, tombstone)
+        )
 
-    def _is_deleted(self, document_id: bytes, taken: Record) -> bool:
+    def _is_deleted(self, document_id: bytes, tombstone: bytes) -> bool:
         """Return whether the taken document has a durable tombstone or a successor.
 
         Merging a tombstone does not guarantee that, because the replica may ignore a tombstone that
         is older than the document.
         """
         try:
+            if self._replica.records.get_durable(document_id) == tombstone:
+                return True
             held = self._replica.get(document_id)
         except (CorruptRecord, UnsupportedFormat):
             return False
-        return held is not None and _has_ended(taken, held[0])
+        return held is not None and _has_ended(decode_without_verifying(tombstone), held[0])
 
     def _may_vote(self, partition: int) -> bool:
         return (
@@ -196,6 +205,8 @@ class TakeReservations:
             Op.RESERVE: self._handle_reserve,
             Op.CONSUME: self._handle_consume,
             Op.RELEASE: self._handle_release,
+            Op.RESERVE_ALL: self._handle_reserve_all,
+            Op.CONSUME_ALL: self._handle_consume_all,
         }
 
     def _handle_reserve(
@@ -220,12 +231,7 @@ class TakeReservations:
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         document_id, token, tombstone = fields
-        verify(check_raw_document_id(document_id), tombstone)
-        if not has_tombstone(tombstone):
-            raise ValueError(
-                "invalid erase step of a read-once request (CONSUME): the record sent in the "
-                "request must have a tombstone, but has none"
-            )
+        _check_tombstone(check_raw_document_id(document_id), tombstone)
 
         def reply_with_vote(vote: bool) -> None:
             connection.reply(request_id, [vote], 1)
@@ -233,6 +239,37 @@ class TakeReservations:
         self.store_tombstone_and_vote(
             document_id, _check_reservation_token(token), tombstone, reply_with_vote
         )
+
+    def _handle_reserve_all(
+        self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
+    ) -> None:
+        token, epoch, flat = fields
+        _check_reservation_token(token)
+        if not isinstance(epoch, int):
+            raise TypeError("invalid reservations (RESERVE_ALL): the epoch must be an integer")
+        objections = []
+        for at, (document_id, header) in enumerate(parse_record_pairs(flat, MERGE_RECORDS_MAX)):
+            try:
+                if self.reserve(document_id, token, epoch, header, timeout_s) != _NO_OBJECTION:
+                    objections.append(at)
+            except StoreError:
+                # The coordinator gets the error when it repeats the reservation with RESERVE.
+                objections.append(at)
+        connection.reply(request_id, [objections], len(objections))
+
+    def _handle_consume_all(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
+        token, flat = fields
+        _check_reservation_token(token)
+        pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
+        for pair in pairs:
+            _check_tombstone(*pair)
+
+        def reply_with_votes(_: object) -> None:
+            connection.reply(request_id, [self.vote_on_all(token, pairs)], len(pairs))
+
+        self._replica.merge_all(pairs, reply_with_votes, checked=True)
 
     def _handle_release(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -247,6 +284,15 @@ def _has_ended(taken: Record, held: Record | None) -> bool:
     if held is None or supersedes(taken, held):
         return False
     return held.tombstone is not None or (taken.created_at_ms > 0 and supersedes(held, taken))
+
+
+def _check_tombstone(document_id: bytes, encoded: bytes) -> None:
+    verify(document_id, encoded)
+    if not has_tombstone(encoded):
+        raise ValueError(
+            "invalid erase step of a read-once request (CONSUME): the record sent in the "
+            "request must have a tombstone, but has none"
+        )
 
 
 def _check_reservation_token(token: object) -> bytes:

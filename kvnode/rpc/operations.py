@@ -74,6 +74,9 @@ class Op(IntEnum):
     CONSUME = 61
     #: Cancels a reservation, and leaves the document unchanged.
     RELEASE = 62
+    #: RESERVE and CONSUME for a batch of documents (kvnode.coordinator.fast_take).
+    RESERVE_ALL = 80
+    CONSUME_ALL = 81
 
     # Membership and failure detection (kvnode.services.membership.gossip).
     GOSSIP = 18
@@ -278,6 +281,8 @@ RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.VOTES: _define_response_struct(votes=list[tuple[bytes, bytes]], unreadable=list[int]),
     Op.RESERVE: _define_response_struct(state=int, record=bytes | None),
     Op.CONSUME: _define_response_struct(vote=bool),
+    Op.RESERVE_ALL: _define_response_struct(objections=list[int]),
+    Op.CONSUME_ALL: _define_response_struct(without_vote=list[int]),
     Op.PROMISE: _define_response_struct(veto=str | None, absent=list[str]),
     Op.CHECKIN: _define_response_struct(
         remembered=list[tuple[int, bytes]],

@@ -738,7 +738,7 @@ async def test_session_of_a_rejected_create_hides_the_deleted_generation(cluster
     await key.take(A1)
     await key.set(A1, "second")
     await asyncio.sleep(CAUGHT_UP_S)
-    key.lose(A1, [Op.MERGE, Op.CONSUME], stale)
+    key.lose(A1, [Op.MERGE, Op.CONSUME, Op.CONSUME_ALL], stale)
     assert await key.take(A1) == "second"
     with pytest.raises(IdempotencyKeyDeleted):
         await cluster.create(via, "third", key=key.name, session=session)

@@ -5,6 +5,7 @@ Every scenario is also judged by I34 (``tests.simulation.checker.checks``).
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -33,6 +34,7 @@ UNREPAIRED = {
     "antientropy": AntiEntropySettings(interval_s=3600.0),
 }
 TWO_REGIONS = settings_of(regions="ab")
+_BATCHED = {Op.RESERVE: Op.RESERVE_ALL, Op.CONSUME: Op.CONSUME_ALL}
 _OUTCOMES = {
     DocumentDeleted: "deleted",
     DocumentNotFound: "absent",
@@ -69,7 +71,7 @@ def intercept(cluster, name, op, action):
     request = transport.request
 
     def intercepted(peer, sent, *rest):
-        if sent is op:
+        if sent in (op, _BATCHED.get(op)):
             action(lambda: request(peer, sent, *rest), peer)
         else:
             request(peer, sent, *rest)
@@ -123,6 +125,55 @@ async def test_exactly_one_concurrent_take_request_succeeds_even_if_a_node_is_do
 
 def owners(cluster, document_id):
     return [cluster.nodes[name] for name in cluster.owners(document_id)]
+
+
+@simulated(lambda seed: [TWO_REGIONS, settings_of()][seed % 2], seeds=2)
+async def test_concurrent_takes_share_their_requests_and_send_each_tombstone_once(cluster):
+    documents, sent = [await secret(cluster) for _ in range(8)], Counter()
+    for op in (Op.RESERVE, Op.CONSUME, Op.MERGE, Op.RELEASE):
+        intercept(cluster, "a1", op, lambda send, _, op=op: (sent.update([op]), send()))
+    assert {*await asyncio.gather(*(take(cluster, "a1", one) for one in documents))} == {"won"}
+    assert sent.keys() == {Op.RESERVE, Op.CONSUME}
+    assert sent[Op.CONSUME] <= (len(cluster.nodes) - 1) * len(documents) / 2
+
+
+@simulated(settings_of(**UNREPAIRED), seeds=2)
+async def test_each_take_of_a_batch_has_its_own_outcome(cluster):
+    live, missed, unreserved = [await secret(cluster) for _ in range(3)]
+    intercept(cluster, "a2", Op.MERGE, lambda send, to: to == "a1" or send())
+    await cluster.delete("a2", missed, write=2)
+
+    def lose_reservation(send, peer):
+        cluster.nodes[peer].serving.coordinator.context.reservations._reservations.pop(unreserved)
+        send()
+
+    def later(send, peer):
+        cluster.loop.call_later(0.05, lose_reservation, send, peer)
+
+    intercept(cluster, "a1", Op.CONSUME_ALL, later)
+    batch = missed, id_of_key("unused"), live, unreserved
+    outcomes = await asyncio.gather(*(take(cluster, "a1", one) for one in batch))
+    assert outcomes == ["deleted", "absent", "won", "unknown"], f"wrong outcomes: {outcomes}"
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@simulated()
+async def test_take_leaves_a_hint_for_a_replica_that_did_not_store_the_tombstone(
+    cluster, is_killed
+):
+    document_id = await secret(cluster)
+
+    def strike(send, peer):
+        if peer == "a3" and is_killed:
+            cluster.kill(peer)
+        elif peer == "a3":
+            is_fenced = cluster.nodes[peer].serving.replica.fenced
+            is_fenced[:] = [True] * len(is_fenced)
+        send()
+
+    intercept(cluster, "a1", Op.CONSUME, strike)
+    assert await take(cluster, "a1", document_id) == "won"
+    await cluster.until(partial(cluster.hints_of, "a1", "a3", document_id), 0.1, "no hint", 0.001)
 
 
 @simulated(seeds=3)

@@ -5,10 +5,11 @@ Each leads to two winners, or to none where one is guaranteed.
 
 from functools import partial
 
+import pytest
+
 from kvnode import client
 from kvnode.capacity.capacity import Capacity
-from kvnode.codec import decode
-from kvnode.coordinator import take
+from kvnode.coordinator import fast_take, take
 from kvnode.coordinator.take import _TakeAttempt
 from kvnode.coordinator.voters import Electorate
 from kvnode.replica.probation import Probation
@@ -30,15 +31,70 @@ def _played(test):
     return first_failing(test, 2)
 
 
-def _always_vote(self, document_id, token, tombstone, done, _):
-    done(True)
+_TOMBSTONE_FIRST = _played(
+    test_takes.test_take_request_returns_the_document_even_if_a_tombstone_arrives_while_it_runs
+)
+
+
+def _always_vote(self, document_id, token, tombstone):
+    return True
+
+
+def _without_fast_path(check):
+    """Return a check in which every take is an ordinary one."""
+
+    def ordinary():
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(fast_take.FastTakes, "applies_to", lambda *_: False)
+            check()
+
+    return ordinary
+
+
+@instead(
+    fast_take._Batch,
+    "_contested_positions",
+    "wrong outcomes|I18",
+    _played(test_takes.test_each_take_of_a_batch_has_its_own_outcome),
+)
+def objections_to_a_batch_ignored(self):
+    """A response to a batch counts for all of its documents."""
+    return set()
+
+
+@instead(
+    fast_take._Batch,
+    "_on_votes",
+    "no hint",
+    _played(
+        partial(
+            test_takes.test_take_leaves_a_hint_for_a_replica_that_did_not_store_the_tombstone,
+            is_killed=False,
+        )
+    ),
+)
+def withheld_vote_counts_as_stored(self, write, peer, target, outcome):
+    """Any response to the request for votes acknowledges the tombstones."""
+    write.on_replica_response(target, {})
+    self._on_response(peer, outcome)
+
+
+@instead(
+    fast_take,
+    "electorate_of",
+    _TWO_WINNERS,
+    _played(test_takes.test_take_request_fails_until_an_unreachable_region_is_declared_gone),
+)
+def batched_takes_in_one_region(original, context, document_id, *, is_global):
+    """A batch of takes needs a majority in its own region only."""
+    return original(context, document_id, is_global=False)
 
 
 @ablation("I34: ", played(random_history, 0))
 def reservations_not_exclusive(patch):
     """An owner reserves for, and votes for, every take that arrives before the tombstone."""
     patch.setattr(TakeReservations, "_reservation_token", lambda *_: None)
-    patch.setattr(TakeReservations, "_report_vote", _always_vote)
+    patch.setattr(TakeReservations, "_vote", _always_vote)
 
 
 @ablation(
@@ -47,20 +103,18 @@ def reservations_not_exclusive(patch):
 )
 def votes_without_a_reservation(patch):
     """An owner votes for a take whose reservation it has lost."""
-    patch.setattr(TakeReservations, "_report_vote", _always_vote)
+    patch.setattr(TakeReservations, "_vote", _always_vote)
 
 
 @instead(
     TakeReservations,
     "store_tombstone_and_vote",
     "'unknown' == 'won'",
-    _played(
-        test_takes.test_take_request_returns_the_document_even_if_a_tombstone_arrives_while_it_runs
-    ),
+    _without_fast_path(_TOMBSTONE_FIRST),
 )
 def vote_requires_the_first_tombstone(self, original, document_id, token, tombstone, done):
     """An owner votes only if CONSUME itself brings its first tombstone."""
-    is_first = not self._is_deleted(document_id, decode(document_id, tombstone))
+    is_first = not self._is_deleted(document_id, tombstone)
     original(self, document_id, token, tombstone, lambda vote: done(vote and is_first))
 
 

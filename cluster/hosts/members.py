@@ -29,7 +29,7 @@ from cluster.admin.routes import readiness_request
 from cluster.admin.settings import settings_request
 from cluster.directory import ClusterDirectory, has_database, nodes_by_name
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
-from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles
+from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles, describe_unconfirmed_host
 from cluster.hosts.plan import Host, HostSpec, plan_host_replacement, plan_new_host
 from cluster.local import balancer, launch, processes, startup
 from cluster.local.launch import is_running
@@ -250,7 +250,15 @@ def sync_config_files_from_nodes(
     updates, changed = list[str](), dict[str, dict[str, Any]]()
     if moved := [f"{node.id} is at {node.host}" for node in nodes if node not in settings.node]:
         updates.append(f"{', '.join(moved)}")
-    for table, key, value in _changed_settings(settings, responding):
+    # The thief of a node file can register another address for that node. An identity provider that
+    # was copied from there into the files would outlast a rotation.
+    issued = {own.name: own for _, bundle in files.node_files() for own in bundle.credentials}
+    confirmed = [
+        node
+        for node in responding
+        if node.id not in issued or not describe_unconfirmed_host(node, issued[node.id])
+    ]
+    for table, key, value in _changed_settings(settings, confirmed):
         changed.setdefault(table, {})[key] = value
     if keys := [f"{table}.{key}" for table, values in changed.items() for key in values]:
         updates.append(f"copied {', '.join(keys)} from the nodes")

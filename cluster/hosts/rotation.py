@@ -151,6 +151,11 @@ class Rotation:
                 return progress
             if not self._keys.stage.is_rotating:
                 return msgspec.structs.replace(progress, done=True)
+            for name, reason in progress.lagging.items():
+                self._report(f"continuing without {name}, which {reason}")
+            if progress.old_tokens and progress.phase == "switching":
+                names = ", ".join(dict.fromkeys(use.name for use in progress.old_tokens))
+                self._report(f"retiring old tokens that are still in use: {names}")
             self._advance(self._keys.in_next_phase())
             if self._one_step:
                 return Progress(self._keys.generation, self._keys.phase)
@@ -209,7 +214,7 @@ class Rotation:
             # From now on, this operator's new tokens are of the new generation.
             if certificate_generation(own.certificate) < keys.generation:
                 self._files.renew_operator_certificate()
-        confirmed, total = len(reports.keys() - lagging.keys()), len(reports)
+        confirmed, total = len(reports.keys() - lagging.keys()), len({*reports, *lagging})
         self._report(f"{confirmed} of {total} processes {_PHASE_DESCRIPTIONS[keys.phase]}")
         for node in self._settings.node:
             if node.id not in reports:

@@ -99,8 +99,8 @@ ADVICE_BY_REJECTION: Final[Mapping[HandshakeRejection, str]] = {
         "correct its clock, and check that NTP is running"
     ),
     HandshakeRejection.WRONG_CERTIFICATE: (
-        "start it with its own node file from this cluster; after a rotation, both sides need "
-        "current files"
+        "start it with its own node file from this cluster; if your operator file predates a "
+        "rotation, get a new one"
     ),
     HandshakeRejection.OPERATOR_NOT_ACCEPTED: (
         "create a new operator file with `stele operator new NAME`, on the machine that has ca.key"

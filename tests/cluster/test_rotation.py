@@ -180,11 +180,17 @@ def test_rotation_fails_no_request_and_retires_everything_from_the_old_files(hos
         cookie = sign_in(shop, ops, forged)
         assert shop.request(ops, "GET", "/admin/status", "", Cookie=cookie)[0] == 200
         context = client_context((hosts.prod / "ca.crt").read_text(), old_operator)
-        with closing(HTTPSConnection(*ops, context=context, timeout=30)) as kept_open:
+        path = f"/documents/{json.loads(shop.created[0])['id']}"
+        with (
+            closing(HTTPSConnection(*ops, context=context, timeout=30)) as kept_open,
+            closing(HTTPSConnection(*addresses[0], context=context, timeout=30)) as reader,
+        ):
+            assert send(reader, "GET", path, old_tokens[0])[0] == 200
             assert send(kept_open, "GET", "/admin/status")[0] == 200
             finished = hosts.rotate("finish", "--force", *service)
             assert (finished["phase"], finished["lagging"]) == ("complete", {})
             assert send(kept_open, "GET", "/admin/status")[0] == 403
+            assert send(reader, "GET", path, old_tokens[0])[0] == 401
             session = kept_open.sock.session
             kept_open.close()
             kept_open.sock = context.wrap_socket(socket.create_connection(ops, 30), session=session)
@@ -196,7 +202,7 @@ def test_rotation_fails_no_request_and_retires_everything_from_the_old_files(hos
     assert {shop.create(at, token)[0] for at in addresses for token in old_tokens} == {401}
     assert shop.request(ops, "GET", "/admin/status", forged)[0] == 401
     assert shop.request(ops, "GET", "/admin/status", "", Cookie=cookie)[0] == 401
-    assert shop.request(web, "GET", f"/documents/{json.loads(shop.created[0])['id']}")[0] == 200
+    assert shop.request(web, "GET", path)[0] == 200
     assert not [code for code, _ in hosts.findings() if code.startswith(("rotation", "token"))]
     for name in ("a1", "web"):
         saved = read_trust_bundle(hosts.root / f"{name}.stele")

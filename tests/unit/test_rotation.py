@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
-from cluster.hosts import rotation
+from cluster.hosts import members, rotation
 from cluster.hosts.files import ClusterFiles, create_cluster_directory
 from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from kvnode.admin.credentials import CredentialsEndpoints
@@ -103,6 +103,30 @@ def test_no_secret_goes_to_an_address_that_the_node_file_does_not_name(cluster):
     assert cluster.stages() == [0, 0, 1, 1]
     with pytest.raises(UsageError, match="issued for"):
         cluster.files.renew_node_certificates(moved)
+
+
+def test_no_settings_are_copied_from_such_an_address(cluster, monkeypatch):
+    first, *others = nodes = cluster.var.settings().node
+    asked = []
+    monkeypatch.setattr(members, "_nodes_with_current_addresses", lambda *_: nodes)
+    monkeypatch.setattr(
+        members, "_changed_settings", lambda _, sources: asked.extend(sources) or ()
+    )
+    members.sync_config_files_from_nodes(
+        cluster.var, [replace(first, host="127.0.1.9"), *others], None
+    )
+    assert asked == others
+
+
+def test_force_names_the_processes_that_it_leaves_behind(cluster):
+    messages = []
+    forced = rotation.Rotation(
+        cluster.var, skipped={"a2-1", "a2-2"}, force=True, report=messages.append
+    )
+    assert forced.start().done
+    assert forced.finish().done
+    assert "continuing without a2-1, which was skipped" in messages
+    assert cluster.stages() == [3, 3, 0, 0]
 
 
 def test_two_directories_share_one_rotation(cluster, tmp_path):

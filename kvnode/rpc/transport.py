@@ -288,12 +288,12 @@ class Transport:
 
     def newest_data_format_of_peer(self, node: NodeId) -> int | None:
         """Return the newest cluster format that a peer supports, or None without a connection."""
-        link = self.links.get(node)
+        link = self.links.get(node) or self.reopener.previous_link(node)
         return None if link is None else link.handshake.peer_max_cluster_format
 
     def peer_supports_feature(self, node: NodeId, feature: str) -> bool:
         """Return whether a peer has an open connection and supports a protocol feature."""
-        link = self.usable_links.get(node)
+        link = self.usable_links.get(node) or self.reopener.previous_link(node)
         return link is not None and feature in link.handshake.peer_features
 
     def newest_data_format_by_peer(self) -> dict[str, int]:
@@ -473,6 +473,7 @@ class Transport:
         connection.response_stats = self.response_stats[node]
         older = self.links.get(node)
         self.links[node] = connection
+        self.reopener.on_reopened(node)
         connection.set_liveness_monitoring(node in self._watched_peers)
         if connection.socket is not None:
             enable_tcp_keepalive(connection.socket)

@@ -15,7 +15,7 @@ from scripts.bench.clusters import Stele
 from scripts.bench.counting import hook
 from scripts.bench.load import Load, connected
 from scripts.bench.requests import DELETE_2, KEYED_2, ROWS, TAKE, Request, Row, contents
-from scripts.bench.results import Line, Table
+from scripts.bench.results import Line, Table, machine
 from scripts.stage.cluster import wait_until
 
 ROWS_BY_NAME: Final = {
@@ -46,6 +46,7 @@ async def measure_calls(
     directory: Path, _documents: int | None, *, names: Sequence[str], versions: Mapping[str, Path]
 ) -> Table:
     """Count the named rows in each version. Raises ClusterError."""
+    notes = list(machine(directory))
     rows = [row for name, row in ROWS_BY_NAME.items() if name in names]
     counts = {
         version: await _count_version(directory / f"cluster-{number}", source, rows)
@@ -61,7 +62,7 @@ async def measure_calls(
         "Resuming a coroutine or a generator counts as a call. Background work only adds to a "
         f"count, so each is the lower quartile of {_SAMPLES} requests."
     )
-    return Table("calls", lines, [method])
+    return Table("calls", lines, [method, *notes])
 
 
 async def _count_version(

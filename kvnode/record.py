@@ -296,4 +296,4 @@ def size_limit_remedy(size: int | None, limit: int) -> str:
         return ""
     # The next power of ten leaves room for similar documents.
     enough = 10 ** len(str(size - 1)) if size else CONTENT_BYTES_MAX
-    return f"; to raise it, run `stele config set documents.content_bytes_max {enough}`"
+    return f"; to raise the limit, run `stele config set documents.content_bytes_max {enough}`"

@@ -159,6 +159,8 @@ def new(
         for file, host in zip(files, hosts, strict=True)
     ]
     lines = _describe_new_cluster(directory, files, hosts, None if specs else source)
+    # Suggested commands must address the new cluster.
+    call.var = ClusterDirectory(directory)
     lines += [f"\n{warning}" for warning in _too_few_copies_warnings(settings)]
     if like is not None:
         lines.append(_describe_restore(ClusterDirectory(directory), old_cluster is not None))

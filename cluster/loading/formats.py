@@ -42,7 +42,7 @@ from cluster.loading.fields import (
 )
 from docservice.client.arguments import KEY_LENGTH_MAX, is_key
 from kvnode.config.encodings import UnreadableFileError, detect_encoding
-from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX
+from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
 
 
 class InputFormat(StrEnum):
@@ -385,6 +385,6 @@ def _read_whole_file(blocks: Iterable[bytes], limit: int) -> bytes:
         if len(content) > limit:
             raise UnreadableFileError(
                 f"the file has more than {limit:,} bytes, the limit in {SIZE_LIMIT_SETTING}; "
-                f"split the file{', or raise that setting' * (limit < CONTENT_BYTES_MAX)}"
+                "split the file"
             )
     return bytes(content)

@@ -197,6 +197,10 @@ memory: $(INSTALLED_DEV) ## Overload nodes under a memory limit (needs root): ma
 hosts: $(INSTALLED_DEV) ## Test deployment, failures and upgrades (needs root)
 	@$(BIN)/python -m scripts.hosts
 
+.PHONY: story
+story: $(INSTALLED_DEV) ## Grow one host to three, rotate and restore (needs root)
+	@$(BIN)/python -m scripts.hosts.story
+
 .PHONY: kubernetes
 kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG: make kubernetes IMAGE=stele:2 NAME=regions PREVIOUS=stele:1 PREVIOUS_COMMIT=823ab657 LATER=stele:3 S3=s3://bucket VALUES=file.yaml ADDRESS=10.0.0.1
 	@$(BIN)/python -m scripts.kubernetes $(NAME) $(if $(IMAGE),--image "$(IMAGE)") $(if $(LATER),--later "$(LATER)") \

@@ -1,7 +1,10 @@
 """Deploys a secure cluster on test hosts, as docs/deploy.md describes: ``make hosts``.
 
-    network.py    the test hosts: network namespaces, joined by a bridge
-    __main__.py   the steps, and their effect on clients
+    network.py     the test hosts: network namespaces, joined by a bridge
+    deployment.py  runs nodes, commands and clients on those hosts
+    __main__.py    the steps, and their effect on clients
+    story.py       ``make story``: one host grows to three, as docs/one-host.md describes
+    stolen.py      checks what a node file still gives access to
 
 The scripts never change this machine's own network, and leave nothing behind.
 """

@@ -18,7 +18,15 @@ from scripts.stage.checker import Violation
 from scripts.stage.cluster import ClusterError
 from scripts.stage.workload.history import Document, Operation, Result, documents_of
 from scripts.stage.workload.kinds import CLIENT_DELETE, Kind
-from scripts.stage.workload.process import Command, Fill, Finalized, ReadBack, SendEach, Start
+from scripts.stage.workload.process import (
+    Command,
+    Fill,
+    Finalized,
+    ReadBack,
+    Retarget,
+    SendEach,
+    Start,
+)
 from scripts.stage.workload.target import Target
 
 HISTORY_FILE: Final = "history.json"
@@ -96,6 +104,11 @@ class Load:
         finalized_s = time.time() + http.request_timeout_ms / 1000
         self.target = msgspec.structs.replace(self.target, finalized_s=finalized_s)
         self.run(Finalized(finalized_s))
+
+    def retarget(self, target: Target) -> None:
+        """Restart the running clients with other addresses."""
+        self.target = target
+        self.run(Retarget(target))
 
     def fill(self, count: int) -> list[Document]:
         """Create documents in bulk while the clients are stopped. Raises ClusterError."""

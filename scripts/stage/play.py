@@ -56,6 +56,7 @@ class LoadMonitor:
         self, loads: Mapping[str, Load], status_text: Callable[[], str] | None = None
     ) -> None:
         self._loads = loads
+        self._counted = {name: len(load.history) for name, load in loads.items()}
         self._status_text = status_text
         numbers = ("seconds", "requests", "failed", "slowest", "stale reads")
         self._table = AutoFitTable(("while", *numbers), numbers=numbers)
@@ -102,7 +103,10 @@ class LoadMonitor:
         """Send a command to each workload, count the failures, and return the new operations."""
         operations = []
         for name, load in self._loads.items():
-            operations += (latest := load.run(command))
+            load.run(command)
+            # A step may have run commands too, which also add to the history.
+            operations += (latest := load.history[self._counted[name] :])
+            self._counted[name] += len(latest)
             for error, count in Tally.of(latest).failed.items():
                 self.failures[f"{step}, {name}: {error}"] += count
         return operations

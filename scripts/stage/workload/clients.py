@@ -38,18 +38,20 @@ class Clients:
     def __init__(self, requests: Requests) -> None:
         self._requests, self._target = requests, requests.target
         self._regions = list(self._target.http)
-        self._kinds = [kind for kind in KINDS if requests.supports(kind)]
+        self._kinds: list[Kind] = []
         self._recent_by_key: deque[Document] = deque(maxlen=_RECENT_MAX)
         self._recent_by_id: deque[Document] = deque(maxlen=_RECENT_MAX)
         self._expiring: deque[Document] = deque()
         self._is_stopping = False
 
     async def run(self) -> None:
+        self._kinds = [kind for kind in KINDS if self._requests.supports(kind)]
         rounds = [self._use_session, self._create, self._revisit, self._reuse_expiring_key] * 2
         async with asyncio.TaskGroup() as tasks:
             for region in self._regions:
                 for play in (*rounds, self._use_bulk, self._forget_person):
                     tasks.create_task(self._repeat(play, region))
+        self._is_stopping = False
 
     def stop(self) -> None:
         """End each client after its round. Cancelling would leave outcomes unknown."""

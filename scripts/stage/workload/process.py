@@ -41,6 +41,12 @@ class Finalized(msgspec.Struct, tag=True):
     at_s: float
 
 
+class Retarget(msgspec.Struct, tag=True):
+    """Restart the running clients with other addresses, as an application's rollout does."""
+
+    target: Target
+
+
 class Fill(msgspec.Struct, tag=True):
     """See ``batches.fill``."""
 
@@ -84,7 +90,17 @@ class Probe(msgspec.Struct, tag=True):
 
 
 Command = (
-    Start | Poll | Stop | Finalized | Fill | SendEach | RaceTakes | CycleKeys | ReadBack | Probe
+    Start
+    | Poll
+    | Stop
+    | Finalized
+    | Retarget
+    | Fill
+    | SendEach
+    | RaceTakes
+    | CycleKeys
+    | ReadBack
+    | Probe
 )
 
 
@@ -101,6 +117,12 @@ async def _serve(target: Target) -> None:
                     await running
                 case Finalized(at_s):
                     requests.target = msgspec.structs.replace(target, finalized_s=at_s)
+                case Retarget(target) if running is not None:
+                    clients.stop()
+                    await running
+                    await requests.aclose()
+                    requests.connect(target)
+                    running = tasks.create_task(clients.run())
                 case Fill(count):
                     await batches.fill(requests, count)
                 case SendEach(name, documents, once):

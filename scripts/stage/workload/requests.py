@@ -54,15 +54,19 @@ class Requests:
     """Sends requests to a target. It must be created on the event loop."""
 
     def __init__(self, target: Target) -> None:
+        self.connect(target)
+        #: The names of the kinds and traits that have succeeded at least once.
+        self.succeeded: set[str] = set()
+        self._unreported: list[Operation] = []
+
+    def connect(self, target: Target) -> None:
+        """Send all further requests to a target. Close any earlier connections first."""
         self.target = target
         self.connections = {
             (tenant, region): Connections(target, tenant, region)
             for tenant in target.tenants
             for region in target.http
         }
-        #: The names of the kinds and traits that have succeeded at least once.
-        self.succeeded: set[str] = set()
-        self._unreported: list[Operation] = []
 
     async def aclose(self) -> None:
         await asyncio.gather(*(connections.close() for connections in self.connections.values()))

@@ -55,7 +55,7 @@ async def test_full_batch_is_written_at_once_and_the_remainder_later():
 @virtually
 async def test_batch_is_limited_in_bytes_and_a_larger_item_is_written_alone():
     writes, half = Writes(), BATCH_BYTES_MAX // 2
-    sizes = [half, half, 1, BATCH_BYTES_MAX + 1, 1, 1]
+    sizes = [half, half, half, BATCH_BYTES_MAX + 1, half, half]
     await asyncio.gather(*[writes.add("a" * size) for size in sizes])
     assert writes.sizes == [2, 1, 1, 2]
 

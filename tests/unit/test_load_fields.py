@@ -249,7 +249,7 @@ def test_rejections_that_differ_only_in_values_are_listed_five_times(capsys):
     content = dump("a.jsonl", *({"content": "a" * size} for size in range(2049, 2059))).encode()
     _, errors = stele(capsys, "load", "-", "--dry-run", content=content, exit_code=1)
     assert "refused 5 more" in errors
-    assert "set content_bytes_max = 1000000 under [documents]" in errors
+    assert "config set documents.content_bytes_max 1000000" in errors
 
 
 @pytest.mark.parametrize(

@@ -239,3 +239,4 @@ def _describe_old_tokens(call: Invocation, progress: Progress) -> Iterator[Print
     )
     for arguments in dict.fromkeys(map(token_arguments, progress.old_tokens)):
         yield "  " + call.var.rewrite_command(f"stele token new {arguments}").strip("`")
+    yield "\nA token that you did not issue may be a thief's. Run `stele token revoke NAME` for it."

@@ -20,8 +20,7 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
-from operator import attrgetter
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from kvnode.capacity.capacity import Capacity, Resource
 from kvnode.capacity.heap import HeapTrimmer
@@ -137,17 +136,6 @@ class ConnectionLimit:
         return False
 
 
-class _DirectSslObject(ssl.SSLObject):
-    """Gives the event loop the C methods that those of ``ssl.SSLObject`` merely forward to.
-
-    That saves three Python calls per request. Event loops pass their arguments by position.
-    """
-
-    read: Any = property(attrgetter("_sslobj.read"))
-    write: Any = property(attrgetter("_sslobj.write"))
-    pending: Any = property(attrgetter("_sslobj.pending"))
-
-
 class ClientListener:
     """Accepts clients on one or more ports, which share the limits of the ``[http]`` settings."""
 
@@ -210,7 +198,6 @@ class ClientListener:
         if tls is None:
             server = await loop.create_server(new_connection, host, port, backlog=_LISTEN_BACKLOG)
         else:
-            tls.sslobject_class = _DirectSslObject
             server = TlsServer(
                 new_connection,
                 tls,

@@ -101,4 +101,8 @@ def in_force(sizes):
             for name in names:
                 if name in sizes:
                     patch.setattr(importlib.import_module(module), name, sizes[name])
+        if "MERGE_RECORDS_MAX" in sizes:
+            # A batch of writes must fit into one MERGE, as it does with the real limits.
+            limit = sizes["MERGE_RECORDS_MAX"]
+            patch.setattr("kvnode.coordinator.batching.BATCH_RECORDS_MAX", limit)
         yield

@@ -49,6 +49,7 @@ from kvnode.security.trust import ROTATION_FORMAT, Phase, Stage
 from kvnode.topology.formats import UpgradeView
 from kvnode.topology.settings import NodeSettings, host_and_port
 from kvnode.views.credentials import CredentialsUpdate, CredentialsView, TokenUse
+from kvnode.views.formatting import format_count
 
 #: How long to wait without progress. A process that shares a node's file reloads it in this time.
 SETTLE_TIMEOUT_S = FILE_CHANGE_CHECK_INTERVAL_S + 5
@@ -215,7 +216,8 @@ class Rotation:
             if certificate_generation(own.certificate) < keys.generation:
                 self._files.renew_operator_certificate()
         confirmed, total = len(reports.keys() - lagging.keys()), len({*reports, *lagging})
-        self._report(f"{confirmed} of {total} processes {_PHASE_DESCRIPTIONS[keys.phase]}")
+        processes = format_count(total, "process", "processes")
+        self._report(f"{confirmed} of {processes} {_PHASE_DESCRIPTIONS[keys.phase]}")
         for node in self._settings.node:
             if node.id not in reports:
                 self._report(f"{node.id} is down, and will start with its updated node file")

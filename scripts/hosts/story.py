@@ -154,7 +154,9 @@ class Story:
         try:
             wait_until(is_reported, _TIMEOUT_S)
         except ClusterError as error:
-            raise ClusterError(f"the doctor should report {', '.join(codes) or 'nothing'}") from error
+            raise ClusterError(
+                f"the doctor should report {', '.join(codes) or 'nothing'}"
+            ) from error
         finally:
             for finding in findings:
                 print_raw("doctor, {severity}: {about} {what}; {do}".format_map(finding))

@@ -69,7 +69,8 @@ async def test_maximum_size_text_fits_the_body_limit_even_if_every_character_is_
         assert (await create(served, {"content": "\0" * 50_000})).status == 201
         problem = (await create(served, {"content": "é" * 25_001})).problem
         assert problem.code == "content-too-large"
-        assert "50,002 bytes, and the limit is 50,000 bytes; documents.content" in problem.detail
+        assert "50,002 bytes, and the limit is 50,000 bytes" in problem.detail
+        assert "stele config set documents.content_bytes_max" in problem.detail
         head = request("POST", "/documents", b"", Content_Length="400000")
         assert (await served.ask(head)).problem.code == "body-too-large"
 

@@ -146,7 +146,8 @@ async def test_an_invalid_put_stores_nothing(served, target, headers, code):
 async def test_oversized_object_is_rejected_before_the_client_sends_its_body(served):
     head = request("PUT", "/objects/k", Content_Length=2049, Expect="100-continue")
     detail = (await served.ask(head)).problem.detail
-    assert "2,049 bytes, and the limit is 2,048 bytes; documents.content_bytes_max" in detail
+    assert "2,049 bytes, and the limit is 2,048 bytes" in detail
+    assert "stele config set documents.content_bytes_max" in detail
     chunked = request("PUT", "/objects/k", Transfer_Encoding="chunked") + b"801\r\n" + bytes(2049)
     assert (await served.ask(chunked)).problem.code == "content-too-large"
 

@@ -230,6 +230,9 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
             False,
         )
         leaver.replica.set_fenced(one, False)
+    assert not leaver.transfer.is_done(), "with fewer than three copies, probation must end first"
+    for one in gained:
+        leaver.replica.probation.end(one)
     assert leaver.transfer.is_done()
     leaver.rings.install_layout(msgspec.structs.replace(layout, phase=RebalancePhase.LEVEL))
     leaver.transfer.layout_changed()

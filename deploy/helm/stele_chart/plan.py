@@ -271,7 +271,7 @@ def _copies_step(release: Release, current: int) -> Step | None:
         )
     if wanted > release.nodes:
         raise Blocked(
-            f"replication.copies is {wanted}, but there are {release.nodes} nodes. Raise `nodes`."
+            f"replication.copies is {wanted}, but `nodes` is {release.nodes}. Raise `nodes`."
         )
     return Step(Action.RAISE_COPIES, detail=str(wanted)) if wanted > current else None
 

@@ -13,7 +13,7 @@ Tables = dict[str, Any]
 
 _NOT_SETTINGS: Final = ("node", "trust", "credentials")
 _RESERVED: Final = (*_NOT_SETTINGS, "cluster_id", "secure", "insecure")
-#: Nodes compute the first layout from these replication settings, so files keep them for good.
+#: Nodes compute the first layout from these replication settings, so files never change them.
 _FIXED: Final = ("copies", "partitions")
 _COPIES_DEFAULT: Final = 3
 #: Settings that follow the values even if those omit them. The chart opens the Redis port, mounts

@@ -35,6 +35,7 @@ SMALL = {
     "kvnode.replica.handlers": {"MERGE_RECORDS_MAX": _FEW},
     "kvnode.coordinator.format5.voter": {"MERGE_RECORDS_MAX": _FEW},
     "kvnode.replica.key_voter": {"MERGE_RECORDS_MAX": _FEW},
+    "kvnode.replica.reservations": {"MERGE_RECORDS_MAX": _FEW},
     "kvnode.replica.outbox": {"_ENTRIES_PER_READ_MAX": _FEW, "_DELETES_PER_TRIM_MAX": _FEW},
     "kvnode.replica.quarantine": {"_COPIES_PER_RESTORE_PAGE": _FEW},
     "kvnode.replica.records": {

@@ -163,6 +163,9 @@ class StaleCopy(StoreError):
 
     The tombstone that would prove the delete may already have been purged. The replica therefore
     stores the record separately (in quarantine) instead of merging it.
+
+    A replica also raises this error, and stores nothing, for a record that would replace a key's
+    tombstone before its purge. In both cases, sending the record again would not help.
     """
 
     code = "late-copy"

@@ -28,8 +28,10 @@ to 5 apply within a generation.
    later document is the one with the higher generation.
 7. Generations restart at 0 once a key's record has been removed, which replicas do at different
    times. So a document that was created after another record's *end* is the later one, whatever
-   their generations are. Between such records ``merge`` is associative only if the ended record is
-   really obsolete; ``kvnode.replica.lifecycle`` keeps older copies away.
+   their generations are. Between such records ``merge`` is not associative: the later document
+   replaces a tombstone, but then loses to the document that the tombstone deleted. So a replica
+   keeps a tombstone until it is purged (``kvnode.replica.lifecycle``, rule 12), and the records of
+   several replicas are merged oldest first.
 8. A record ends at its purge time. Generation 0 also ends when it expires. A later generation does
    not: it hides earlier ones, which may have no TTL, so it becomes a tombstone when it expires.
 9. A key's tombstone *names* the document that it deletes, so that it cannot delete the next one.
@@ -40,8 +42,11 @@ Source: Shapiro et al., "Conflict-free Replicated Data Types", SSS 2011, section
 """
 
 import hashlib
+from collections.abc import Iterable
 from enum import Enum
+from functools import reduce
 from math import inf
+from operator import attrgetter
 from typing import ClassVar, Final
 
 import msgspec
@@ -256,6 +261,15 @@ def supersedes(a: Record, b: Record) -> bool:
     return a.generation > b.generation and not a_ms < b_ms >= a.ends_at_ms
 
 
+def presumes_purge_of(new: Record, old: Record) -> bool:
+    """Return whether ``new`` supersedes a tombstone only because its purge time had passed."""
+    tombstone = old.tombstone
+    if tombstone is None or new.created_at_ms < tombstone.purge_at_ms:
+        return False
+    retained = msgspec.structs.replace(tombstone, purge_at_ms=new.created_at_ms + 1)
+    return supersedes(new, old) and not supersedes(new, Record(old.create, retained))
+
+
 def merge(a: Record, b: Record) -> Record:
     """Merge two records of one id. Returns ``a`` itself if ``b`` adds nothing to it."""
     if supersedes(a, b):
@@ -275,6 +289,11 @@ def merge(a: Record, b: Record) -> Record:
     if create is a.create and tombstone is a.tombstone:
         return a
     return Record(create, tombstone)
+
+
+def merge_oldest_first(records: Iterable[Record]) -> Record:
+    """Merge one or more records, so that each tombstone meets its document first (rule 7)."""
+    return reduce(merge, sorted(records, key=attrgetter("created_at_ms")))
 
 
 def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:

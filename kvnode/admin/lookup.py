@@ -16,7 +16,6 @@ Rules
 
 import asyncio
 from collections.abc import Container, Sequence
-from functools import reduce
 from itertools import compress
 from typing import Final
 
@@ -25,7 +24,7 @@ from kvnode.admin.traces import PEER_TIMEOUT_S
 from kvnode.codec import decode
 from kvnode.errors import CorruptRecord, MalformedAdminRequest, UnsupportedFormat
 from kvnode.node import Node
-from kvnode.record import Record, merge
+from kvnode.record import Record, merge_oldest_first
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
@@ -89,7 +88,7 @@ async def look_up(node: Node, selector: DocumentSelector, set_size: int = 1) -> 
     unchecked = unchecked_nodes(replicas, records)
     tenants_max = max(_TENANTS_PER_BATCH, _OTHER_TENANTS_MAX // set_size)
     others = await _other_tenants_with_document(node, selector, unchecked, tenants_max)
-    tombstone = reduce(merge, records.values(), Record()).tombstone
+    tombstone = merge_oldest_first([Record(), *records.values()]).tombstone
     is_erased = tombstone is not None and tombstone.erased and not tombstone.is_blind
     return DocumentLookup(
         stored.id,
@@ -119,7 +118,7 @@ async def fetch_newest_record(
     records = [
         decode(stored_id, encoded) for encoded in found if is_record_valid(stored_id, encoded)
     ]
-    return reduce(merge, records, Record())
+    return merge_oldest_first([Record(), *records])
 
 
 def check_tenant(node: Node, tenant: str) -> None:

@@ -16,7 +16,7 @@ from kvnode.coordinator.voters import electorate_of
 from kvnode.coordinator.waiter import Waiter
 from kvnode.errors import CorruptRecord, ShortOfMemory, StoreError, Unavailable, UnsupportedFormat
 from kvnode.generations import Proposal
-from kvnode.record import Record, merge
+from kvnode.record import Record, merge, merge_oldest_first
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.replica.votes import BALLOT_LIMIT, Vote, decode_vote
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
@@ -209,7 +209,7 @@ class Ballot:
             return
         self.records[node] = record
         if record is not None:
-            self.record = record if self.record is None else merge(self.record, record)
+            self.record = merge_oldest_first(filter(None, self.records.values()))
         if response.voted_header is not None:
             self.voted_headers.append(response.voted_header)
         self.has_format5_vote |= response.has_format5_vote

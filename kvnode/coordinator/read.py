@@ -47,7 +47,7 @@ from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.quorum import QuorumState, ReadTally
 from kvnode.errors import CorruptRecord, ReadTimeout, ShortOfMemory, Unavailable, UnsupportedFormat
-from kvnode.record import Record, VersionSeenByClient, merge, supersedes
+from kvnode.record import Record, VersionSeenByClient, merge, merge_oldest_first, supersedes
 from kvnode.replica.probation import describe_probation
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
@@ -73,6 +73,8 @@ class Read:
     #: The responding replicas that are on probation (rule 8).
     _nodes_on_probation: tuple[NodeId, ...] = ()
     _has_confirmation_wait_expired = False
+    #: The returned records that differ from the first.
+    _other_records: tuple[Record, ...] = ()
 
     def __init__(
         self,
@@ -449,11 +451,12 @@ class Read:
             self._up_to_date_replica_count += _is_at_least_as_new(
                 record, self._record_being_repaired
             )
-        if self._merged_record is None:
+        if self._first_record is None:
             self._merged_record = self._first_record = record
             self._first_record_header = header_of(encoded) if encoded is not None else None
-        else:
-            self._merged_record = merge(self._merged_record, record)
+        elif record is not self._first_record:
+            self._other_records += (record,)
+            self._merged_record = merge_oldest_first((self._first_record, *self._other_records))
         self._tally.add_found()
 
     def _start_timer(self) -> None:

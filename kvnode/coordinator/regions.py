@@ -54,7 +54,6 @@ Rules for ``each_quorum``
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from functools import reduce
 from typing import Final
 
 import msgspec
@@ -63,7 +62,7 @@ from kvnode.capacity.capacity import MemoryReservation
 from kvnode.codec import encode
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.errors import ReadTimeout, ShortOfMemory, StoreError, Unavailable, WriteTimeout
-from kvnode.record import Record, VersionSeenByClient, merge, region_name_hash
+from kvnode.record import Record, VersionSeenByClient, merge, merge_oldest_first, region_name_hash
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Fields, Op, decode_read_response
@@ -464,7 +463,7 @@ def _combine_region_results(results: Sequence[_RegionResult]) -> ReadResult:
     """Merge the regions' records, and add up their replica and acknowledgement counts."""
     records = [result.record for result in results if result.record is not None]
     return ReadResult(
-        reduce(merge, records) if records else None,
+        merge_oldest_first(records) if records else None,
         sum(result.acked for result in results),
         sum(result.required_acks for result in results),
         sum(result.replica_count for result in results),

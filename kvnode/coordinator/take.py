@@ -57,7 +57,7 @@ from kvnode.errors import (
     WriteTimeout,
 )
 from kvnode.ports import Clock, Entropy
-from kvnode.record import Create, Record, Status, merge
+from kvnode.record import Create, Record, Status, merge_oldest_first
 from kvnode.replica.probation import describe_probation
 from kvnode.replica.reservations import RESERVATION_TOKEN_BYTES, TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
@@ -175,6 +175,7 @@ class _TakeAttempt:
         #: Whether a replica has reported that the document is reserved for another take.
         self._is_reserved_by_other_take = False
         self._is_erasing = False
+        self._distinct_records: list[Record] = []
         #: The result of merging the records that the replicas have returned so far.
         self._merged_record: Record | None = None
         self._first_record_header: bytes | None = None
@@ -302,10 +303,10 @@ class _TakeAttempt:
             return False
         except (CorruptRecord, UnsupportedFormat):
             return False
-        if self._merged_record is None:
-            self._merged_record, self._first_record_header = record, header_of(encoded)
-        else:
-            self._merged_record = merge(self._merged_record, record)
+        self._first_record_header = self._first_record_header or header_of(encoded)
+        if record not in self._distinct_records:
+            self._distinct_records.append(record)
+            self._merged_record = merge_oldest_first(self._distinct_records)
         return True
 
     def _release_reservations(self) -> None:

@@ -30,7 +30,7 @@ Rules for removing hints
 """
 
 from collections.abc import Callable
-from functools import partial, reduce
+from functools import partial
 from typing import Final, Literal
 
 import msgspec
@@ -39,7 +39,7 @@ from kvnode.capacity.capacity import SMALL_BYTES_MAX
 from kvnode.codec import decode, encode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.ports import SCAN_PAGE_BYTES, Clock, is_last_page
-from kvnode.record import merge
+from kvnode.record import merge, merge_oldest_first
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -307,7 +307,7 @@ class Hints:
         records = [
             decode(document_id, encoded) for at_ms, encoded in hints if at_ms >= held_after_ms
         ]
-        return encode(document_id, reduce(merge, records)) if records else None
+        return encode(document_id, merge_oldest_first(records)) if records else None
 
     def targets_with_hint(self, document_id: bytes) -> list[NodeId]:
         """Return the nodes for which a hint of this document is stored, even an unreadable hint."""

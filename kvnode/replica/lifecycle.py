@@ -54,6 +54,10 @@ Rules for times
     next document too (``kvnode.record``). That document can exist as soon as one replica has purged
     the tombstone. So from format 6, a replica treats the tombstone as named once it has promised
     that purge.
+12. A purge can be blocked long after a tombstone's purge time, and some replica may then still have
+    the deleted document. A coordinator that sees neither of the two takes the key for unused. Its
+    record must not replace the tombstone, or nothing would stop that document from returning. So
+    the tombstone wins until it is purged, as it does before its purge time.
 """
 
 from enum import Enum, auto
@@ -63,7 +67,7 @@ import msgspec
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
+from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, presumes_purge_of
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.settings import LifecycleSettings
 
@@ -280,6 +284,16 @@ class ExpiryAndPurgePolicy:
         assert deleted.tombstone is not None
         bucket = deleted.tombstone.purge_at_ms // self.bucket_ms
         return bucket < self._purge_states[partition].purged_up_to_bucket
+
+    def keep_unpurged_tombstone(self, partition: int, a: Record, b: Record) -> Record | None:
+        """Return the record to store if ``merge`` would drop a tombstone too early (rule 12)."""
+        old, new = (a, b) if a.created_at_ms < b.created_at_ms else (b, a)
+        if not presumes_purge_of(new, old) or self.is_tombstone_in_purged_bucket(partition, old):
+            return None
+        assert old.tombstone is not None
+        if new.tombstone is not None and new.tombstone.erased and not old.tombstone.erased:
+            return Record(tombstone=msgspec.structs.replace(old.tombstone, erased=True))
+        return old
 
     def name_tombstone_if_purging(self, partition: int, record: Record) -> Record:
         """Name a key's unnamed tombstone if other replicas may have purged it (rule 11).

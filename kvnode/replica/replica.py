@@ -63,7 +63,7 @@ from kvnode.errors import (
 )
 from kvnode.generations import may_have_successor, tombstone_of_expired
 from kvnode.ports import Clock
-from kvnode.record import Create, Record, Tombstone, merge, supersedes
+from kvnode.record import Create, Record, Tombstone, merge, presumes_purge_of, supersedes
 from kvnode.replica.conflicts import (
     IdempotencyConflict,
     IdempotencyConflictLog,
@@ -482,7 +482,7 @@ class Replica:
                 record replaces the corrupt one instead.)
             ReplicaFenced: The partition is fenced, and nothing was changed.
             DiskLow: There is no space for another document. Deletes and repairs are accepted.
-            StaleCopy: The record was quarantined.
+            StaleCopy: The record was quarantined, or its key has a tombstone that awaits its purge.
             UpgradeNotFinalized: The record needs a later format than this database has.
         """
         self._node_state.format.require_record_allowed(encoded)
@@ -518,6 +518,13 @@ class Replica:
         if merged.create is not ours.create:
             merged = self.erasure_filter.filter_record(document_id, merged)
         held = stored if merged is ours else self._replace_record(document_id, stored, ours, merged)
+        if ours.tombstone and presumes_purge_of(
+            theirs, self._name_tombstone_if_purging(document_id, merged)
+        ):
+            # No election could store the document before the purge, so a vote would block the key.
+            self.votes.drop_if_covered(document_id, encoded)
+            if not vouched:
+                raise StaleCopy("the key was deleted, and its tombstone has not been purged yet")
         # The sender of a delete does not need the deleted content back.
         is_deletion = theirs.create is None and theirs.tombstone == merged.tombstone
         return None if held == encoded or (is_deletion and not vouched) else held
@@ -567,6 +574,8 @@ class Replica:
         if self.fenced[partition] and lifecycle.was_purged_before_reuse(partition, ours, theirs):
             return theirs
         named = self._name_tombstone_if_purging(document_id, ours)
+        if kept := lifecycle.keep_unpurged_tombstone(partition, named, theirs):
+            return ours if kept is named else kept
         if named is not ours and supersedes(theirs, named):
             ours = named
         merged = merge(ours, theirs)

@@ -15,7 +15,7 @@ from math import inf
 
 from kvnode.codec import decode
 from kvnode.errors import CorruptRecord
-from kvnode.record import merge
+from kvnode.record import merge, presumes_purge_of
 from kvnode.replica.cluster_state import is_region_declared_gone
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -132,8 +132,8 @@ def readable(document_id, encoded):
 
 
 def covers(held, wanted):
-    """Whether ``held`` already has everything that is in ``wanted``."""
-    return held is not None and merge(held, wanted) is held
+    """Whether ``held`` already has everything that is in ``wanted``, or wins against it."""
+    return held is not None and (merge(held, wanted) is held or presumes_purge_of(wanted, held))
 
 
 class Spoken:

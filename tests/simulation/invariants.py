@@ -37,7 +37,7 @@ from math import inf
 
 import msgspec
 
-from kvnode.record import NEVER_EXPIRES_MS, merge, supersedes
+from kvnode.record import NEVER_EXPIRES_MS, merge, presumes_purge_of, supersedes
 from kvnode.replica.cluster_state import decode_incarnations
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -273,7 +273,7 @@ class DiskWatch:
         old = readable(document_id, before)
         if old is None:
             return
-        if merge(new, old) is new:
+        if merge(new, old) is new or presumes_purge_of(old, new):
             if None not in (old.create, new.create) and old.create != new.create:
                 self._displaced_by[old.create] = new
             return

@@ -1,12 +1,19 @@
 """Corner cases of reused keys that random histories have found."""
 
 import asyncio
+from contextlib import suppress
+
+import pytest
 
 from docservice.keys import object_quorums, redis_quorums
+from kvnode.errors import StoreError
+from kvnode.topology.settings import HintSettings
+from tests.simulation.ablations import without_comparing
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.conditions import Conditions
 from tests.simulation.run import simulated
+from tests.simulation.test_lifecycle import RETENTION_S, ending, purged
 
 KEY = "the key"
 REUSING = Conditions(reuses_deleted_keys=True)
@@ -38,3 +45,41 @@ async def test_key_is_reusable_although_a_wrong_clock_dated_its_document_after_t
     await asyncio.sleep(NOTICED_S)
     await cluster.take_key("a1", KEY)
     await cluster.put("a1", KEY, "third", quorums)
+
+
+@pytest.mark.parametrize("request_kind", ["create", "delete"])
+@simulated(ending(nodes=4, hints=HintSettings(window_s=10)))
+async def test_write_that_takes_a_key_for_unused_keeps_its_unpurged_tombstone(
+    cluster, request_kind
+):
+    """a3 misses an erasure, which blocks the purge. a4 then writes without seeing any replica."""
+    key = cluster.key_of("a1", "a2", "a3")
+    document_id = id_of_key(key)
+    await cluster.create("a1", "old", key=key, write=3)
+    with pytest.MonkeyPatch.context() as patch:
+        without_comparing(patch)
+        await cluster.lose("a3")
+        await cluster.delete("a1", document_id, write=2, erase=True)
+        await asyncio.sleep(15)
+        await cluster.restart("a3")
+        await asyncio.sleep(RETENTION_S)
+        assert cluster.nodes["a3"].stored(document_id).tombstone is None
+        cluster.cut_off("a4")
+        with suppress(StoreError):
+            if request_kind == "create":
+                await cluster.create("a4", "new", key=key)
+            else:
+                await cluster.delete("a4", document_id)
+        await cluster.heal()
+        await asyncio.sleep(5)
+    await cluster.until(
+        lambda: (
+            not any(
+                (record := node.stored(document_id)) and record.create for node in cluster.alive()
+            )
+        ),
+        10.0,
+        "the erased document has returned",
+    )
+    await purged(cluster, document_id)
+    await cluster.create("a4", "next", key=key)

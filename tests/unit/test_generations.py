@@ -11,9 +11,17 @@ from msgspec.structs import replace
 
 from docservice.session import Session, entry_for_deleted_document, entry_for_live_document
 from kvnode.codec import decode, encode, required_format
-from kvnode.errors import NotPartitionOwner, Overloaded, ReplicaFenced
+from kvnode.errors import NotPartitionOwner, Overloaded, ReplicaFenced, StaleCopy
 from kvnode.generations import Proposal, propose_successor, tombstone_of_expired
-from kvnode.record import Create, Record, Tombstone, VersionSeenByClient, merge, supersedes
+from kvnode.record import (
+    Create,
+    Record,
+    Tombstone,
+    VersionSeenByClient,
+    merge,
+    merge_oldest_first,
+    supersedes,
+)
 from kvnode.replica import votes
 from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.lifecycle import PurgeState
@@ -21,7 +29,7 @@ from kvnode.replica.reservations import TakeReservations
 from kvnode.replica.votes import Vote
 from kvnode.rpc.operations import PrepareResponse, ReserveResult
 from kvnode.storage.keys import key_vote_key
-from kvnode.topology.ids import id_from_idempotency_key
+from kvnode.topology.ids import id_from_idempotency_key, partition_of
 from tests.support.memory import MemoryDisk
 from tests.support.owners import LoopClock, virtually
 from tests.support.replicas import memory_engine, new_replica, node_state_of
@@ -270,3 +278,40 @@ async def test_replica_votes_once_for_the_take_of_a_generation(is_replaced):
         if is_replaced:
             await voter.store(Record(document(3, generation=1)))
     assert found == [True, False], "voted twice"
+
+
+@pytest.mark.parametrize("generation", [0, 3])
+def test_deleted_document_loses_in_whatever_order_the_replicas_respond(generation):
+    old, new = Record(document(1, generation=generation)), Record(document(2 * RETENTION_MS))
+    for responses in permutations([old, deletion_of(old, 2), new]):
+        assert merge_oldest_first(responses) == new
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@virtually
+async def test_tombstone_blocks_its_key_until_it_is_purged_and_not_only_promised(is_named):
+    voter, new = Voter(), document(2 * RETENTION_MS)
+    deleted = deletion_of(Record(document(1)), 2) if is_named else Record(None, Tombstone(2, 102))
+    partition = partition_of(ID, len(voter.replica.fenced))
+    await voter.store(deleted)
+    voter.replica.set_purge_state(partition, PurgeState(0, 1))
+    await voter.accept(1, new)
+    with pytest.raises(StaleCopy):
+        await voter.store(Record(new))
+    assert voter.replica.get(ID)[0].create is None
+    assert ID not in voter.replica.votes.open
+    voter.replica.set_purge_state(partition, PurgeState(1, 1, 2))
+    await voter.store(Record(new))
+    assert voter.replica.get(ID)[0] == Record(new)
+
+
+@virtually
+async def test_replicas_converge_on_an_unpurged_tombstone_and_keep_a_later_erasure():
+    old = Record(document(1))
+    deleted = merge(old, deletion_of(old, 2))
+    for records in permutations([deleted, deletion_of(None, 2 * RETENTION_MS, erased=True)]):
+        replica = Voter().replica
+        for record in records:
+            replica.merge_verified(ID, encode(ID, record), vouched=True)
+        await replica.wait_until_durable()
+        assert replica.get(ID)[0] == deletion_of(old, 2, erased=True)

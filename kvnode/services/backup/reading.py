@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from functools import reduce
 from typing import Final, TypeVar
 
 import msgspec
@@ -28,7 +27,7 @@ from kvnode.codec import (
     lifetime_of,
 )
 from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest
-from kvnode.record import merge
+from kvnode.record import merge, merge_oldest_first
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
 from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import ResponseOrFailure
@@ -300,7 +299,7 @@ class BackupReader(ServiceBase):
                 ]
                 if copies:
                     records = (decode(document_id, encoded) for encoded in copies)
-                    merged = encode(document_id, reduce(merge, records))
+                    merged = encode(document_id, merge_oldest_first(records))
                     rows.append(self._build_backup_row(document_id, merged, lines=True))
                 elif self._is_absent_on_majority(partition, responses):
                     (lost if self._was_document_lost(partition, existed_at_ms) else absent).append(

@@ -18,12 +18,11 @@ Rules
 """
 
 from collections.abc import Sequence
-from functools import reduce
 from typing import Final
 
 from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
-from kvnode.record import merge
+from kvnode.record import merge_oldest_first
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -75,10 +74,11 @@ class StaleCopyResolver(ServiceBase):
             if known:
                 document_id = copy.document_id
                 stale = decode(document_id, copy.encoded_record)
-                merged = reduce(merge, (decode(document_id, encoded) for encoded in known))
+                records = [decode(document_id, encoded) for encoded in known]
+                merged = merge_oldest_first(records)
                 partition = partition_of(document_id, self._rings.partitions)
                 if not self._replica.lifecycle.was_purged_before_reuse(partition, stale, merged):
-                    merged = merge(merged, stale)
+                    merged = merge_oldest_first([*records, stale])
                 self._replica.merge_verified(document_id, encode(document_id, merged), vouched=True)
         except StoreError:
             # A copy is corrupt, or the partition has been fenced. The replicas are queried again

@@ -28,6 +28,7 @@ from kvnode.services.repair.vote_copier import VoteCopier
 from kvnode.services.service import RunOutcome
 from kvnode.services.vote_settler import VoteSettler
 from tests.simulation import test_key_elections as scenarios
+from tests.simulation import test_reused_keys
 from tests.simulation.ablations import ablation, first_failing, instead
 from tests.unit import test_generations as units
 
@@ -383,3 +384,17 @@ def rejections_do_not_name_the_deleted_document(_):
 )
 def takes_erase_documents_that_they_hide(*_):
     return False
+
+
+@instead(
+    ExpiryAndPurgePolicy,
+    "keep_unpurged_tombstone",
+    "the erased document has returned",
+    partial(
+        test_reused_keys.test_write_that_takes_a_key_for_unused_keeps_its_unpurged_tombstone,
+        0,
+        request_kind="create",
+    ),
+)
+def tombstones_end_before_their_purge(*_):
+    return None

@@ -26,7 +26,7 @@ ROWS_BY_NAME: Final = {
 }
 _SAMPLES: Final = 60
 #: A request is finished once no node has run any code for this long. It exceeds all batch delays.
-_QUIET_S: Final = 0.025
+_QUIET_S: Final = 0.015
 _QUIET_POLLS_MAX: Final = 40
 #: Under load few requests are logged or traced. Few partitions keep the cached placements warm.
 _CONFIG: Final = (
@@ -60,7 +60,7 @@ async def measure_calls(
     method = (
         f"Python calls / bytecodes for one request on 3 idle nodes, in Python {python_version()}. "
         "Resuming a coroutine or a generator counts as a call. Background work only adds to a "
-        f"count, so each is the lower quartile of {_SAMPLES} requests."
+        f"count, so each is the minimum of {_SAMPLES} requests."
     )
     return Table("calls", lines, [method, *notes])
 
@@ -108,9 +108,9 @@ async def _count_requests(
 
 
 def typical_counts(samples: Sequence[Sequence[Count]]) -> list[Count]:
-    """Return the lower quartile for each role, given each request's counts, coordinator first."""
+    """Return the minimum for each role, given each request's counts, coordinator first."""
     by_role = [(first, *sorted(replicas, reverse=True)) for first, *replicas in samples]
-    return [sorted(counts)[len(counts) // 4] for counts in zip(*by_role, strict=True)]
+    return [min(counts) for counts in zip(*by_role, strict=True)]
 
 
 async def _read_when_quiet(files: Sequence[Path]) -> list[Count]:

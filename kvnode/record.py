@@ -121,16 +121,17 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         If no document is known, it names a first generation that was created just as it was
         deleted.
         """
-        record = record or Record()
+        document = _UNKNOWN_DOCUMENT if record is None else record.document
         # A wrong clock may have dated the document after the purge time. The record must still end
         # after its creation (rule 7). Whole seconds preserve the mark of a blind tombstone.
-        late_s = max(0, (record.created_at_ms - self.purge_at_ms) // 1000 + 1)
-        return msgspec.structs.replace(
-            self,
-            purge_at_ms=self.purge_at_ms + 1000 * late_s,
-            generation=record.generation,
-            created_at_ms=record.created_at_ms or self.deleted_at_ms,
-            expires_at_ms=record.expires_at_ms,
+        late_s = max(0, (document.created_at_ms - self.purge_at_ms) // 1000 + 1)
+        return Tombstone(
+            self.deleted_at_ms,
+            self.purge_at_ms + 1000 * late_s,
+            self.erased,
+            document.generation,
+            document.created_at_ms or self.deleted_at_ms,
+            document.expires_at_ms,
         )
 
     @property
@@ -162,7 +163,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
         return 0 if self.create is None else len(self.create.content)
 
     @property
-    def _document(self) -> Create | Tombstone:
+    def document(self) -> Create | Tombstone:
         """The part of this record that identifies its document."""
         tombstone = self.tombstone
         if tombstone is not None and tombstone.created_at_ms:
@@ -171,21 +172,21 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def generation(self) -> int:
-        return self._document.generation
+        return self.document.generation
 
     @property
     def created_at_ms(self) -> int:
         """When the document was created; 0 if only an unnamed tombstone is known."""
-        return self._document.created_at_ms
+        return self.document.created_at_ms
 
     @property
     def expires_at_ms(self) -> int:
-        return self._document.expires_at_ms
+        return self.document.expires_at_ms
 
     @property
     def ends_at_ms(self) -> float:
         """The time from which other replicas may have removed this record (rules 8 and 9)."""
-        tombstone, document = self.tombstone, self._document
+        tombstone, document = self.tombstone, self.document
         if tombstone is not None and tombstone is not document:
             return inf
         expires_at_ms = inf if document.generation else document.expires_at_ms or inf
@@ -255,10 +256,11 @@ def region_name_hash(region: str) -> bytes:
 
 def supersedes(a: Record, b: Record) -> bool:
     """Return whether ``a`` is the record of a later document than ``b`` (rules 6 and 7)."""
-    a_ms, b_ms = a.created_at_ms, b.created_at_ms
+    of_a, of_b = a.document, b.document
+    a_ms, b_ms = of_a.created_at_ms, of_b.created_at_ms
     if b_ms < a_ms >= b.ends_at_ms:
         return True
-    return a.generation > b.generation and not a_ms < b_ms >= a.ends_at_ms
+    return of_a.generation > of_b.generation and not a_ms < b_ms >= a.ends_at_ms
 
 
 def presumes_purge_of(new: Record, old: Record) -> bool:

@@ -37,7 +37,7 @@ struct Create {
   uint64_t generation = 0;
 };
 
-constexpr char kHasCreate = 1, kHasTombstone = 2;
+constexpr char kHasCreate = 1, kHasTombstone = 2, kIsErased = 4;
 constexpr size_t kV1ContentBytesMax = 2048;
 // Offsets in a record, which starts with a CRC of four bytes.
 constexpr size_t kVersionAt = 4, kFlagsAt = 5;
@@ -79,17 +79,36 @@ inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
 struct Tombstone {
   uint64_t deleted_at_ms;
   uint64_t purge_at_ms;
+  bool erased;
+  // The document that a named tombstone deletes. All three are 0 in any other.
+  uint64_t generation = 0, created_at_ms = 0, expires_at_ms = 0;
+
+  // Returns whether this tombstone is for exactly this document.
+  bool Deletes(const Create& create) const {
+    return generation == create.generation &&
+           (created_at_ms == 0 ||
+            (created_at_ms == create.created_at_ms && expires_at_ms == create.expires_at_ms));
+  }
 };
 
-// Returns whether these bytes have the form of a record that has a tombstone, and no create. An
-// erasing tombstone is left to Python, which marks the dropped content for removal from the files.
+// Returns whether these bytes have the form of a record that has a tombstone, and no create.
 inline bool DecodeTombstone(const leveldb::Slice& encoded, Tombstone* tombstone) {
   Fields fields(encoded);
-  fields.Take(kTombstoneAt);
+  fields.Take(4);  // the CRC
+  const auto version = fields.TakeNumber<char>(), flags = fields.TakeNumber<char>();
+  fields.Take(kTombstoneAt - kFlagsAt - 1);  // the fields of a create
   tombstone->deleted_at_ms = fields.TakeNumber<uint64_t>();
   tombstone->purge_at_ms = fields.TakeNumber<uint64_t>();
-  return fields.IsComplete() && fields.Rest().size() <= kV1ContentBytesMax &&
-         encoded[kVersionAt] == 1 && encoded[kFlagsAt] == kHasTombstone;
+  tombstone->erased = flags == (kHasTombstone | kIsErased);
+  if (version == 3) {
+    tombstone->generation = fields.TakeNumber<uint64_t>();
+    tombstone->created_at_ms = fields.TakeNumber<uint64_t>();
+    tombstone->expires_at_ms = fields.TakeNumber<uint64_t>();
+  }
+  const bool has_attributes = version != 1 && fields.TakeNumber<uint16_t>() != 0;
+  const char required = tombstone->created_at_ms != 0 ? 3 : tombstone->erased ? 2 : 1;
+  return fields.IsComplete() && fields.Rest().size() <= (version == 1 ? kV1ContentBytesMax : 0) &&
+         !has_attributes && version == required && (flags == kHasTombstone || tombstone->erased);
 }
 
 // Computes the CRC of a record, which covers the id and everything after the CRC field.
@@ -126,13 +145,22 @@ inline std::string EncodeCreate(const leveldb::Slice& document_id, const Create&
   return encoded;
 }
 
-// Returns the merge of a live record of generation 0 with a record that has only a tombstone.
+// Returns the merge of a live record, which has `create`, with a record that has only a tombstone.
+// The tombstone must delete that document.
 inline std::string MergeDeletion(const leveldb::Slice& document_id, const leveldb::Slice& existing,
-                                 const leveldb::Slice& deletion) {
-  std::string merged = existing.ToString();
+                                 const Create& create, const leveldb::Slice& deletion) {
+  if ((deletion[kFlagsAt] & kIsErased) != 0) return deletion.ToString();
+  const bool is_named = deletion[kVersionAt] == 3;
+  std::string merged(existing.data(), kTombstoneAt);
+  merged.reserve(existing.size() + deletion.size() - kHeaderBytes);
   merged[kFlagsAt] = kHasCreate | kHasTombstone;
-  merged.replace(kTombstoneAt, kHeaderBytes - kTombstoneAt, deletion.data() + kTombstoneAt,
-                 kHeaderBytes - kTombstoneAt);
+  if (is_named) merged[kVersionAt] = 3;
+  merged.append(deletion.data() + kTombstoneAt, 8 + 8 + (is_named ? 8 + 8 + 8 : 0));
+  if (merged[kVersionAt] != 1) {
+    AppendNumber(&merged, static_cast<uint16_t>(create.attributes.size()));
+    Append(&merged, create.attributes);
+  }
+  Append(&merged, create.content);
   Seal(document_id, &merged);
   return merged;
 }

@@ -9,12 +9,13 @@ namespace stele {
 
 // merge_plain(pairs, partitions, is_open, created_after_ms, id_filter, is_sound, latest, bucket_ms,
 //             first_bucket, first_kept, cluster_format)
-//     -> (others, changes, rows, deleted, expiring)
+//     -> (others, changes, rows, deleted, expiring, obsolete_keys, erased)
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to
 // be stored, by its key. MerkleForest gets `rows` by add_or_remove_non_expiring_records, and each
 // of `deleted` by xor_into_bucket_digest. `expiring` has (partition, bucket, digest, count) for new
-// documents with a TTL.
+// and deleted documents with a TTL. `obsolete_keys` must be deleted, and `erased` has (id, old
+// record, new record) for each document whose content was dropped.
 PyObject* MergePlain(PyObject* module, PyObject* arguments);
 
 // are_first_documents(pairs) -> bool

@@ -49,17 +49,17 @@ class Format5Votes:
         self._erasure_marks = erasure_marks
         self._clock_guard = guard
         #: False saves a disk read for each new key, in a cluster that never had format 5.
-        self._may_have_votes = False
+        self.may_have_votes = False
 
     def load_from_disk(self) -> None:
         stop = prefix_end_key(IDEMPOTENCY_VOTE_PREFIX)
-        self._may_have_votes |= any(
+        self.may_have_votes |= any(
             self._engine.scan_skipping_corruption(IDEMPOTENCY_VOTE_PREFIX, stop, 1)
         )
 
     def has_vote(self, document_id: bytes) -> bool:
         """Return whether this replica has a vote for the key. Raises CorruptRecord."""
-        return self._may_have_votes and bool(
+        return self.may_have_votes and bool(
             self._engine.get_including_uncommitted(idempotency_vote_key(document_id))
         )
 
@@ -74,7 +74,7 @@ class Format5Votes:
         key = idempotency_vote_key(document_id)
         voted = self._engine.get_including_uncommitted(key)
         if voted is None:
-            voted, self._may_have_votes = fingerprint, True
+            voted, self.may_have_votes = fingerprint, True
             self._engine.put(key, voted)
         if counts:
             self._engine.put(

@@ -16,7 +16,7 @@ Rules
 import contextlib
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, cast
+from typing import Final
 
 from kvnode.attributes import subjects_in
 from kvnode.codec import (
@@ -124,6 +124,7 @@ class RecordStore:
         created_after_ms: int,
         first_bucket: int,
         first_retained_ttl_bucket: Callable[[], int],
+        on_erased: Callable[[bytes, bytes, bytes], None],
         *,
         cluster_format: int,
         is_verified: bool,
@@ -131,8 +132,8 @@ class RecordStore:
         """Merge the common kinds of writes in a batch of records, using the native core.
 
         This fast path handles a create whose id is known to be absent, and a delete of a stored
-        document without a TTL, unless the document is large. It leaves a create with subjects
-        to ``put``. That covers nearly all writes.
+        document, unless the document is large. It leaves changes of the subject index to ``put``.
+        That covers nearly all writes.
 
         Args:
             is_open: Returns whether a partition accepts writes.
@@ -141,6 +142,7 @@ class RecordStore:
             first_bucket: Only tombstones in this time bucket or a later one are merged. Earlier
                 buckets may have been purged.
             first_retained_ttl_bucket: Returns the first time bucket in which TTL records are kept.
+            on_erased: Called with the id, the old record and the new record of an erased document.
             cluster_format: Only records that this format allows are merged.
             is_verified: Whether the records have already been verified.
 
@@ -149,7 +151,8 @@ class RecordStore:
         """
         if core is None:
             return range(len(pairs))
-        others, changes, rows, deleted, expiring = core.merge_plain(
+        others: Sequence[int]
+        others, changes, rows, deleted, expiring, obsolete_keys, erased = core.merge_plain(
             pairs,
             self.forest.partitions,
             is_open,
@@ -174,7 +177,11 @@ class RecordStore:
                 self.count += count
                 self.forest.xor_into_bucket_digest(TimeBucket(EXPIRING, partition, number), digest)
             self._engine.put_all(changes)
-        return cast("Sequence[int]", others)
+            for key in obsolete_keys:
+                self._engine.delete(key)
+            for erasure in erased:
+                on_erased(*erasure)
+        return others
 
     def put(
         self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime, before: bytes | None

@@ -453,6 +453,7 @@ class Replica:
             purged_ms if purged_ms > erased_ms else erased_ms,  # noqa: FURB136 (half the time)
             first_bucket,
             self.lifecycle.first_retained_ttl_bucket,
+            self._on_content_erased,
             cluster_format=self._node_state.format.number,
             is_verified=is_verified,
         )
@@ -536,12 +537,19 @@ class Replica:
         held = encode(document_id, merged)
         self.records.put(document_id, held, lifetime_of(held), stored)
         if ours.create is not None and merged.create is not ours.create:
-            dropped_ms = None
-            if merged.create is None and merged.tombstone is not None:
-                dropped_ms = self.lifecycle.estimate_erasure_time_ms(ours.create, merged.tombstone)
-            self.erasure_marks.mark_record_for_rewrite(document_id, dropped_ms)
+            self._mark_dropped_content(document_id, ours, merged)
         self._delete_key_vote_if_erased(document_id, held)
         return held
+
+    def _on_content_erased(self, document_id: bytes, before: bytes, erased: bytes) -> None:
+        self._mark_dropped_content(document_id, *map(decode_without_verifying, (before, erased)))
+        self._delete_format5_vote(document_id, erased)
+
+    def _mark_dropped_content(self, document_id: bytes, before: Record, after: Record) -> None:
+        dropped_ms = None
+        if before.create and after.tombstone and after.create is None:
+            dropped_ms = self.lifecycle.estimate_erasure_time_ms(before.create, after.tombstone)
+        self.erasure_marks.mark_record_for_rewrite(document_id, dropped_ms)
 
     def _erased_by_order(self, document_id: bytes, encoded: bytes) -> bytes | None:
         """Return the encoded tombstone that replaces a record if an erasure order covers it."""
@@ -556,8 +564,9 @@ class Replica:
             self._delete_format5_vote(document_id, encoded)
 
     def _delete_format5_vote(self, document_id: bytes, ended: bytes) -> None:
-        until_ms = self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(ended))
-        self.format5_votes.delete_vote(document_id, until_ms)
+        if self.format5_votes.may_have_votes:
+            until_ms = self.lifecycle.earliest_key_reuse_time_ms(lifetime_of(ended))
+            self.format5_votes.delete_vote(document_id, until_ms)
 
     def _on_vote_lost(self, document_id: bytes | None) -> None:
         for partition in filter(self._owns_partition, range(self._partitions)):

@@ -62,8 +62,8 @@ def test_core_does_not_merge_a_delete_into_a_corrupt_record():
     assert not is_merged(deleted(), flipped(created()))
 
 
-def test_delete_of_an_absent_deleted_or_expiring_document_falls_back_to_python():
-    for stored in (None, deleted(), created(expires_at_ms=9000)):
+def test_delete_of_an_absent_or_deleted_document_falls_back_to_python():
+    for stored in (None, deleted()):
         assert not is_merged(deleted(), stored)
 
 
@@ -81,9 +81,17 @@ def test_core_leaves_large_records_to_python_which_limits_the_size_of_a_commit()
     assert [is_merged(too_large), is_merged(deleted(), too_large)] == [False, False]
 
 
-def test_core_leaves_an_erasing_delete_to_python_which_marks_the_dropped_content():
-    erasure = encode(ID, Record(tombstone=Tombstone(2000, 5000, erased=True)))
-    assert not is_merged(erasure, created())
+@pytest.mark.parametrize("named", [(), (0, CREATED_MS)])
+def test_core_rejects_an_erasing_tombstone_of_the_wrong_size_or_format(named):
+    erasure = encode(ID, Record(tombstone=Tombstone(2000, 5000, True, *named)))
+    assert is_merged(erasure, created())
+    assert not is_merged(erasure, created(), cluster_format=required_format(erasure) - 1)
+    for wrong in (
+        *(erasure[:size] for size in range(len(erasure))),
+        erasure + b"x",
+        flipped(erasure),
+    ):
+        assert not is_merged(wrong, created(), is_sound=True)
 
 
 def test_core_does_not_merge_an_incoming_corrupt_record():

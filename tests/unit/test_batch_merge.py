@@ -1,11 +1,13 @@
 """Batch merges on a replica, and replicas whose disk is corrupt or nearly full."""
 
+from itertools import product
 from unittest.mock import patch
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.codec import LifetimeFamily, encode, lifetime_of, verify
 from kvnode.errors import CorruptBlock, DiskLow, StoreError
 from kvnode.native import core
@@ -140,6 +142,32 @@ def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_p
         else:
             ignored = [PENDING_ERASURE_PREFIX]
         assert whole.rows(*ignored) == single.rows(*ignored)
+
+
+@needs_core
+@pytest.mark.parametrize("erased", [False, True])
+@pytest.mark.parametrize(
+    "attributes", [b"", b"a", encode_attributes(StoredAttributes(subjects=(bytes(16),)))]
+)
+def test_core_merges_each_kind_of_delete_as_python_does(erased, attributes):
+    documents = [
+        Record(Create(b"x", created_ms, ends_ms, bytes(32), bytes(16), attributes, generation))
+        for created_ms, ends_ms, generation in product((10**12, 10**14), (0, 10**15), (0, 2))
+    ]
+    tombstone = Tombstone(10**12 + 1, 10**13, erased)
+    for document, named in product(documents, [None, *documents]):
+        deletion = Record(tombstone=tombstone.naming(named) if named else tombstone)
+        whole, single = Merged(CONDITIONS[0]), Merged(CONDITIONS[0])
+        for side, merge in ((whole, whole.merge_all), (single, single.merge_each)):
+            side.replica.format5_votes.cast(KEYED, bytes(16), counts=False)
+            side.merge_each([(KEYED, encode(KEYED, document))], None)
+            side.loop.run_all()
+            side.answers.clear()
+            if side is whole and named is document and len(attributes) <= 1:
+                side.replica.merge_verified = None
+            merge([(KEYED, encode(KEYED, deletion))], None)
+            side.loop.run_all()
+        assert (whole.answers, whole.rows()) == (single.answers, single.rows())
 
 
 #: Used when the native core is not built.

@@ -21,6 +21,7 @@ Rules for deletes and sessions
 5. A delete writes a tombstone even for an unknown id, because the create may still be in flight.
    The exception is an id whose timestamp is in the future: it gets a tombstone only if a replica
    has a record for it. The delete of a key reads first, to name the generation that it deletes.
+   That takes a majority only if the key may have been reused.
 6. A client with a session never gets an older state than it has already received. If the session
    lists the document as deleted, the service responds without reading a replica. If the session
    lists the document as live and the first replicas lack it, more replicas are read. If a key may
@@ -55,7 +56,7 @@ from docservice.creation import (
     select_record_builder,
 )
 from docservice.events import DocumentEventLogger, GetLogFields
-from docservice.generations import WantedGeneration, require_generation
+from docservice.generations import UNKNOWN_GENERATION, WantedGeneration, require_generation
 from docservice.session import (
     Session,
     SessionEntry,
@@ -261,7 +262,7 @@ class DocumentService:
         self._wall_ms = clock.wall_ms
         self._id_of_key = id_from_idempotency_key if native.core is None else native.core.id_of_key
         self._build_records = select_record_builder()
-        self._local_replica = local_replica if native.core is not None else None
+        self._local_replica = local_replica
         #: The latency histogram of reads with a quorum of 1, which ``read_local`` updates.
         self._local_read_histogram = (
             counts.local_quorum_histograms["read"][1] if counts is not None else None
@@ -483,6 +484,7 @@ class DocumentService:
         local_replica = self._local_replica
         if (
             local_replica is None
+            or self._native_read_live_document is None
             or options.quorum != 1
             or options.quorum_in_each_region
             or CURRENT_SPAN.get() is not None
@@ -586,6 +588,9 @@ class DocumentService:
             found, is_live = await self._read_before_delete(
                 document_id, strict, deadline_s, session
             )
+        elif has_generations and (found := self._find_locally(document_id, generation, session)):
+            # Keys may have been reused under an earlier setting, which the write would reveal.
+            is_confirmed = False
         elif has_generations:
             found, is_confirmed = await self._find_generation_to_delete(
                 document_id, quorums, deadline_s, session
@@ -600,7 +605,9 @@ class DocumentService:
         now_ms = self._clock.wall_ms()
         tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase)
         record = Record(tombstone=tombstone.naming(found) if has_generations else tombstone)
-        if await self._is_unused_future_dated_id(document_id, now_ms, deadline_s):
+        if not has_generations and await self._is_unused_future_dated_id(
+            document_id, now_ms, deadline_s
+        ):
             stored = WriteResult(record, 0, quorums.write.quorum, self.copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
@@ -695,6 +702,21 @@ class DocumentService:
             if (await self._store.read(document_id, options, deadline_s)).record is not None:
                 return False
         return True
+
+    def _find_locally(
+        self, document_id: DocumentId, wanted: WantedGeneration, session: Session
+    ) -> Record | None:
+        """Return a key's record, if this node alone can tell which generation to delete."""
+        if self._local_replica is None:
+            return None
+        stored_id = self._store.to_stored_document_id(document_id)
+        if (found := self._local_replica.find_current_generation(stored_id)) is None:
+            return None
+        generation, entry = found.generation, session.get_document_entry(document_id)
+        is_wanted = wanted in (None, generation) or (
+            wanted == UNKNOWN_GENERATION and not generation
+        )
+        return found if is_wanted and (entry is None or entry.generation <= generation) else None
 
     async def _find_generation_to_delete(
         self, document_id: DocumentId, quorums: Quorums, deadline_s: float, session: Session

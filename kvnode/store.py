@@ -361,6 +361,9 @@ class LocalReplica(Protocol):
     def can_read_locally(self, partition: int) -> bool:
         """Return whether this node may serve reads of a partition without consulting others."""
 
+    def find_current_generation(self, document_id: bytes) -> Record | None:
+        """Return this node's live record of a key, if the key cannot have a later document."""
+
     def confirm_with_peer(
         self,
         partition: PartitionId,

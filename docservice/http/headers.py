@@ -391,6 +391,8 @@ def percent_decode_key(text: str) -> str | None:
 
 def extract_erase_parameter(query: str) -> tuple[bool, str]:
     """Return the ``erase`` parameter of a delete's query string, and the remaining parameters."""
+    if "erase" not in query:
+        return False, query
     items = query.split("&")
     given = [item for item in items if item.partition("=")[0] == "erase"]
     if given not in ([], ["erase=true"], ["erase=false"]):

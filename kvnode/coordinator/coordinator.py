@@ -229,6 +229,12 @@ class Coordinator:
                 return found or fetched
         return fetched
 
+    def find_current_generation(self, document_id: bytes) -> Record | None:
+        """Return a key's record, as ``kvnode.store.LocalReplica`` describes."""
+        if not self.can_read_locally(partition_of(document_id, self._partition_count)):
+            return None
+        return self.context.replica.get_if_key_cannot_be_reused(document_id)
+
     def confirm_with_peer(
         self,
         partition: PartitionId,

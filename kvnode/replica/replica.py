@@ -36,7 +36,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.capacity.capacity import SMALL_BYTES_MAX
+from kvnode.capacity.capacity import SMALL_BYTES_MAX, UNCOUNTED_RECORD_BYTES_MAX
 from kvnode.codec import (
     DELETED,
     EXPIRING,
@@ -313,6 +313,27 @@ class Replica:
             now_ms + self.lifecycle.clock_skew_max_ms,
             reuses_deleted_keys=self._reuses_deleted_keys,
         )
+
+    def get_if_key_cannot_be_reused(self, document_id: bytes) -> Record | None:
+        """Return a key's small, live document, if only its expiry could free the key."""
+        if self._reuses_deleted_keys:
+            return None
+        try:
+            encoded = self.records.get_durable(document_id)
+            if (
+                encoded is None
+                or len(encoded) > UNCOUNTED_RECORD_BYTES_MAX
+                or has_tombstone(encoded)
+            ):
+                return None
+            record = decode(document_id, encoded)
+        except (CorruptRecord, UnsupportedFormat):
+            # The caller reads from the other replicas instead, and that read counts the error.
+            return None
+        if expires_at_ms := record.expires_at_ms:
+            now_ms = self._node_state.clock_guard.latest_possible_now_ms()
+            return record if now_ms + self.lifecycle.clock_skew_max_ms < expires_at_ms else None
+        return record
 
     def record_from_hints(self, partition: int, document_id: bytes) -> bytes | None:
         """Merge this node's hints for a document into one record. Returns None if there are none.

@@ -239,7 +239,9 @@ class NodeMachine(Machine):
         self._show_absences(node)
         self.on_started(node)
         self.node = node
-        follow_settings(self, node.coordinator, node.config, entropy, self.own.region)
+        follow_settings(
+            self, node.coordinator, node.config, entropy, self.own.region, node.coordinator
+        )
         listener = await self._serve_http(node) if self.serves_http else None
         await node.run()
         if listener is not None:
@@ -370,7 +372,7 @@ class ServiceMachine(Machine):
         follow_settings(self, self._client, self._client.config, entropy, self.region)
 
 
-def follow_settings(machine, store, config, entropy, region):
+def follow_settings(machine, store, config, entropy, region, local_replica=None):
     """Keep a machine's ``documents`` built from the settings in effect, as ``Service`` does."""
 
     def build(settings):
@@ -382,6 +384,7 @@ def follow_settings(machine, store, config, entropy, region):
             region=region,
             secret=SECRET,
             has_tenants=settings.secure,
+            local_replica=local_replica,
         )
 
     build(config.settings)

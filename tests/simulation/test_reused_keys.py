@@ -7,12 +7,15 @@ import pytest
 
 from docservice.keys import object_quorums, redis_quorums
 from kvnode.errors import StoreError
+from kvnode.rpc.operations import Op
 from kvnode.topology.settings import HintSettings
 from tests.simulation.ablations import without_comparing
+from tests.simulation.catching_up import caught_up
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.conditions import Conditions
-from tests.simulation.run import simulated
+from tests.simulation.run import simulate, simulated
+from tests.simulation.test_key_elections import Key
 from tests.simulation.test_lifecycle import RETENTION_S, ending, purged
 
 KEY = "the key"
@@ -83,3 +86,20 @@ async def test_write_that_takes_a_key_for_unused_keeps_its_unpurged_tombstone(
     )
     await purged(cluster, document_id)
     await cluster.create("a4", "next", key=key)
+
+
+@pytest.mark.parametrize("freed_by", ["expiry", "delete"])
+def test_delete_on_a_stale_replica_removes_the_latest_generation(freed_by):
+    async def scenario(cluster):
+        key, ttl_s = Key(cluster, KEY), 10 if freed_by == "expiry" else None
+        quorums = object_quorums(cluster.settings)
+        await cluster.put("a1", KEY, "first", quorums, ttl_s=ttl_s)
+        await caught_up(cluster)
+        key.lose("a1", [Op.MERGE, Op.PREPARE, Op.ACCEPT], "a3")
+        await (asyncio.sleep(ttl_s) if ttl_s else cluster.delete("a1", key.id, write=2))
+        await cluster.put("a1", KEY, "second", quorums)
+        assert cluster.nodes["a3"].stored(key.id).generation == 0
+        await cluster.delete("a3", key.id, write=2)
+        assert cluster.nodes["a1"].stored(key.id).tombstone.generation == 1
+
+    simulate(scenario, 0, conditions=Conditions(reuses_deleted_keys=freed_by == "delete"))

@@ -363,6 +363,9 @@ class LocalReplica:
 
     serves_partition = can_read_locally
 
+    def find_current_generation(self, _):
+        return None
+
     def confirm_with_peer(self, partition, document_id, header, options, deadline_s, done):
         assert (options.quorum, options.quorum_in_each_region) == (2, False)
         assert partition == partition_of(document_id, self.partitions)

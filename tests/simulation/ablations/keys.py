@@ -398,3 +398,15 @@ def takes_erase_documents_that_they_hide(*_):
 )
 def tombstones_end_before_their_purge(*_):
     return None
+
+
+@instead(
+    Replica,
+    "get_if_key_cannot_be_reused",
+    "the key has a later document",
+    partial(
+        test_reused_keys.test_delete_on_a_stale_replica_removes_the_latest_generation, "expiry"
+    ),
+)
+def deletes_trust_any_local_generation(self, document_id):
+    return self.get(document_id)[0]

@@ -119,7 +119,7 @@ class Operation(msgspec.Struct, eq=False):
         At the level ``each_quorum``, the answer has the sum over all regions; each had a quorum.
         """
         stored = self.stored
-        if stored is not None and self.options.quorum_in_each_region:
+        if stored is not None and stored.acked and self.options.quorum_in_each_region:
             return 1 if self.is_by_level else self.options.quorum
         return stored.acked - stored.hints if stored is not None else 0
 

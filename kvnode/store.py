@@ -379,6 +379,21 @@ class LocalReplica(Protocol):
         once, and never before this method returns.
         """
 
+    def fetch_from_peer(
+        self,
+        partition: PartitionId,
+        document_id: bytes,
+        accept: Callable[[bytes], bool],
+        options: ReadOptions,
+        deadline_s: float,
+        done: PeerConfirmationCallback,
+    ) -> None:
+        """Read at quorum 1 from the nearest replica of a partition that this node does not serve.
+
+        ``accept`` gets the unverified record, and returns whether it completes the read. ``done``
+        is called as in ``confirm_with_peer``.
+        """
+
 
 class DocumentStore(Protocol):
     """The storage interface: create, read, delete and take (read once) records by id.

@@ -123,7 +123,7 @@ class DocumentApi:
         self._now_s = clock.monotonic_s
         self.timeout_ms_max = http.request_timeout_ms
         self._body_reader = JsonBodyDecoder()
-        self._routing_hints = RoutingHints(
+        self.routing_hints = RoutingHints(
             service.local_replica, service.settings, clock.monotonic_s
         )
         self._bulk_runner = BulkRunner(service, replies)
@@ -146,7 +146,7 @@ class DocumentApi:
         self.create_api = CreateApi(
             service,
             replies,
-            self._routing_hints,
+            self.routing_hints,
             self._body_reader,
             self.parse_quorums,
             self.timeout_ms_max,
@@ -229,7 +229,7 @@ class DocumentApi:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH:])
         if method == "DELETE":
             reply = await self._serve_delete(documents, document_id, query, session, headers)
-            reply.head += self._routing_hints.routing_header_line(document_id, documents.tenant)
+            reply.head += self.routing_hints.routing_header_line(document_id, documents.tenant)
             return replies.add_content_location(reply, document_id) if by_key else reply
         if fast_path_miss is None:
             options = self.parse_quorums(query).read
@@ -248,8 +248,10 @@ class DocumentApi:
         else:
             reply = replies.document_response(document_id, found, session, by_key=by_key)
         reply.used_native_core = is_local
-        reply.head += self._routing_hints.routing_header_line(document_id, documents.tenant)
-        return replies.add_content_location(reply, document_id) if by_key else reply
+        if by_key:
+            replies.add_content_location(reply, document_id)
+        reply.head += self.routing_hints.routing_header_line(document_id, documents.tenant)
+        return reply
 
     async def _serve_delete(
         self,

@@ -9,13 +9,15 @@ Rules
 -----
 1. The client is already authenticated. The query and the headers are validated by the same
    functions as in ``DocumentApi``.
-2. If anything is invalid, or the document is large or not live in this node's database, the fast
-   path has no effect. Nor has it while this node may have missed writes (``can_read_locally``). The
-   request continues in ``DocumentApi``, which reports any error.
+2. If anything is invalid, or the document is large or not live, the fast path has no effect. Nor
+   has it while this node may have missed writes (``can_read_locally``). The request continues in
+   ``DocumentApi``, which reports any error.
 3. With a read quorum of 2, the response is built first, but sent only after a peer confirms that it
    has the same record (``kvnode.coordinator.confirmation``). Without that confirmation, the request
    continues in ``DocumentApi`` with its original deadline.
-4. Request durations are buffered, and added to the metrics a few times a second. Adding each
+4. With a read quorum of 1, a node that is not a replica builds the response from the nearest
+   replica's record. If that fails, the request continues as in rule 3.
+5. Request durations are buffered, and added to the metrics a few times a second. Adding each
    duration separately took a fifth of a read's time.
 """
 
@@ -53,6 +55,8 @@ from kvnode.work import start
 _QUORUM_OF_TWO: Final = 2
 #: A read that only has a token has none of these headers, so one test covers them all.
 _READ_OPTION_HEADERS: Final = CONDITIONAL_HEADERS | {SESSION_HEADER, ACCEPT, TIMEOUT_HEADER}
+#: The exchange, route, path, query and caller, as ``DocumentApi.respond`` takes them.
+_ReadRequest = tuple[HttpExchange, str, str, str, Caller]
 
 
 class LocalReadFastPath:
@@ -94,7 +98,7 @@ class LocalReadFastPath:
             DOCUMENTS_ROUTE: [],
         }
 
-    def respond(  # noqa: C901, PLR0912 (every call would add to the cost of a read)
+    def respond(  # noqa: C901, PLR0911, PLR0912 (every call adds to the cost of a read)
         self,
         exchange: HttpExchange,
         caller: Caller,
@@ -160,6 +164,12 @@ class LocalReadFastPath:
                         exchange.request, reply, started_s, seconds
                     )
                 return response  # type: ignore[no-any-return]
+            located = self._native_responder.locate(mask, name)
+            if located is not None and not self._local_replica.serves_partition(located[0]):
+                read = exchange, route, path, query, caller
+                deadline_s = started_s + effective_timeout_ms / 1000
+                wanted = *located, name, session
+                return partial(self._relay_read, read, wanted, options, started_s, deadline_s)
         elif options.quorum == _QUORUM_OF_TWO:
             found = self._native_responder.prepare(database, mask, now_ms, name, session)
             if found is not None and self._local_replica.can_read_locally(found[0]):
@@ -173,7 +183,7 @@ class LocalReadFastPath:
 
     def _confirm_read_with_peer(
         self,
-        read: tuple[HttpExchange, str, str, str, Caller],
+        read: _ReadRequest,
         prepared: tuple[Any, ...],
         options: ReadOptions,
         started_s: float,
@@ -185,25 +195,58 @@ class LocalReadFastPath:
         If the peer has it, ``done`` is called with the ``prepared`` response. Otherwise a normal
         read is started.
         """
-        exchange, route, _, _, caller = read
         partition, stored_id, header, head, body = prepared
-
-        def on_peer_response(retry: ReadOptions | None) -> None:
-            if retry is not None:
-                start(self._api.respond(*read, LocalReadMiss(retry, deadline_s)), done)
-                return
-            if self._read_histograms is not None:
-                self._read_histograms[_QUORUM_OF_TWO].add(self._now_s() - started_s)
-            reply = Reply(200, head, body, True)
-            done(
-                self._api.replies.add_cors_and_charge_quota(
-                    reply, route, exchange.request, caller.quota_account
-                )
-            )
-
+        reply = Reply(200, head, body, True)
+        finish = partial(self._finish, read, reply, options, started_s, deadline_s, done)
         self._local_replica.confirm_with_peer(
-            partition, stored_id, header, options, deadline_s, on_peer_response
+            partition, stored_id, header, options, deadline_s, finish
         )
+
+    def _relay_read(
+        self,
+        read: _ReadRequest,
+        wanted: tuple[Any, ...],
+        options: ReadOptions,
+        started_s: float,
+        deadline_s: float,
+        done: Callable[[Reply | None], None],
+    ) -> None:
+        """Serve a read with quorum 1 from the record of the nearest replica (rule 4)."""
+        partition, stored_id, name, session = wanted
+        documents, reply = read[-1].document_service, Reply(200, b"", b"", True)
+
+        def accept(record: bytes) -> bool:
+            now_ms = self._clock.wall_ms()
+            found = self._native_responder.relay(record, documents.id_mask, now_ms, name, session)
+            if found is not None:
+                reply.head, reply.body = found
+                reply.head += self._api.routing_hints.header_line_for_tenant(documents.tenant)
+            return found is not None
+
+        finish = partial(self._finish, read, reply, options, started_s, deadline_s, done)
+        self._local_replica.fetch_from_peer(
+            partition, stored_id, accept, options, deadline_s, finish
+        )
+
+    def _finish(
+        self,
+        read: _ReadRequest,
+        reply: Reply,
+        options: ReadOptions,
+        started_s: float,
+        deadline_s: float,
+        done: Callable[[Reply | None], None],
+        retry: ReadOptions | None,
+    ) -> None:
+        """Send the reply of a read that involved a peer, or continue it with ``retry``."""
+        if retry is not None:
+            start(self._api.respond(*read, LocalReadMiss(retry, deadline_s)), done)
+            return
+        exchange, route, _, _, caller = read
+        if self._read_histograms is not None:
+            self._read_histograms[options.quorum].add(self._now_s() - started_s)
+        account = caller.quota_account
+        done(self._api.replies.add_cors_and_charge_quota(reply, route, exchange.request, account))
 
     def flush_metrics(self) -> None:
         """Add the buffered durations of single-replica reads to the metrics."""

@@ -46,10 +46,17 @@ class RoutingHints:
 
     def routing_header_line(self, document_id: bytes, tenant: str) -> bytes:
         """Return the Stele-Routing header line, or b"" if this node stores the document itself."""
-        local_replica, partitions = self._local_replica, self._partitions
+        local_replica = self._local_replica
         if local_replica is None or local_replica.serves_partition(
-            partition_of(document_id, partitions)
+            partition_of(document_id, self._partitions)
         ):
+            return b""
+        return self.header_line_for_tenant(tenant)
+
+    def header_line_for_tenant(self, tenant: str) -> bytes:
+        """Return the Stele-Routing header line, or b"" if there are no partitions to report."""
+        local_replica, partitions = self._local_replica, self._partitions
+        if local_replica is None:
             return b""
         if self._now_s() >= self._cached_until_s:
             self._cached_until_s = self._now_s() + _OWNED_PARTITIONS_CACHE_TTL_S

@@ -1,21 +1,24 @@
-"""The fast path of a read with quorum R=2: one peer confirms that it has this node's record.
+"""The fast path of reads that need one request to one peer, and no full quorum read (``Read``).
 
-The caller has already read the local record and prepared the client's response. This node sends the
-record's header to the nearest peer, which nearly always has the same record. If the peer confirms
-that, the caller sends the response without decoding the record or starting a full quorum read
-(``Read``).
+At R=2, the caller has already read the local record and prepared the client's response. This node
+sends the record's header to the nearest peer, which nearly always has the same record. If the peer
+confirms that, the caller sends the response without decoding the record.
+
+At R=1, a node that is not a replica fetches the record from the nearest replica. The caller builds
+the response from those bytes.
 
 Rules
 -----
 1. The peer gets the same FETCH request that a full read would send first, so peers of every release
    understand it. Equal headers mean equal records (``kvnode.codec``). A confirmation therefore
    shows that two replicas have the record on disk, and no read repair is needed.
-2. The caller falls back to a full read if the peer has a different record, adds a caveat, fails, or
-   is slower than usual. It also falls back while the partition is moving between nodes. The full
-   read reuses the FETCH request (``Read.start_reusing_peer_request``), so the failed attempt adds
-   no round trip and no delay.
+2. The caller falls back to a full read if the peer lacks the expected record, adds a caveat, fails,
+   or is slower than usual. At R=2, it also falls back while the partition is moving between nodes.
+   The full read reuses the FETCH request (``Read.start_reusing_peer_request``), so the failed
+   attempt adds no round trip and no delay.
 """
 
+from collections.abc import Callable
 from contextvars import copy_context
 from typing import Final
 
@@ -23,7 +26,7 @@ from msgspec.structs import replace
 
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.rpc.connection import ResponseCallback, ResponseOrFailure
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import FetchResult, Fields, Op
 from kvnode.store import PeerConfirmationCallback, ReadOptions
 from kvnode.topology.ids import PartitionId
 
@@ -60,7 +63,7 @@ class PeerRecordCheck:
         context: CoordinatorContext,
         partition: PartitionId,
         document_id: bytes,
-        header: bytes,
+        header: bytes | None,
         options: ReadOptions,
         deadline_s: float,
         done: PeerConfirmationCallback,
@@ -74,13 +77,14 @@ class PeerRecordCheck:
         self.header, self.request_deadline_s = header, deadline_s
         #: The peer's response, or None while it is outstanding.
         self.peer_outcome: ResponseOrFailure | None = None
-        # The plan starts with this node, which may be the only one in its region.
+        # A replica's plan starts with that replica, which may be the only node in its region.
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
-        if len(targets) == 1:
+        index = 0 if header is None else 1
+        if len(targets) == index or targets[index].node == context.node:
             context.loop.call_soon(done, options)
             return
         #: The peer that is asked to confirm the record.
-        self.target = targets[1]
+        self.target = targets[index]
         node = self.target.node
         self._sent_at_s = context.clock.monotonic_s()
         context.peers.request(
@@ -117,10 +121,28 @@ class PeerRecordCheck:
             reader, self._fallback_read_callback = self._fallback_read_callback, None
             if reader is not None:
                 reader(outcome)
-        elif (
-            outcome == _SAME_RECORD_RESPONSE
-            and not context.placement.ring.extra_write_acks_during_move(self._partition)
-        ):
+        elif isinstance(outcome, list) and self._is_sufficient(outcome):
             self._context_variables.run(self._on_done, None)
         else:
             self.expire()
+
+    def _is_sufficient(self, response: Fields) -> bool:
+        return (
+            response == _SAME_RECORD_RESPONSE
+            and not self._context.placement.ring.extra_write_acks_during_move(self._partition)
+        )
+
+
+class PeerRecordFetch(PeerRecordCheck):
+    """A request for the nearest replica's record (``LocalReplica.fetch_from_peer``)."""
+
+    __slots__ = ("accept",)
+    accept: Callable[[bytes], bool]
+
+    def _is_sufficient(self, response: Fields) -> bool:
+        _, encoded, *caveat = response
+        return (
+            encoded is not None
+            and not (caveat or self.target.hint_for or self._context.clock_guard.is_wrong)
+            and self.accept(encoded)
+        )

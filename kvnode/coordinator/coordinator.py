@@ -8,7 +8,7 @@ writes (``kvnode.replica.freshness``).
 """
 
 import asyncio
-from collections.abc import Awaitable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import Final
 
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from kvnode.codec import required_format, verify
 from kvnode.coordinator.backpressure import UNDELAYED_RECORD_BYTES_MAX, Backpressure
 from kvnode.coordinator.batching import WriteBatcher
-from kvnode.coordinator.confirmation import PeerRecordCheck
+from kvnode.coordinator.confirmation import PeerRecordCheck, PeerRecordFetch
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.fast_election import KeyElections, allows_fast_election
 from kvnode.coordinator.fast_take import FastTakes
@@ -249,6 +249,21 @@ class Coordinator:
         ``done`` is called with the result, as ``kvnode.store.LocalReplica`` describes.
         """
         PeerRecordCheck(self.context, partition, document_id, header, options, deadline_s, done)
+
+    def fetch_from_peer(
+        self,
+        partition: PartitionId,
+        document_id: bytes,
+        accept: Callable[[bytes], bool],
+        options: ReadOptions,
+        deadline_s: float,
+        done: PeerConfirmationCallback,
+    ) -> None:
+        """Fetch the nearest replica's record, as ``kvnode.store.LocalReplica`` describes."""
+        fetch = PeerRecordFetch(
+            self.context, partition, document_id, None, options, deadline_s, done
+        )
+        fetch.accept = accept
 
     async def read_in_this_region(
         self, document_id: bytes, options: ReadOptions, deadline_s: float

@@ -130,15 +130,15 @@ class Read:
 
     def start_reusing_peer_request(self, confirmation: PeerRecordCheck) -> None:
         """Start the read, and reuse the request that ``confirmation`` has sent to one peer."""
-        is_slow = confirmation.peer_outcome is None
+        is_slow, index = confirmation.peer_outcome is None, self._queried_count
         # The local record or the plan may have changed since. A request that is still outstanding
         # must also fail in time for this read, whose deadline may be earlier.
         if (
             self._first_record_header == confirmation.header
-            and self._targets[1:2] == (confirmation.target,)
+            and self._targets[index : index + 1] == (confirmation.target,)
             and (not is_slow or confirmation.request_deadline_s <= self._deadline_s)
         ):
-            self._queried_count, self._requests_in_flight = 2, 1
+            self._queried_count, self._requests_in_flight = index + 1, 1
             confirmation.forward_peer_response_to(
                 partial(self._on_fetch_response, confirmation.target, 0.0)
             )

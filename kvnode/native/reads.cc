@@ -27,11 +27,12 @@ struct Lookup {
   long partition;
 
   // Returns false unless the record is small, intact, live and consistent with the session.
+  // Without a database, the caller must have set `record`.
   bool Run(Database* database, const Sighting& sighting, const DocumentId& mask,
            uint64_t partitions, const Session& session) {
     stored_id = Masked(sighting.id, mask);
     partition = PartitionOf(stored_id, static_cast<unsigned>(partitions));
-    return database->GetRecord(RecordKey(stored_id), &record).ok() &&
+    return (database == nullptr || database->GetRecord(RecordKey(stored_id), &record).ok()) &&
            DecodeLive(SliceOf(stored_id), record, sighting.now_ms, &create) &&
            NoteShown(session, sighting, create, &noted);
   }
@@ -56,6 +57,13 @@ bool ToClientText(PyObject* text, Slice* utf8) {
   if (ToText(text, utf8)) return true;
   PyErr_Clear();
   return false;
+}
+
+// Reads the id from a document's path, or from bytes. Returns false if it declines, or after it has
+// set an error.
+bool ParseName(PyObject* name, DocumentId* id) {
+  Slice path;
+  return PyBytes_Check(name) ? ToId(name, id) : ToClientText(name, &path) && ParsePath(path, id);
 }
 
 // The constant parts of a response: `ReplyWriter.native_response_template`.
@@ -103,6 +111,21 @@ class ReadResponder {
                    Reference(ToBytes(response_)), Reference(ToBytes(body_)));
   }
 
+  PyObject* Locate(const DocumentId& mask, PyObject* name) const {
+    DocumentId id;
+    if (!ParseName(name, &id)) return NoneUnlessFailed();
+    id = Masked(id, mask);
+    return TupleOf(Reference(PyLong_FromLong(PartitionOf(id, static_cast<unsigned>(partitions_)))),
+                   Reference(ToBytes(SliceOf(id))));
+  }
+
+  PyObject* Relay(const Wanted& wanted, const Slice& record) {
+    if (is_in_encoder_ || record.size() > kDecodedRecordBytesMax) Py_RETURN_NONE;
+    lookup_.record.assign(record.data(), record.size());
+    if (!Format(wanted, parts_.acks)) return NoneUnlessFailed();
+    return TupleOf(Reference(ToBytes(response_)), Reference(ToBytes(body_)));
+  }
+
  private:
   static PyObject* NoneUnlessFailed() { return PyErr_Occurred() ? nullptr : Py_NewRef(Py_None); }
 
@@ -114,11 +137,10 @@ class ReadResponder {
     const bool by_key = PyBytes_Check(name);
     Slice text;
     AttributesJson attributes;
-    if (is_in_encoder_ || (by_key && !ToId(name, &sighting.id))) return false;
+    if (is_in_encoder_ || !ParseName(name, &sighting.id)) return false;
     received_.clear();
     body_.clear();
-    if ((!by_key && !(ToClientText(name, &text) && ParsePath(text, &sighting.id))) ||
-        (token != Py_None &&
+    if ((token != Py_None &&
          !(ToClientText(token, &text) && writer_.tokens().Read(text, &received_))) ||
         !lookup_.Run(database, sighting, mask, partitions_, {Slice(), received_}) ||
         !EncodeAttributes(&attributes) ||
@@ -206,8 +228,32 @@ PyObject* Prepare(PyObject* self, PyObject* const* arguments, Py_ssize_t count) 
   return Object<ReadResponder>::Of(self).Prepare(wanted);
 }
 
-PyMethodDef kMethods[] = {
-    Method<Respond>("respond", METH_FASTCALL), Method<Prepare>("prepare", METH_FASTCALL), {}};
+// locate(mask, name) -> (partition, stored id) | None
+PyObject* Locate(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
+  DocumentId mask;
+  PyObject* name;
+  if (!Unpack(arguments, count, &mask, &name)) return nullptr;
+  return Object<ReadResponder>::Of(self).Locate(mask, name);
+}
+
+// relay(record, mask, now_ms, name, token) -> (response head, response body) | None
+//
+// Builds the response at R=1 from the record that a peer has sent.
+PyObject* Relay(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
+  Wanted wanted{};
+  Slice record;
+  if (!Unpack(arguments, count, &record, &wanted.mask, &wanted.now_ms, &wanted.name,
+              &wanted.token)) {
+    return nullptr;
+  }
+  return Object<ReadResponder>::Of(self).Relay(wanted, record);
+}
+
+PyMethodDef kMethods[] = {Method<Respond>("respond", METH_FASTCALL),
+                          Method<Prepare>("prepare", METH_FASTCALL),
+                          Method<Locate>("locate", METH_FASTCALL),
+                          Method<Relay>("relay", METH_FASTCALL),
+                          {}};
 
 }  // namespace
 

@@ -151,7 +151,6 @@ class RecordStore:
         """
         if core is None:
             return range(len(pairs))
-        others: Sequence[int]
         others, changes, rows, deleted, expiring, obsolete_keys, erased = core.merge_plain(
             pairs,
             self.forest.partitions,
@@ -181,7 +180,7 @@ class RecordStore:
                 self._engine.delete(key)
             for erasure in erased:
                 on_erased(*erasure)
-        return others
+        return others  # type: ignore[no-any-return]
 
     def put(
         self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime, before: bytes | None

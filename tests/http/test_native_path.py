@@ -14,6 +14,7 @@ from docservice.session import Session
 from kvnode.coordinator.batching import WriteBatcher
 from kvnode.record import Record, Tombstone
 from kvnode.replica.access import AccessRegistry
+from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import DocumentSettings, HttpSettings, LogSettings, TraceSettings
 from kvnode.views.nodes import Quota
 from kvnode.work import await_callback_result
@@ -120,6 +121,19 @@ async def test_quorum_read_uses_the_native_core_only_if_a_peer_has_the_same_reco
         assert await is_read_natively(served, target) == confirms
         assert (await served.call("GET", target)).headers["stele-acks"] == "2/2; n=3; hints=0"
     assert served.calls.local_quorum_histograms["read"][2].count_by_outcome == {"ok": 4}
+
+
+@pytest.mark.parametrize("relays", [True, False])
+async def test_node_that_is_no_replica_relays_a_record_and_reports_its_partitions(served, relays):
+    path = await create(served, Idempotency_Key="a")
+    foreign = partition_of(*served.store.records, served.own.partitions)
+    served.own.can_read_locally = served.own.serves_partition = foreign.__ne__
+    served.own.relays = relays
+    for target in (path, "/documents?key=a"):
+        assert await is_read_natively(served, target) == relays
+        assert "stele-routing" in (await served.call("GET", target)).headers
+    await served.call("DELETE", path)
+    assert (await served.call("GET", path)).status == 410
 
 
 async def test_quorum_read_that_falls_back_to_python_keeps_its_deadline_and_sees_a_delete(served):

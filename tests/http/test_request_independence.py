@@ -202,7 +202,8 @@ async def test_responses_do_not_depend_on_earlier_requests_or_on_the_native_core
                 fresh.store.records.update(python.store.records)
                 expected = await exchange(fresh, data, number)
             if native.own is not None:
-                native.own.confirms = number % 3 > 0
+                native.own.confirms = native.own.relays = number % 3 > 0
+                native.own.answers = number % 4 > 0
             # An error may be sent before a late body, and then it closes the connection.
             late_body = expected[9:10] == "2" and data.startswith(b"POST") and number % 2
             for served in (python, native):

@@ -106,11 +106,19 @@ def read_anything(random, database):
         )
         wanted = database, bytes(16), 5, name, random.choice([None, tokens.write(*session)])
         assert (responder.respond(*wanted, b"") is None) == (responder.prepare(*wanted) is None)
+        responder.locate(bytes(16), name)
+        responder.relay(random.choice([found, changed(random, found)]), *wanted[1:])
         with suppress(ValueError):
             core.document_json(
                 bytes, document_id, create._replace(checksum=changed(random, bytes(32)))
             )
-    for call in (responder.respond, responder.prepare, core.ReadResponder):
+    for call in (
+        responder.respond,
+        responder.prepare,
+        responder.locate,
+        responder.relay,
+        core.ReadResponder,
+    ):
         called(random, call)
     for call in (core.id_of_key, core.CreateResponder, created):
         called(random, call)

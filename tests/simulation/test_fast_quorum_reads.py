@@ -1,4 +1,4 @@
-"""Cluster invariants hold when reads at R=2 start with a confirmation.
+"""Cluster invariants hold when reads start with a confirmation, or by fetching a peer's record.
 
 In a node, the HTTP adapter starts a confirmation after the native core has read the local record.
 Simulated nodes have neither, so these tests take the same steps in front of the coordinator.
@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from kvnode.codec import header_of
+from kvnode.codec import decode, header_of
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.store import ReadResult
 from kvnode.topology.ids import partition_of
@@ -22,7 +22,24 @@ def outcomes(monkeypatch):
     """Make coordinators try a confirmation first, and count the outcomes."""
     counts, ordinary_read = Counter(), Coordinator.read
 
+    async def relay(self, partition, document_id, options, deadline_s):
+        found, seen = [], options.version_seen_by_client
+
+        def accept(encoded):
+            found.append(record := decode(document_id, encoded))
+            return record.tombstone is None and (seen is None or seen.is_satisfied_by(record))
+
+        arguments = partition, document_id, accept, options, deadline_s
+        retry = await await_callback_result(lambda done: self.fetch_from_peer(*arguments, done))
+        if retry is None:
+            return ReadResult(*found, 1, 1, self.context.copies)
+        return await ordinary_read(self, document_id, retry, deadline_s)
+
     async def read(self, document_id, options, deadline_s):
+        partition = partition_of(document_id, self.context.placement.ring.partitions)
+        is_single = (options.quorum, options.quorum_in_each_region) == (1, False)
+        if is_single and not self.serves_partition(partition):
+            return await relay(self, partition, document_id, options, deadline_s)
         _, held = self._look_up_locally(document_id)
         if (
             held is None
@@ -34,7 +51,6 @@ def outcomes(monkeypatch):
             )
         ):
             return await ordinary_read(self, document_id, options, deadline_s)
-        partition = partition_of(document_id, self.context.placement.ring.partitions)
         arguments = partition, document_id, header_of(held[1]), options, deadline_s
         retry = await await_callback_result(lambda done: self.confirm_with_peer(*arguments, done))
         counts["confirmed" if retry is None else "resumed"] += 1

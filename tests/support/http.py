@@ -340,6 +340,8 @@ class LocalReplica:
         self.answers = True
         #: Whether a peer confirms this process's records, for reads at R=2.
         self.confirms = True
+        #: Whether a peer sends its record, if this process is not a replica.
+        self.relays = False
 
     @property
     def storage(self):
@@ -365,6 +367,12 @@ class LocalReplica:
 
     def find_current_generation(self, _):
         return None
+
+    def fetch_from_peer(self, partition, document_id, accept, options, _, done):
+        assert partition == partition_of(document_id, self.partitions)
+        record = self._store.records.get(document_id)
+        is_accepted = self.relays and record and accept(encode(document_id, record))
+        asyncio.get_running_loop().call_soon(done, None if is_accepted else options)
 
     def confirm_with_peer(self, partition, document_id, header, options, deadline_s, done):
         assert (options.quorum, options.quorum_in_each_region) == (2, False)

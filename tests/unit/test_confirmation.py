@@ -1,4 +1,4 @@
-"""A read at R=2 that starts with a confirmation behaves exactly like an ordinary one."""
+"""A read that starts with a request to one peer behaves exactly like an ordinary one."""
 
 from itertools import product
 from unittest.mock import Mock
@@ -7,13 +7,14 @@ import pytest
 
 from kvnode.codec import encode, header_of
 from kvnode.errors import Unavailable
+from kvnode.rpc.operations import FetchCaveat
 from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.work import await_callback_result
 from tests.support.owners import Fate, virtually
-from tests.unit.test_coordinator import A1, A2, A3, DEADLINE_S, DELETED, FIRST, LIVE, Region
+from tests.unit.test_coordinator import A1, A2, A3, A4, DEADLINE_S, DELETED, FIRST, LIVE, Region
 
-OPTIONS = ReadOptions(2, sloppy=False)
+OPTIONS, SINGLE = ReadOptions(2, sloppy=False), ReadOptions(1, sloppy=False)
 
 
 async def confirm(region, deadline_s):
@@ -24,20 +25,30 @@ async def confirm(region, deadline_s):
     )
 
 
-async def observe(held, fates, *, confirms_first):
+async def relay(region, deadline_s):
+    """Return None if the nearest replica has sent LIVE, and otherwise the options for a read."""
+    arguments = 0, region.id, encode(region.id, LIVE).__eq__, SINGLE, deadline_s
+    return await await_callback_result(
+        lambda done: region.coordinator.fetch_from_peer(*arguments, done)
+    )
+
+
+async def observe(held, fates, fast_path=None, *, via=A1, options=OPTIONS):
     """Return a read's result, its duration, its messages, and what the owners have afterwards."""
-    region = Region(A1)
-    await region.hold(LIVE, *held)
-    region.wire.fates |= dict(zip((A2, A3), fates, strict=True))
+    region, quorum = Region(via), options.quorum
+    await region.hold(*((LIVE, *held) if via == A1 else (*held, LIVE)))
+    region.wire.fates |= dict(zip((A2, A3) if via == A1 else (A1, A2), fates, strict=True))
     region.placement.drop_stale_routing_plans()
     started_s = region.clock.monotonic_s()
     deadline_s = started_s + DEADLINE_S
     try:
-        options = await confirm(region, deadline_s) if confirms_first else OPTIONS
+        options = await fast_path(region, deadline_s) if fast_path else options
         if options is None:
-            result = ReadResult(LIVE, 2, 2, 3)
+            result = ReadResult(LIVE, quorum, quorum, 3)
         else:
             result = await region.coordinator.read(region.id, options, deadline_s)
+        # At R=1, the number of responses depends on which of the two other replicas is faster.
+        result = result.record if quorum == 1 else result
     except Unavailable as error:
         result = type(error), error.acked
     took_s = region.clock.monotonic_s() - started_s
@@ -51,8 +62,21 @@ async def observe(held, fates, *, confirms_first):
 @virtually
 async def test_fast_quorum_read_gives_the_same_result_as_a_normal_read(held):
     for fates in product(Fate, repeat=2):
-        expected = await observe(held, fates, confirms_first=False)
-        assert await observe(held, fates, confirms_first=True) == expected, fates
+        assert await observe(held, fates, confirm) == await observe(held, fates), fates
+        how = {"via": A4, "options": SINGLE}
+        assert await observe(held, fates, relay, **how) == await observe(held, fates, **how), fates
+
+
+@pytest.mark.parametrize("obstacle", [None, "behind", "wrong clock"])
+@virtually
+async def test_record_is_not_relayed_from_a_stale_replica_or_with_a_wrong_clock(obstacle):
+    region = Region(A4)
+    await region.hold(LIVE, LIVE, LIVE)
+    region.context.clock_guard.is_wrong = obstacle == "wrong clock"
+    for node in (A1, A2, A3) if obstacle == "behind" else ():
+        region.nodes[node].replica.read_caveat_for_document = lambda _: FetchCaveat.BEHIND
+    retry = await relay(region, region.clock.monotonic_s() + DEADLINE_S)
+    assert (retry is None) == (obstacle is None)
 
 
 @virtually

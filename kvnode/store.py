@@ -80,11 +80,21 @@ class WriteOptions(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     @property
     def key_flags(self) -> int:
         """The four fields about keys as bits, as they are sent in RPC messages."""
-        return sum(flag << bit for bit, flag in enumerate(msgspec.structs.astuple(self)[3:7]))
+        return (
+            self.has_idempotency_key
+            | self.reuses_key << 1
+            | self.reuses_deleted_key << 2
+            | self.compares_only_content << 3
+        )
 
     def with_key_flags(self, flags: int) -> "WriteOptions":
-        names = enumerate(self.__struct_fields__[3:7])
-        return msgspec.structs.replace(self, **{name: bool(flags >> at & 1) for at, name in names})
+        return msgspec.structs.replace(
+            self,
+            has_idempotency_key=flags & 1 > 0,
+            reuses_key=flags & 2 > 0,
+            reuses_deleted_key=flags & 4 > 0,
+            compares_only_content=flags & 8 > 0,
+        )
 
 
 #: A write to a majority of this region's replicas, whatever the replication factor is.
@@ -261,6 +271,14 @@ def single_result_or_raise(results: Sequence[WriteResultOrError]) -> WriteResult
     if isinstance(result, StoreError):
         raise result
     return result
+
+
+def result_of_repeat(wanted: Record, stored: WriteResult) -> WriteResult:
+    """Return the result of a create's second attempt, which may have found the first's document."""
+    held = stored.record.create
+    # That document may have been given a generation.
+    is_own = held is not None and msgspec.structs.replace(held, generation=0) == wanted.create
+    return msgspec.structs.replace(stored, replayed=False) if is_own else stored
 
 
 class CoordinatorCounts(msgspec.Struct):

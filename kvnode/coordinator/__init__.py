@@ -8,9 +8,10 @@
     writes.py          checks whether a write may start, and groups records by replica set
     write.py           one write in flight: replication, acknowledgements and hints
     read.py            one read in flight: nearest replica first, hedging and read repair
-    confirmation.py    the fast path of a read at R=2: a peer confirms the local record
+    confirmation.py    the fast path of reads that need one request to one peer
     quorum.py          decides when enough replicas have responded
     keyed.py           creates with a key
+    forwarding.py      leaves such a create to a replica, if this node is not one
     election.py        the replicas elect a key's next document, by Paxos
     ballot.py          the messages of one round of an election
     fast_election.py   one election for a batch of unused keys, with one peer

@@ -19,12 +19,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from kvnode.coordinator.ballot import BALLOT_TIMEOUT_MAX_S
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.election import KeyElection, result_of_commit
 from kvnode.coordinator.placement import PeerLatencyEstimator, WritePlan
+from kvnode.coordinator.waiter import CallbackWait
 from kvnode.coordinator.writes import WriteStarter
 from kvnode.errors import StoreError, WriteTimeout, with_unknown_outcome
 from kvnode.ports import Entropy
@@ -55,24 +56,6 @@ def allows_fast_election(plan: WritePlan) -> bool:
         and plan.local_target is not None
         and 1 < len(plan.targets) <= _REPLICAS_MAX
     )
-
-
-class _Wait:
-    """A wait for one callback, which ends with the result None at a deadline."""
-
-    def __init__(self, context: CoordinatorContext, deadline_s: float) -> None:
-        self.deadline_s = deadline_s
-        self.result: asyncio.Future[Any] = context.loop.create_future()
-        self._timers = context.hedge_timers
-        self._timer_handle = self._timers.add(self)
-
-    def expire(self) -> None:
-        self.finish(None)
-
-    def finish(self, result: object = True) -> None:
-        self._timers.pop(self._timer_handle)
-        if not self.result.done():
-            self.result.set_result(result)
 
 
 class KeyElections:
@@ -180,7 +163,7 @@ class KeyElections:
         # The full election can succeed even if this node's disk is stalled.
         until_s = context.straggler_deadline_s(deadline_s)
         if ballot > context.replica.promises.durable_ceiling:
-            wait = _Wait(context, until_s)
+            wait = CallbackWait(context, until_s)
             context.replica.when_durable(wait.finish, deferrable=False)
             if await wait.result is None:
                 return range(len(records)), False
@@ -204,7 +187,7 @@ class KeyElections:
         for peer in peers:
             delay_s = _HEDGE_DELAY_FACTOR * self._latencies.hedge_delay_s(peer)
             hedge_s = inf if peer == peers[-1] else now_s() + delay_s
-            wait = _Wait(context, min(hedge_s, until_s))
+            wait = CallbackWait(context, min(hedge_s, until_s))
             pending.add(peer)
             may_have_voted.add(peer)
             done = partial(on_outcome, peer, now_s())
@@ -239,7 +222,7 @@ class KeyElections:
         if outvoted:
             kept = [index for index in range(len(pairs)) if index not in outvoted]
             positions, pairs = [positions[at] for at in kept], [pairs[at] for at in kept]
-        wait = _Wait(context, context.straggler_deadline_s(deadline_s))
+        wait = CallbackWait(context, context.straggler_deadline_s(deadline_s))
         context.replica.merge_all(pairs, wait.finish, checked=True)
         discrepancies = await wait.result
         if discrepancies is None:

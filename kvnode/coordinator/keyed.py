@@ -13,6 +13,8 @@ There are three paths, from the cheapest to the most general:
    election for the batch, with one peer (``kvnode.coordinator.fast_election``).
 3. Otherwise each key is handled separately, by a lookup or a full election
    (``kvnode.coordinator.election``). A next generation always needs an election, whatever W is.
+
+A node that is not a replica usually leaves the create to one (``kvnode.coordinator.forwarding``).
 """
 
 import asyncio
@@ -25,6 +27,7 @@ from msgspec.structs import replace
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.fast_election import KeyElections
 from kvnode.coordinator.format5.creates import Format5Elections
+from kvnode.coordinator.forwarding import CreateForwarder
 from kvnode.coordinator.writes import WriteStarter
 from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.generations import is_reusable
@@ -65,6 +68,7 @@ class IdempotentCreates:
         self._cluster_format = context.node_state.format
         self._key_elections = elections
         self._format5_elections = Format5Elections(context, writes)
+        self._forwarder = CreateForwarder(context, writes, self._create_one)
         self._read_document = read
         self._look_up_locally = look_up_locally
         #: The creates in flight, by id. Each future is done when its batch has finished.
@@ -124,6 +128,16 @@ class IdempotentCreates:
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[WriteResultOrError]:
         """Create documents that have the same replicas, in one batch if that is safe."""
+        flat, forwarder = records.flat, self._forwarder
+        plan = self._writes.plan_for_document(flat[0], sloppy=options.sloppy)
+        if plan.local_target is None and (
+            replica := forwarder.choose_replica(plan, max(map(len, flat)), options)
+        ):
+            creates = [
+                forwarder.create(replica, flat[at], flat[at + 1], options, deadline_s)
+                for at in range(0, len(flat), 2)
+            ]
+            return [await creates[0]] if len(creates) == 1 else await asyncio.gather(*creates)
         results: Sequence[WriteResultOrError | None]
         if self.needs_election(options):
             results = await self._elections.create_if_unused(records, options, deadline_s)

@@ -1,8 +1,8 @@
-"""``Waiter`` lets a request wait for a condition that its peers' responses change."""
+"""Lets a request wait for its peers' responses, until a deadline."""
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from kvnode.coordinator.context import CoordinatorContext
 
@@ -31,3 +31,21 @@ class Waiter:
                 await self._changed
             finally:
                 timer.cancel()
+
+
+class CallbackWait:
+    """A wait for one callback, which ends with the result None at a deadline."""
+
+    def __init__(self, context: CoordinatorContext, deadline_s: float) -> None:
+        self.deadline_s = deadline_s
+        self.result: asyncio.Future[Any] = context.loop.create_future()
+        self._timers = context.hedge_timers
+        self._timer_handle = self._timers.add(self)
+
+    def expire(self) -> None:
+        self.finish(None)
+
+    def finish(self, result: object = True) -> None:
+        self._timers.pop(self._timer_handle)
+        if not self.result.done():
+            self.result.set_result(result)

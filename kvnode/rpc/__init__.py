@@ -9,6 +9,7 @@
     liveness.py     heartbeats and probes that detect an unresponsive peer
     timers.py       a shared timer for request deadlines, and timer coalescing
     requests.py     sends a request to one node, to all nodes, or to each in turn
+    failures.py     converts an error response into a StoreError
     merges.py       sends records to replicas, batched into one request per peer
     batches.py      packs records into a message
     dispatch.py     routes an incoming request to the handler of its operation

@@ -73,6 +73,10 @@ class Owner:
                 Format5Voter(self.replica, cluster_format), new_capacity()
             ).handlers(),
             **MerkleTreeReader(self.replica).handlers(),
+            # Without a coordinator, a forwarded create goes back to its sender.
+            Op.CREATE: lambda answer, *_: answer.reply_with_error(
+                0, "overloaded", "no coordinator"
+            ),
         }
 
     def join(self, document_id, record):

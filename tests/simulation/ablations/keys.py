@@ -11,7 +11,7 @@ import kvnode.replica.replica
 from docservice import keys
 from docservice.documents import DocumentDeleted, DocumentService
 from docservice.session import SessionEntry
-from kvnode.coordinator import election
+from kvnode.coordinator import election, forwarding
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.election import KeyElection
 from kvnode.coordinator.fast_election import KeyElections
@@ -24,11 +24,12 @@ from kvnode.replica.lifecycle import ExpiryAndPurgePolicy
 from kvnode.replica.probation import Probation
 from kvnode.replica.replica import Replica
 from kvnode.replica.votes import KeyVotes, Promises
+from kvnode.rpc import failures
 from kvnode.services.repair.vote_copier import VoteCopier
 from kvnode.services.service import RunOutcome
 from kvnode.services.vote_settler import VoteSettler
+from tests.simulation import test_forwarding, test_reused_keys
 from tests.simulation import test_key_elections as scenarios
-from tests.simulation import test_reused_keys
 from tests.simulation.ablations import ablation, first_failing, instead
 from tests.unit import test_generations as units
 
@@ -367,7 +368,7 @@ def unnamed_tombstones_never_end(self, partition, record):
 
 
 @instead(
-    kvnode.client,
+    failures,
     "_tombstone_fields",
     "'second' is None",
     _scenario("session_of_a_rejected_create_hides_the_deleted_generation", via=scenarios.DOCS),
@@ -410,3 +411,23 @@ def tombstones_end_before_their_purge(*_):
 )
 def deletes_trust_any_local_generation(self, document_id):
     return self.get(document_id)[0]
+
+
+@instead(
+    forwarding,
+    "with_unknown_outcome",
+    "'deleted' == 'unknown'",
+    partial(test_forwarding.test_repeat_is_not_rejected_because_its_own_document_was_taken, 0),
+)
+def repeat_of_a_forwarded_create_may_be_rejected(error):
+    return error
+
+
+@instead(
+    forwarding,
+    "result_of_repeat",
+    "told that it repeats itself",
+    partial(test_forwarding.test_create_succeeds_without_the_replica, 0, fault="no response"),
+)
+def repeat_of_a_forwarded_create_is_a_replay(_, stored):
+    return stored

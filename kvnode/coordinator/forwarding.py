@@ -1,0 +1,112 @@
+"""A node that is not a key's replica forwards the key's create to one that is.
+
+A replica can look the key up on its own disk, and elect the document with one peer. Any other node
+needs up to four rounds of requests to all replicas.
+
+Rules
+-----
+1. Only small documents are forwarded, and only while all replicas are up. A put that may reuse a
+   deleted key is not forwarded, because it could not be repeated (rule 3).
+2. The replica's success or rejection is the result. If it has changed nothing for any other reason,
+   this node coordinates the create itself.
+3. If the replica is slow or the outcome is unknown, this node repeats the create. The first
+   attempt's document may be gone by then, so the repeat never reuses the key. If the repeat fails,
+   the outcome stays unknown.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
+from kvnode.codec import decode_without_verifying
+from kvnode.coordinator.context import CoordinatorContext
+from kvnode.coordinator.placement import WritePlan
+from kvnode.coordinator.waiter import CallbackWait
+from kvnode.coordinator.writes import WriteStarter
+from kvnode.errors import (
+    CorruptRecord,
+    IdempotencyKeyDeleted,
+    IdempotencyKeyReused,
+    UnsupportedFormat,
+    WriteTimeout,
+    with_unknown_outcome,
+)
+from kvnode.record import Record
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.failures import to_store_error
+from kvnode.rpc.operations import Op, decode_write_response
+from kvnode.store import WriteOptions, WriteResult, WriteResultOrError, result_of_repeat
+from kvnode.topology.ids import NodeId
+from kvnode.tracing import CURRENT_SPAN
+
+_REJECTION_CODES: Final = (IdempotencyKeyReused.code, IdempotencyKeyDeleted.code)
+#: Coordinates one create on this node, given its id, record, options and deadline.
+CreateFunction = Callable[[bytes, Record, WriteOptions, float], Awaitable[WriteResultOrError]]
+
+
+class CreateForwarder:
+    """Forwards creates with a key."""
+
+    def __init__(
+        self, context: CoordinatorContext, writes: WriteStarter, create_here: CreateFunction
+    ) -> None:
+        self._context, self._writes, self._create_here = context, writes, create_here
+
+    def choose_replica(
+        self, plan: WritePlan, record_bytes: int, options: WriteOptions
+    ) -> NodeId | None:
+        """Return the replica that should coordinate a create, or None if this node should."""
+        context = self._context
+        # Reading the clock reveals a jump.
+        context.clock_guard.wall_ms()
+        is_forwarded = (
+            plan.all_replicas_healthy
+            and record_bytes <= UNCOUNTED_RECORD_BYTES_MAX
+            and not (options.reuses_deleted_key or options.quorum_in_each_region)
+            and context.node_state.format.allows_generations
+            and not context.clock_guard.is_wrong_or_jumped_back
+            and CURRENT_SPAN.get() is None
+            and self._writes.admission_error(plan, options.quorum) is None
+        )
+        # Rivals meet on the same replica, where they wait for each other instead of competing.
+        return plan.targets[0].node if is_forwarded else None
+
+    async def create(
+        self,
+        replica: NodeId,
+        document_id: bytes,
+        encoded: bytes,
+        options: WriteOptions,
+        deadline_s: float,
+    ) -> WriteResultOrError:
+        """Have a replica create a document, and take over if it cannot."""
+        context = self._context
+        quorum = [options.quorum, options.level] if options.level else options.quorum
+        fields = [document_id, encoded, options.key_flags, quorum, options.sloppy, False]
+        wait = CallbackWait(context, context.straggler_deadline_s(deadline_s))
+        context.peers.request(replica, Op.CREATE, deadline_s, fields, len(encoded), wait.finish)
+        outcome = await wait.result
+        if isinstance(outcome, list):
+            # An unreadable response leaves the outcome unknown.
+            with suppress(CorruptRecord, UnsupportedFormat):
+                return decode_write_response(document_id, outcome)
+        record = decode_without_verifying(encoded)
+        if isinstance(outcome, RpcFailure):
+            if outcome.code in _REJECTION_CODES:
+                return to_store_error(outcome)
+            if not outcome.may_have_executed and outcome.code != WriteTimeout.code:
+                return await self._create_here(document_id, record, options, deadline_s)
+        return await self._repeat(document_id, record, options, deadline_s)
+
+    async def _repeat(
+        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
+    ) -> WriteResultOrError:
+        result = await self._create_here(
+            document_id, record, replace(options, reuses_key=False), deadline_s
+        )
+        if isinstance(result, WriteResult):
+            return result_of_repeat(record, result)
+        return with_unknown_outcome(result)

@@ -1,0 +1,56 @@
+"""Converts a coordinator's error response back into the error that the coordinator raised."""
+
+from typing import Final
+
+import msgspec
+
+from kvnode.errors import (
+    DiskLow,
+    IdempotencyKeyDeleted,
+    IdempotencyKeyReused,
+    Overloaded,
+    ReadTimeout,
+    ShortOfMemory,
+    StoreError,
+    Unavailable,
+    UpgradeNotFinalized,
+    WriteTimeout,
+)
+from kvnode.rpc.connection import RpcFailure
+
+#: Error classes whose constructor takes only a message, by their RPC error code.
+_MESSAGE_ONLY_ERRORS_BY_CODE: Final = {
+    error.code: error
+    for error in (
+        DiskLow,
+        IdempotencyKeyReused,
+        Overloaded,
+        ShortOfMemory,
+        UpgradeNotFinalized,
+    )
+}
+#: Error classes that also carry acknowledgement counts, by their RPC error code.
+_QUORUM_ERRORS_BY_CODE: Final = {
+    error.code: error for error in (ReadTimeout, Unavailable, WriteTimeout)
+}
+
+
+def to_store_error(lost: RpcFailure) -> StoreError:
+    error_class = _MESSAGE_ONLY_ERRORS_BY_CODE.get(lost.code)
+    if error_class is not None:
+        return error_class(lost.detail)
+    if lost.code == IdempotencyKeyDeleted.code:
+        return IdempotencyKeyDeleted(lost.detail, _tombstone_fields(lost))
+    acked, required = (*lost.acked_and_required_counts, 0, 0)[:2]
+    return _QUORUM_ERRORS_BY_CODE.get(lost.code, Unavailable)(
+        lost.detail, acked=acked, required=required
+    )
+
+
+def _tombstone_fields(lost: RpcFailure) -> tuple[int, ...]:
+    """Return the tombstone that follows a failure's counts. Nodes of release 0.2 send none."""
+    try:
+        fields = lost.acked_and_required_counts[2:]
+        return msgspec.convert(fields, tuple[int, int, bool, int, int, int])
+    except msgspec.ValidationError:
+        return ()

@@ -1,0 +1,58 @@
+"""Creates that a4, which is not a replica of the key, forwards to the first replica."""
+
+import pytest
+
+from docservice.keys import object_quorums
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
+from kvnode.rpc.operations import Op
+from tests.simulation.cluster import settings_of
+from tests.simulation.run import simulated
+from tests.simulation.test_key_elections import ELECTION, OWNERS, STEP_S, Key
+
+
+def lose_responses(cluster):
+    transport = cluster.nodes["a4"].serving.transport
+    request = transport.request
+
+    def unanswered(peer, op, *rest):
+        request(peer, op, *rest[:-1], (lambda _: None) if op is Op.CREATE else rest[-1])
+
+    transport.request = unanswered
+
+
+@pytest.mark.parametrize("write", [1, 2])
+@simulated(settings_of(4))
+async def test_replica_decides_each_outcome(cluster, write):
+    key = Key(cluster)
+    key.lose("a4", [*ELECTION, Op.FETCH], *OWNERS)
+    for is_replay in (False, True):
+        created = await cluster.create("a4", "first", key=key.name, write=write)
+        assert created.replayed == is_replay
+    with pytest.raises(IdempotencyKeyReused):
+        await cluster.create("a4", "other", key=key.name, write=write)
+    await cluster.delete("a1", key.id)
+    with pytest.raises(IdempotencyKeyDeleted):
+        await cluster.create("a4", "first", key=key.name, write=write)
+
+
+@pytest.mark.parametrize("fault", ["unsent", "late", "no response"])
+@simulated(settings_of(4))
+async def test_create_succeeds_without_the_replica(cluster, fault):
+    key = Key(cluster)
+    if fault == "no response":
+        lose_responses(cluster)
+    else:
+        (key.hold if fault == "late" else key.lose)("a4", [Op.CREATE], *OWNERS)
+    created = await cluster.create("a4", "first", key=key.name, write=2)
+    assert not created.replayed, "told that it repeats itself"
+    await key.release(ops=[Op.CREATE])
+    assert await key.get("a1") == "first"
+
+
+@simulated(settings_of(4))
+async def test_repeat_is_not_rejected_because_its_own_document_was_taken(cluster):
+    key, quorums = Key(cluster), object_quorums(cluster.settings)
+    lose_responses(cluster)
+    put = await key.start_set("a4", "first", STEP_S, quorums=quorums, create_only=False)
+    assert await key.take("a1") == "first"
+    assert await put == "unknown"

@@ -10,6 +10,7 @@ writes (``kvnode.replica.freshness``).
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from msgspec.structs import replace
@@ -40,6 +41,7 @@ from kvnode.record import Record
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.store import (
     STRICT_MAJORITY_WRITE,
+    BatchWriteFunction,
     EncodedRecords,
     PeerConfirmationCallback,
     ReadOptions,
@@ -417,14 +419,42 @@ class Coordinator:
             self._cluster_format.require_record_allowed(encoded)
         except (CorruptRecord, UnsupportedFormat, UpgradeNotFinalized) as error:
             return self.writes.future_with_failed_results(1, error)
-        records = EncodedRecords([document_id, encoded])
-        return self.writes.start(
-            records,
-            STRICT_MAJORITY_WRITE,
-            deadline_s,
-            from_replica=True,
-            count_quarantined=count_quarantined,
-        )
+        if not count_quarantined:
+            # A client waits for this write.
+            records = EncodedRecords([document_id, encoded])
+            return self.writes.start(records, STRICT_MAJORITY_WRITE, deadline_s, from_replica=True)
+        write = self._write_batch_from_other_region
+        return self._batch_record(write, document_id, encoded, STRICT_MAJORITY_WRITE, deadline_s)
+
+    def _write_batch_from_other_region(
+        self, pairs: list[tuple[bytes, bytes]], options: WriteOptions, deadline_s: float
+    ) -> Awaitable[Sequence[WriteResultOrError]]:
+        start = partial(self.writes.start, from_replica=True, count_quarantined=True)
+        records = EncodedRecords([*chain.from_iterable(pairs)])
+        return self.writes.write_per_replica_set(start, records, options, deadline_s)
+
+    def _batch_record(
+        self,
+        write: BatchWriteFunction[tuple[bytes, bytes], WriteResultOrError],
+        document_id: bytes,
+        encoded: bytes,
+        options: WriteOptions,
+        deadline_s: float,
+    ) -> "asyncio.Future[Sequence[WriteResultOrError]]":
+        """Queue a record that a peer has sent, and return a future for its single result."""
+        results: asyncio.Future[Sequence[WriteResultOrError]] = self.context.loop.create_future()
+
+        def on_result(result: WriteResultOrError | Exception) -> None:
+            if results.done():
+                return
+            if isinstance(result, WriteResult | StoreError):
+                results.set_result([result])
+            else:
+                results.set_exception(result)
+
+        item = document_id, encoded
+        self.batch(write, item, document_id, len(encoded), options, deadline_s, on_result)
+        return results
 
     def store_on_running_replicas(
         self, document_id: bytes, encoded: bytes, deadline_s: float

@@ -27,11 +27,12 @@ Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and 
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from kvnode.codec import decode_without_verifying, has_tombstone, verify
+from kvnode.codec import decode_without_verifying, has_tombstone, header_of, verify
 from kvnode.errors import (
     CorruptRecord,
     NotPartitionOwner,
@@ -56,7 +57,7 @@ RESERVATIONS_MAX: Final = 65_536
 _NO_OBJECTION: Final = (ReserveResult.GRANTED, None)
 
 
-class _Reservation(NamedTuple):
+class _Reservation(Struct, frozen=True, gc=False):
     token: bytes
     #: A reading of ``Clock.monotonic_with_suspend_s``.
     expires_at_s: float
@@ -94,15 +95,17 @@ class TakeReservations:
             return ReserveResult.BUSY, None
         if not replica.owns(partition):
             raise NotPartitionOwner("this node is not a replica of the partition")
-        result, encoded = replica.fetch(document_id, header)
+        result, encoded = replica.fetch(document_id, None)
         if result is FetchResult.UNKNOWN:
             raise ReplicaFenced(
                 "this replica cannot read the document reliably: the replica is being rebuilt, "
                 "its data is not yet confirmed to be up to date, or the record is unreadable"
             )
-        found, record = header if result is FetchResult.SAME else encoded, None
-        if found is not None and (has_tombstone(found) or is_derived_from_key(document_id)):
-            record = self._stored_record(document_id, encoded)
+        record = None
+        if encoded is not None:
+            if is_derived_from_key(document_id) or has_tombstone(encoded):
+                record = _without_content(decode_without_verifying(encoded))
+            encoded = None if header_of(encoded) == header else encoded
         if replica.is_finally_deleted(document_id, record) or not self._may_vote(partition):
             return ReserveResult.REFUSED, encoded
         if self._reservation_token(document_id) not in (None, token):
@@ -113,14 +116,6 @@ class TakeReservations:
         expires_at_s = self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S)
         self._add(document_id, _Reservation(token, expires_at_s, record))
         return ReserveResult.GRANTED, encoded
-
-    def _stored_record(self, document_id: bytes, encoded: bytes | None) -> Record | None:
-        """Return a document's record without its content. It may be known as ``encoded``."""
-        encoded = encoded or self._replica.fetch(document_id, None)[1]
-        record = None if encoded is None else decode_without_verifying(encoded)
-        if record is None or record.create is None:
-            return record
-        return Record(replace(record.create, content=b""), record.tombstone)
 
     def store_tombstone_and_vote(
         self, document_id: bytes, token: bytes, tombstone: bytes, done: Callable[[bool], None]
@@ -279,11 +274,17 @@ class TakeReservations:
         connection.reply(request_id, [], 0)
 
 
+def _without_content(record: Record) -> Record:
+    return Record(record.create and replace(record.create, content=b""), record.tombstone)
+
+
 def _has_ended(taken: Record, held: Record | None) -> bool:
     """Return whether ``held`` shows that the document which ``taken`` names is gone."""
-    if held is None or supersedes(taken, held):
+    if held is None:
         return False
-    return held.tombstone is not None or (taken.created_at_ms > 0 and supersedes(held, taken))
+    if held.tombstone is not None:
+        return not supersedes(taken, held)
+    return supersedes(held, taken) and taken.created_at_ms > 0
 
 
 def _check_tombstone(document_id: bytes, encoded: bytes) -> None:

@@ -96,7 +96,7 @@ class Capacity:
         self._now_s = now_s
         self.read_available_memory = read_available_memory
         self.release_free_memory = release_free_memory
-        self._available_memory_bytes: int | None = None
+        self._available_memory_bytes = read_available_memory()
 
     def measure_memory(self) -> None:
         self._available_memory_bytes = self.read_available_memory()

@@ -35,6 +35,7 @@ from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import converge
 from tests.simulation.formats import in_format
+from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
 from tests.simulation.test_rebalancing import begin, changed
 from tests.simulation.test_takes import intercept
@@ -155,6 +156,7 @@ async def test_erase_receipt_confirms_a_node_only_after_the_content_is_gone_from
     assert traces(machines, created) == []
 
 
+@not_forwarding
 @simulated(erasing(5))
 async def test_vote_is_erased_when_another_replaces_it(cluster):
     """A document that loses its election never becomes a record, so only its votes hold it."""

@@ -22,6 +22,7 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge
 from tests.simulation.formats import in_format
+from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import ending, purged
 from tests.simulation.test_takes import intercept
@@ -88,6 +89,7 @@ async def test_create_that_failed_without_a_majority_does_not_block_its_key(clus
     assert await attempt(cluster, first, BODIES[1]) == "created"
 
 
+@not_forwarding
 @simulated(settings_of(5))
 async def test_key_is_usable_after_a_set_nx_that_never_finishes(cluster):
     """Its coordinator dies after the vote, and nobody can repeat a body that has a nonce."""

@@ -21,6 +21,7 @@ from kvnode.topology.settings import AntiEntropySettings, HintSettings, Lifecycl
 from tests.simulation.catching_up import staying_behind
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import unready_reasons
+from tests.simulation.forwarding import not_forwarding
 from tests.simulation.machine import COMMIT_LATENCY_S
 from tests.simulation.ports import START_MS
 from tests.simulation.run import simulated
@@ -415,7 +416,8 @@ async def _missed_by(cluster, missed, write):
     network, via = cluster.loop.network, _fallback(cluster)
     for name in missed:
         network.cut(via, name)
-    await write(via, 3 - len(missed))
+    with not_forwarding:
+        await write(via, 3 - len(missed))
     # What was on its way is lost with its connection.
     await asyncio.sleep(_SILENT_S)
     network.heal_all()

@@ -15,6 +15,7 @@ from tests.simulation.clocks import HOUR_S
 from tests.simulation.cluster import DOCS
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge, level
+from tests.simulation.forwarding import not_forwarding
 from tests.simulation.labels import Label, hasher_of
 from tests.simulation.run import simulated
 from tests.simulation.test_erasure import erasing
@@ -126,6 +127,7 @@ async def test_unreadable_record_prevents_a_complete_receipt_until_it_is_repaire
     await cluster.erasers.finish()
 
 
+@not_forwarding
 @with_erasers(4)
 async def test_order_waits_for_a_vote_that_holds_a_covered_document(cluster):
     key, disk = cluster.key_of("a1", "a2", "a3"), cluster.nodes["a1"].disk

@@ -179,6 +179,7 @@ async def test_node_that_lost_its_disk_gets_an_order_again(cluster):
     await level(cluster)
 
 
+@not_forwarding
 @with_erasers(4)
 async def test_create_in_flight_leaves_no_hint_after_a_complete_receipt(cluster):
     key = cluster.key_of("a1", "a2", "a3")

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from kvnode.admin.health import findings_by_check
 from kvnode.topology.settings import HintSettings, RegionSettings
+from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
 from tests.simulation.test_erasure import (
     DEADLINE_S,
@@ -30,6 +31,7 @@ def late_receivers(cluster):
     return late
 
 
+@not_forwarding
 @simulated(TWO_REGIONS, seeds=1)
 async def test_a_partition_without_a_majority_delays_no_erasure(cluster):
     keep_old_values(cluster)

@@ -50,7 +50,7 @@ def _skip_marks(patch, *callers, backdated=None):
 
 @_unmarked("r", played(random_keys, 0))
 def erased_record_not_marked(patch):
-    _skip_marks(patch, Replica._replace_record)
+    _skip_marks(patch, Replica._mark_dropped_content)
 
 
 @_unmarked("r", played(random_keys, 0))

@@ -18,7 +18,7 @@ from kvnode.services.removal.order_sync import OrderSync
 from kvnode.services.removal.receipts import SetEraser
 from kvnode.services.removal.rewrites import UrgentRewriter
 from tests.simulation import test_erasure_orders, test_receipts
-from tests.simulation.ablations import ablation, instead, played
+from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_history
 
 _FALSE_RECEIPT = "I43"
@@ -135,7 +135,7 @@ def order_leaves_hints_and_outbox(_):
     Replica,
     "_erased_by_order",
     r"== \[|in \(\[\]",
-    _scenario(
+    first_failing(
         test_erasure_orders.test_only_copy_on_a_node_that_was_down_never_reaches_a_node_that_has_confirmed
     ),
 )

@@ -69,6 +69,7 @@ class ClockGuard:
             clock.wall_ms(),
             round(clock.monotonic_with_suspend_s() * 1000),
         )
+        self._started_wall_ms = self._last_check_wall_ms
         self._jump = ClockJump()
         self.skews = ClockSkewsByPeer()
         #: When each peer's skew was last measured, as elapsed time; oldest first.
@@ -115,6 +116,16 @@ class ClockGuard:
         if self.is_wrong:
             return 0
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
+
+    def earliest_possible_end_of_period_ms(self, start_ms: int) -> int:
+        """Return a time up to which a period that started at ``start_ms`` has certainly lasted.
+
+        Downtime counts as a jump, but cannot have shortened a period that started after it.
+        """
+        now_ms = self.earliest_possible_now_ms()
+        if self.is_wrong or self.has_jumped_while_running or start_ms < self._started_wall_ms:
+            return now_ms
+        return self.wall_ms()
 
     def latest_possible_now_ms(self) -> int:
         """Return the latest Unix time that it may be now. Use it to compute deadlines.

@@ -199,11 +199,14 @@ class KeyElection:
 
     def _require_certain_expiry(self, record: Record | None) -> None:
         """Raise Unavailable if a document has expired only by a clock jump that may be wrong."""
-        now_ms = self._context.clock_guard.earliest_possible_now_ms()
-        if record is not None and record.status(now_ms) is Status.ACTIVE:
+        if record is None:
+            return
+        now_ms = self._context.clock_guard.earliest_possible_end_of_period_ms(record.created_at_ms)
+        if record.status(now_ms) is Status.ACTIVE:
             raise Unavailable(
-                "the clocks have jumped, so the key's document may not have expired: correct the "
-                "clocks, or run `stele clocks --confirm` if the new time is right"
+                "the clocks have jumped, or all nodes were down, so the key's document may not "
+                "have expired: correct the clocks, or run `stele clocks --confirm` if the time is "
+                "right"
             )
 
     def _require_commit_possible(self, proposal: Proposal, options: WriteOptions) -> None:

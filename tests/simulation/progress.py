@@ -33,6 +33,8 @@ _SETTLED_S = 20.0
 #: How long a failing probe is repeated. An interrupted take has lost its reservations by then.
 _RETRIED_S = TAKE_TIMEOUT_MAX_S + 1.0
 _PAUSE_S = 1.0
+#: After a power cut of all nodes, the time since their last clock checkpoint is confirmed by then.
+_DOWNTIME_CONFIRMED_S = 70.0
 
 
 async def probe(cluster):
@@ -80,7 +82,8 @@ async def _insist(cluster, attempt, subject):
         operation = await attempt(subject)
         if not is_stuck(operation, _statuses(cluster, operation.document_id)):
             return
-        if operation.invoked_s >= give_up_s:
+        awaits_clocks = "stele clocks --confirm" in str(operation.answer)
+        if operation.invoked_s >= give_up_s + awaits_clocks * _DOWNTIME_CONFIRMED_S:
             what = f"still fails after {_RETRIED_S:g} s without a fault"
             cluster.watch.violations.append(Violation.of("I36", what, operation))
             return

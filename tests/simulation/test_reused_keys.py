@@ -103,3 +103,21 @@ def test_delete_on_a_stale_replica_removes_the_latest_generation(freed_by):
         assert cluster.nodes["a1"].stored(key.id).tombstone.generation == 1
 
     simulate(scenario, 0, conditions=Conditions(reuses_deleted_keys=freed_by == "delete"))
+
+
+@simulated()
+async def test_downtime_delays_only_the_reuse_of_keys_that_were_set_before_it(cluster):
+    quorums = object_quorums(cluster.settings)
+    # Each node saves its first clock checkpoint.
+    await asyncio.sleep(65)
+    await cluster.put("a1", "earlier", "before", quorums, ttl_s=100)
+    cluster.kill(*cluster.machines)
+    await asyncio.sleep(300)
+    await cluster.restart(*cluster.machines)
+    await cluster.put("a1", KEY, "first", quorums, ttl_s=1)
+    await asyncio.sleep(6)
+    await cluster.put("a1", KEY, "second", quorums)
+    with pytest.raises(StoreError, match="clocks --confirm"):
+        await cluster.put("a1", "earlier", "too soon", quorums)
+    await asyncio.sleep(100 + 60)
+    await cluster.put("a1", "earlier", "after", quorums)

@@ -51,13 +51,18 @@ async def converge(cluster):
     for document_id in list(cluster.watch.commits):
         for owner in cluster.owners(document_id):
             with contextlib.suppress(DocumentDeleted):
-                if difference(cluster, document_id):
+                if difference(cluster, document_id) or _is_partly_erased(cluster, document_id):
                     await _read_from_all(cluster, owner, document_id)
                 else:
                     await cluster.read(owner, document_id)
     await settle(cluster)
     await cluster.until_none(lambda: wrong_books(cluster), _LEVEL_S)
     _judge(cluster)
+
+
+def _is_partly_erased(cluster, document_id):
+    held = [cluster.nodes[name].stored(document_id) for name in cluster.owners(document_id)]
+    return len({record.tombstone.erased for record in held if record and record.tombstone}) > 1
 
 
 async def delivered(cluster):

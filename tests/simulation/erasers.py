@@ -18,6 +18,7 @@ import msgspec
 
 from kvnode.admin import actions, erasures
 from kvnode.errors import AdminRequestRefused, StoreError
+from kvnode.record import Create
 from kvnode.topology.ids import format_document_id, is_derived_from_key
 from kvnode.views.erasure import (
     DocumentToErase,
@@ -32,6 +33,7 @@ from tests.simulation.checker.receipts import ReceiptWatch
 from tests.simulation.clients import TIMEOUT_S, ignore_late_answer
 from tests.simulation.labels import SUBJECTS, TENANTS, Label, hasher_of, masked
 from tests.simulation.plan import Trouble
+from tests.simulation.ports import START_MS
 
 _MIX = {"set": 4, "subject": 4, "application": 3, "tenant": 1}
 _PAUSE_S = (0.0, 2.5)
@@ -155,6 +157,8 @@ class Erasers(Trouble):
 
     def _unexecuted_orders(self):
         """List the copies that acknowledged orders have yet to remove."""
+        for erasure in self.all:
+            erasure.is_over |= self._has_reported_future_document(erasure)
         return [
             f"I46: {document}: {what}: {erasure}"
             for erasure in self.all
@@ -165,6 +169,20 @@ class Erasers(Trouble):
                 erasure.documents, in_files=self._reaches_files(erasure)
             )
         ]
+
+    def _has_reported_future_document(self, erasure):
+        """Whether an order has failed because a wrong clock dated a document after it."""
+        cluster = self._cluster
+        states = (one.node.replica.erasure_orders.states for one in cluster.alive() if one.node)
+        now_ms = START_MS + 1000 * cluster.now_s()
+        return any(
+            erasure.order_id in found and "in the future" in found[erasure.order_id].failure
+            for found in states
+        ) and any(
+            isinstance(part, Create) and part.created_at_ms > now_ms
+            for parts in cluster.watch.stored_s.values()
+            for part in parts
+        )
 
     def _reaches_files(self, erasure):
         deadline_s = self._cluster.settings.lifecycle.erasure_deadline_s
@@ -277,6 +295,7 @@ class Erasers(Trouble):
                 return
             if any(node.state in ("interrupted", "failed") for node in pending):
                 self.receipts.met["erasure repeated"] += 1
+                erasure.is_over |= self._has_reported_future_document(erasure)
                 return
             if status.unwiped_nodes:
                 await self._confirm_wiped_disks()

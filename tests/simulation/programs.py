@@ -256,6 +256,9 @@ def _refusal(operation, error):
         "acked": (problem and problem.acks) or 0,
         "required": (problem and problem.required) or 0,
     }
+    if operation.kind is Kind.CREATE and error.outcome == "unknown":
+        # A retry may have lost the key to the first attempt's document.
+        return WriteTimeout(str(error), **acks)
     if isinstance(error, errors.NotFound):
         return DocumentNotFound(**acks)
     if isinstance(error, errors.Deleted):

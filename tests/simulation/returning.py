@@ -19,7 +19,7 @@ import asyncio
 import msgspec
 
 from docservice.creation import NewDocument
-from docservice.documents import CreateSuccess
+from docservice.documents import DEFAULT_TENANT, CreateSuccess
 from docservice.session import Session
 from kvnode.errors import CannotStart
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
@@ -27,6 +27,7 @@ from kvnode.store import WriteOptions
 from kvnode.views.nodes import NodeAddress
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.clients import TIMEOUT_S
+from tests.simulation.labels import Label
 from tests.simulation.machine import NodeMachine
 from tests.simulation.plan import Trouble
 from tests.simulation.ports import START_MS
@@ -83,6 +84,7 @@ class FormerHost(NodeMachine):
         options = WriteOptions(1, sloppy=True)
         operation = self._cluster._invoke(Kind.CREATE, self.successor, options, TIMEOUT_S)
         operation.content, operation.disturbed = content, True
+        self._cluster.labels.by_content[content] = Label(DEFAULT_TENANT, ())
         operation.answer = NoAnswer(f"{self.name} had another disk")
         deadline_s = self.clock.monotonic_s() + TIMEOUT_S
         creating = self.documents.create_all([NewDocument(content)], options, deadline_s, Session())

@@ -14,7 +14,8 @@ Rules
    tombstone for it could erase the key's current document, so the order waits for the rebuild.
 4. A record that cannot be read may be covered. The order fails until it has been repaired.
 5. A document of the subject or tenant that is dated in the future was created before the order, but
-   is not covered. The order then fails permanently.
+   is not covered. The order then fails permanently. It waits while this node's clock may be ahead
+   far enough to hide such a date.
 6. The log of key conflicts has hashes of documents that no record shows any more. They all go.
 7. Only a confirmation is durable. After a restart, any other order starts again.
 """
@@ -50,6 +51,11 @@ _DRY_RUNS_MAX: Final = 4
 _UNREADABLE: Final = "part of its database is unreadable; `stele doctor` shows the repair"
 _REBUILDING: Final = "it is rebuilding or handing over a partition with such a document"
 _VOTING: Final = "a create of such a document has yet to finish, which needs a majority of replicas"
+_CLOCK_SUSPECT: Final = "its clock may be wrong, so it cannot date a document; see `stele clocks`"
+
+
+class _UncertainDate(Exception):
+    """A document may or may not be dated in the future (rule 5)."""
 
 
 class _Job(msgspec.Struct):
@@ -124,7 +130,7 @@ class OrderExecutor(ServiceBase):
         elif job is not None:
             remaining = len(job.partitions) / self._rings.partitions
             progress.fraction_done = 0.0 if progress.is_dropped else 1 - remaining
-            if job.obstacle in (_REBUILDING, _VOTING):
+            if job.obstacle in (_REBUILDING, _VOTING, _CLOCK_SUSPECT):
                 progress.error_message = job.obstacle
             else:
                 failure = failure or job.obstacle
@@ -271,6 +277,8 @@ class OrderExecutor(ServiceBase):
                 self._context.eraser.erase_covered_record(document_id, record)
         except StoreError:
             return _UNREADABLE
+        except _UncertainDate:
+            return _CLOCK_SUSPECT
         counted = 0 if order.subject_prefix else partition
         state.erased_counts[counted] = state.erased_counts.get(counted, 0) + 1
         self._add_location(job, "record")
@@ -279,7 +287,7 @@ class OrderExecutor(ServiceBase):
     def _is_covered(self, job: _Job, document_id: DocumentId, encoded: bytes) -> bool:
         """Return whether an order covers a record, and note it if it names no tenant (rule 5).
 
-        Raises StoreError if the record cannot be read.
+        Raises StoreError if the record cannot be read, and _UncertainDate if the order must wait.
         """
         state, create = job.state, decode(document_id, encoded).create
         if create is None:
@@ -291,13 +299,20 @@ class OrderExecutor(ServiceBase):
             state.unattributed_counts[partition] = state.unattributed_counts.get(partition, 0) + 1
         if not order.concerns(attributes):
             return False
-        ahead_ms = create.created_at_ms - self._node_state.clock_guard.latest_possible_now_ms()
-        if not is_early_enough and ahead_ms > self._replica.lifecycle.clock_skew_max_ms:
+        if is_early_enough:
+            return True
+        clock = self._node_state.clock_guard
+        earliest_creation_ms = create.created_at_ms - self._replica.lifecycle.clock_skew_max_ms
+        if earliest_creation_ms > clock.latest_possible_now_ms():
             state.failure = (
                 "a wrong clock has dated one of the documents in the future; erase it by its id, "
                 "which a dry run lists, and then repeat this erasure"
             )
-        return is_early_enough
+        elif earliest_creation_ms > max(
+            order.created_until_ms, clock.earliest_possible_end_of_period_ms(create.created_at_ms)
+        ):
+            raise _UncertainDate
+        return False
 
     def _add_location(self, job: _Job, location: str) -> None:
         if location not in job.state.locations:

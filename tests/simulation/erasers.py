@@ -138,6 +138,8 @@ class Erasers(Trouble):
                 task.result()
             else:
                 task.cancel()
+                if self._has_reported_future_document(erasure):
+                    continue
                 what = f"{erasure} does not complete: {erasure.status}"
                 cluster.watch.violations.append(Violation("I46", what))
         cluster.watch.violations += self.receipts.judge_repeats()
@@ -157,14 +159,12 @@ class Erasers(Trouble):
 
     def _unexecuted_orders(self):
         """List the copies that acknowledged orders have yet to remove."""
-        for erasure in self.all:
-            erasure.is_over |= self._has_reported_future_document(erasure)
         return [
             f"I46: {document}: {what}: {erasure}"
             for erasure in self.all
             # The only disks with an order may have been wiped.
             if erasure.order_id and self.receipts.orders[erasure.order_id].stored_s
-            if not erasure.is_over
+            if not erasure.is_over and not self._has_reported_future_document(erasure)
             for what, document in self.receipts.copies(
                 erasure.documents, in_files=self._reaches_files(erasure)
             )
@@ -172,13 +172,9 @@ class Erasers(Trouble):
 
     def _has_reported_future_document(self, erasure):
         """Whether an order has failed because a wrong clock dated a document after it."""
-        cluster = self._cluster
-        states = (one.node.replica.erasure_orders.states for one in cluster.alive() if one.node)
+        cluster, issued = self._cluster, self.receipts.orders.get(erasure.order_id)
         now_ms = START_MS + 1000 * cluster.now_s()
-        return any(
-            erasure.order_id in found and "in the future" in found[erasure.order_id].failure
-            for found in states
-        ) and any(
+        return bool(issued and issued.found_future_date) and any(
             isinstance(part, Create) and part.created_at_ms > now_ms
             for parts in cluster.watch.stored_s.values()
             for part in parts
@@ -212,6 +208,8 @@ class Erasers(Trouble):
                 if erasure.order_id and not is_polled:
                     await self._may_poll_all.wait()
                 await self._poll(erasure, request)
+                if self._has_reported_future_document(erasure):
+                    return
             await asyncio.sleep(_RETRY_S)
 
     async def _send_order(self, erasure):
@@ -295,7 +293,6 @@ class Erasers(Trouble):
                 return
             if any(node.state in ("interrupted", "failed") for node in pending):
                 self.receipts.met["erasure repeated"] += 1
-                erasure.is_over |= self._has_reported_future_document(erasure)
                 return
             if status.unwiped_nodes:
                 await self._confirm_wiped_disks()

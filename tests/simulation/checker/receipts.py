@@ -73,6 +73,8 @@ class IssuedOrder(msgspec.Struct):
     unresponsive: list[str]
     #: Since when each node's present disk has had the order.
     stored_s: dict[str, float] = {}
+    #: Whether a node has failed the order because of a document that is dated in the future.
+    found_future_date: bool = False
 
 
 class ReceiptWatch:
@@ -117,6 +119,7 @@ class ReceiptWatch:
                 continue
             if key.startswith(ERASURE_ORDER_PREFIX) and (issued := self.orders.get(key[1:])):
                 issued.stored_s.setdefault(disk.name, self._cluster.now_s())
+                issued.found_future_date |= b"in the future" in value
             if self._forbidden and len(value) <= _ROW_BYTES_MAX:
                 windows = {value[at : at + _TRACE_BYTES] for at in range(len(value))}
                 for trace in sorted(self._forbidden.keys() & windows):

@@ -76,6 +76,21 @@ async def test_document_that_is_dated_in_the_future_prevents_a_complete_receipt(
     await stays_incomplete(start(cluster, "subject", "a1"), "a wrong clock has dated")
 
 
+@pytest.mark.parametrize("kind", ["subject", "tenant"])
+@with_erasers()
+async def test_erasure_during_a_jump_of_all_clocks_does_not_block_later_documents(cluster, kind):
+    await create(cluster, "a1", "earlier", write=3)
+    for machine in cluster.machines.values():
+        machine.clock.jump(HOUR_S)
+    erasure = start(cluster, kind, "a1")
+    await asyncio.sleep(3)
+    for machine in cluster.machines.values():
+        machine.clock.jump(-HOUR_S)
+    await complete(cluster, erasure)
+    await asyncio.sleep(cluster.settings.lifecycle.clock_skew_max_s)
+    await create(cluster, "a1", "later", write=3)
+
+
 @with_erasers()
 async def test_subject_whose_hash_starts_alike_is_not_erased(cluster):
     names_by_prefix = {}

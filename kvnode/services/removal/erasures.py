@@ -11,6 +11,8 @@ Rules for starting an order
    unseen document may be from a faster clock, so the cutoff is later by the clocks' tolerance. The
    request then waits for the cutoff to pass, so that it covers no document that follows it.
 3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
+4. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
+   cutoff would reject all creates of the subject or tenant until that time came.
 """
 
 import asyncio
@@ -146,9 +148,15 @@ class ErasureCoordinator(ServiceBase):
         return search
 
     def new_order(self, search: Search, *, is_urgent: bool) -> ErasureOrder:
-        """Build the order for what a search looked for (rule 2)."""
+        """Build the order for what a search looked for (rule 2). Raises Unavailable (rule 4)."""
         request, guard = search.request, self._node_state.clock_guard
         now_ms, results = guard.latest_possible_now_ms(), search.responses
+        if guard.has_jumped_while_running and guard.jump_ms > 0:
+            raise Unavailable(
+                f"the erasure was not started, because the clocks have jumped ahead by "
+                f"{guard.jump_ms / 1000:,.0f} s: correct the clocks, or run "
+                "`stele clocks --confirm` if the time is right"
+            )
         until_ms = max((result.now_ms for result in results), default=now_ms)
         until_ms += 0 if search.is_complete else guard.tolerance_ms
         until_ms = max([until_ms, *(result.newest_created_at_ms for result in results)])

@@ -571,7 +571,11 @@ class DiskWatch:
         The tombstone of a replaced document has the creation time of a later one.
         """
         return not is_expiry(tombstone) and not any(
-            part.generation > tombstone.generation and part.created_at_ms == tombstone.deleted_at_ms
+            part.created_at_ms == tombstone.deleted_at_ms
+            and (
+                part.generation > tombstone.generation
+                or NEVER_EXPIRES_MS != tombstone.expires_at_ms <= part.created_at_ms
+            )
             for part in self.stored_s[document_id]
         )
 

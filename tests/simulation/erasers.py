@@ -326,6 +326,7 @@ class Erasers(Trouble):
                         self.receipts.found_nothing(erasure, erasure.documents)
                         erasure.is_over = True
                         return
+                    self._limit_to_earlier_order(erasure, self.receipts.orders[state.erasure_id])
                     self._ordered(erasure, state.erasure_id)
                 elif is_polled or self._may_poll_all.is_set():
                     state = await self._ask_eraser(
@@ -342,6 +343,14 @@ class Erasers(Trouble):
             elif state and not self._reaches_files(erasure):
                 return
             await asyncio.sleep(self._chance.choice(_POLL_S[1:]))
+
+    def _limit_to_earlier_order(self, erasure, issued):
+        """A response with an earlier erasure claims of later documents only that none was found."""
+        if issued.issued_s < erasure.requested_s:
+            until_ms = issued.created_until_ms
+            later = [doc for doc in erasure.documents if doc.create.created_at_ms > until_ms]
+            self.receipts.found_nothing(erasure, later)
+            erasure.documents = [doc for doc in erasure.documents if doc not in later]
 
     # Requests -----------------------------------------------------------------------------
 

@@ -6,8 +6,6 @@ A token is never logged or echoed. The log contains a token's name only if its s
 from collections.abc import Callable
 from typing import Final
 
-from msgspec.structs import replace
-
 from kvnode.capacity.tokenchecks import TokenCache, TooManyInvalidTokens
 from kvnode.errors import StoreError, Unavailable
 from kvnode.log import Log, LogRateLimiter
@@ -21,7 +19,6 @@ from kvnode.security.tokens import (
     TokenUnverifiable,
     TokenVerifier,
 )
-from kvnode.views.credentials import TOKEN_USE_SAMPLE_INTERVAL_S
 
 _REJECTION_LOGS_PER_S_MAX: Final = 5
 #: Labels for ``rejection_counts``, in addition to those in ``TokenRejectionReason``.
@@ -65,9 +62,10 @@ class Authenticator:
         *,
         clock: Clock,
         log: Log,
-        record_use: Callable[[Grant, str], None] | None = None,
+        record_use: Callable[[Grant, str], None] = lambda *_: None,
     ) -> None:
-        self._record_use = record_use
+        #: Records that a client at this address has used a token, for ``stele rotate``.
+        self.record_use = record_use
         self.verifier, self.access = verifier, access
         self._token_cache = TokenCache(verifier, clock)
         self._clock = clock
@@ -101,13 +99,7 @@ class Authenticator:
         if self.access.is_revoked(grant.name, grant.issued_at_s):
             self._count_rejection(TokenRejectionReason.REVOKED, grant.name, address)
             raise Unauthorized("The token was revoked.")
-        if self._record_use is None:
-            return grant
-        self._record_use(grant, address)
-        # The caller caches a grant until it expires. An early expiry brings a busy token back here,
-        # so its use is sampled at no cost per request.
-        recheck_s = self._clock.wall_ms() // 1000 + TOKEN_USE_SAMPLE_INTERVAL_S
-        return replace(grant, expires_at_s=min(grant.expires_at_s, recheck_s))
+        return grant
 
     def require_scope(self, grant: Grant, scope: Scope) -> None:
         """Raise ScopeMissing unless the token's permissions (``grant``) include ``scope``."""

@@ -34,6 +34,7 @@ from kvnode.security.tokens import Grant, Scope
 from kvnode.store import DocumentStore, LocalReplica, SubjectEraser
 from kvnode.subjects import SubjectHasher
 from kvnode.topology.settings import ClusterSettings
+from kvnode.views.credentials import TOKEN_USE_SAMPLE_INTERVAL_S
 
 _AUTH_CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
 #: The memory that a cached caller needs at most, not counting its token.
@@ -52,6 +53,15 @@ class Caller(msgspec.Struct, frozen=True):
     key_hasher: KeyHasher
     permissions: Grant | None = None
     quota_account: QuotaAccount | None = None
+
+
+class _CachedToken(msgspec.Struct):
+    caller: Caller
+    grant: Grant
+    account: QuotaAccount
+    #: When the token expires or its use is recorded again, whichever comes first. One deadline for
+    #: both means that sampling adds nothing to the requests in between.
+    recheck_at_ms: int = 0
 
 
 class Service:
@@ -116,8 +126,8 @@ class Service:
         self.documents = self._new_document_service(settings, events=events)
         #: The caller of all requests in a cluster without tokens; otherwise None.
         self.anonymous_caller = None if self.authenticator else self._new_caller(DEFAULT_TENANT)
-        self._callers_by_token: ApproximateLruCache[tuple[Caller, Grant, QuotaAccount]] = (
-            ApproximateLruCache(_AUTH_CACHE_BYTES_MAX)
+        self._callers_by_token: ApproximateLruCache[_CachedToken] = ApproximateLruCache(
+            _AUTH_CACHE_BYTES_MAX
         )
 
     def authorize_and_charge_quota(
@@ -131,31 +141,37 @@ class Service:
             token: The bearer token, or an empty string if the client has sent none.
             scope: The permission that the request needs. If it is None, the protocol adapter must
                 check each operation later with ``require_scope``.
-            address: Returns the client's address. It is called only for a token that is not cached.
+            address: Returns the client's address. It is called only when a token is verified or its
+                use is recorded.
         """
         if self.anonymous_caller is not None:
             return self.anonymous_caller
         cached = self._callers_by_token.get(token)
-        if cached is None or cached[1].expires_at_s * 1000 <= self._wall_ms():
-            cached = self._authenticate(token, address())
-        caller, grant, account = cached
-        if scope is not None and scope not in grant.scopes:
-            self.require_scope(caller, scope)
-        account.admit_request()
-        return caller
+        if cached is None or cached.recheck_at_ms <= self._wall_ms():
+            cached = self._authenticate(token, cached, address())
+        if scope is not None and scope not in cached.grant.scopes:
+            self.require_scope(cached.caller, scope)
+        cached.account.admit_request()
+        return cached.caller
 
     def require_scope(self, caller: Caller, scope: Scope) -> None:
         """Raise ScopeMissing unless the caller's token includes the scope."""
         if self.authenticator is not None and caller.permissions is not None:
             self.authenticator.require_scope(caller.permissions, scope)
 
-    def _authenticate(self, token: str, address: str) -> tuple[Caller, Grant, QuotaAccount]:
+    def _authenticate(self, token: str, cached: _CachedToken | None, address: str) -> _CachedToken:
+        """Verify a token unless its cache entry is still valid, and record the token's use."""
         assert self.authenticator is not None
         assert self.quotas is not None
-        grant = self.authenticator.verify_token(token, address)
-        account = self.quotas.account_for_tenant(grant.tenant)
-        cached = self._new_caller(grant.tenant, grant, account), grant, account
-        self._callers_by_token.put(token, cached, len(token) + _AUTH_CACHE_ENTRY_BYTES)
+        now_s = self._wall_ms() // 1000
+        if cached is None or cached.grant.expires_at_s <= now_s:
+            grant = self.authenticator.verify_token(token, address)
+            account = self.quotas.account_for_tenant(grant.tenant)
+            cached = _CachedToken(self._new_caller(grant.tenant, grant, account), grant, account)
+            self._callers_by_token.put(token, cached, len(token) + _AUTH_CACHE_ENTRY_BYTES)
+        self.authenticator.record_use(cached.grant, address)
+        next_sample_s = now_s + TOKEN_USE_SAMPLE_INTERVAL_S
+        cached.recheck_at_ms = min(cached.grant.expires_at_s, next_sample_s) * 1000
         return cached
 
     def _new_caller(

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 
 from docservice import quotas
+from docservice.authentication import Unauthorized
 from docservice.http.bodies import CreatedDocument
 from docservice.http.credentials import TrustedProxies
 from docservice.process import auth_and_quota_metrics
@@ -28,6 +29,7 @@ from kvnode.security.tokens import (
     TokenVerifier,
 )
 from kvnode.topology.settings import HttpSettings, TraceSettings
+from kvnode.views.credentials import TOKEN_USE_SAMPLE_INTERVAL_S
 from kvnode.views.nodes import Quota
 from tests.http.test_connections import until_arrived
 from tests.support.http import CLUSTER_ID, NOW_MS, SECRET, bearer, one_loop, request, serving
@@ -247,6 +249,26 @@ async def test_cached_token_is_rejected_after_expiry_or_revocation(secure, book)
         assert await status() == 401
         header = bearer(issued_s=6)
         assert await status() == 204
+
+
+async def test_token_use_is_sampled_without_rebuilding_the_caller(book):
+    life_s = 3 * TOKEN_USE_SAMPLE_INTERVAL_S + 1  # The token expires between two samples.
+    token = bearer(life_s=life_s)["Authorization"].removeprefix("Bearer ")
+    clients = []
+    async with serving(
+        book=book, record_token_use=lambda _, client: clients.append(client)
+    ) as node:
+
+        def authorize_at(second):
+            node.clock.now_ms = (NOW_S + second) * 1000
+            return node.service.authorize_and_charge_quota(token, None, lambda: f"client-{second}")
+
+        first, *later = map(authorize_at, range(life_s))
+        assert all(caller is first for caller in later)
+        with pytest.raises(Unauthorized):
+            authorize_at(life_s)
+    sampled = range(0, life_s, TOKEN_USE_SAMPLE_INTERVAL_S)
+    assert clients == [f"client-{second}" for second in sampled]
 
 
 async def test_verification_of_invalid_tokens_is_rate_limited(secure, book, monkeypatch):

@@ -393,6 +393,7 @@ async def serving(
     entropy=None,
     documents=None,
     eraser=None,
+    record_token_use=lambda *_: None,
 ):
     """A listener on a free port, which is stopped when the block is left.
 
@@ -425,7 +426,9 @@ async def serving(
     authenticator = None
     if book is not None:
         verifier = TokenVerifier(SECRET, settings.cluster_id)
-        authenticator = Authenticator(verifier, book, clock=clock, log=log)
+        authenticator = Authenticator(
+            verifier, book, clock=clock, log=log, record_use=record_token_use
+        )
     directory = memory_directory()
     partitions = settings.replication.partitions
     own = LocalReplica(store, partitions, directory.name) if native.core is not None else None

@@ -24,11 +24,11 @@ from kvnode.topology.watching import FULL_MESH_NODES_MAX
 #: only approximate the saturated rows of ``make bench PEERS=1``. A test checks the difference.
 RESOURCE_COST_COEFFICIENTS: Final = {
     "read": 52.0,  # us of CPU for a read on a replica; bench: read, R=1
-    "hop": 249.0,  # us to forward a read to another node; growth
-    "create": 225.0,  # us for a create, on all replicas together; bench: create, W=1
-    "ship": 108.0,  # us for a write from another region; growth
-    "rest": 0.007,  # cores used by an idle node; growth
-    "link": 5.9e-05,  # cores used by an idle connection to a peer; growth
+    "hop": 307.0,  # us to forward a read to another node; growth
+    "create": 200.0,  # us for a create, on all replicas together; bench: create, W=1
+    "ship": 216.0,  # us for a write from another region; growth
+    "rest": 0.0072,  # cores used by an idle node; growth
+    "link": 9.9e-05,  # cores used by an idle connection to a peer; growth
     "process": 67e6,  # bytes of memory for the node's process; growth
     "index": 0.01,  # memory for table indexes, as a fraction of the database; large databases
     "engine": 192 * 2**20,  # bytes of LevelDB's write buffers and cache, as configured

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from cluster.admin import api, fanout
+from cluster.admin import api, fanout, jobs
 from cluster.admin.api import NoResponse, RequestRejected
 from cluster.commands.copies import advise_more_copies
 from cluster.commands.like import is_backup, read_identity
@@ -282,6 +282,9 @@ def add(
     _print_deploy_steps(call, file, spec.host)
     if not wait:
         call.report("once the node runs, admit it with `stele layout commit`")
+        settings = call.var.settings()
+        region = find_node(settings, names[0]).region
+        advise_more_copies(call, jobs.fetch_current_layout(settings, region))
         call.print_final_result({"file": str(file), "nodes": names, "state": "staged"})
         return
     view = members.admit_nodes(call.var, names, call.console)

@@ -322,6 +322,16 @@ def test_add_command_plans_a_node_join_and_forget_command_cancels_the_join(hosts
     assert "staged" not in hosts.stele("layout")
 
 
+def test_add_command_reports_too_few_copies_even_if_it_does_not_wait(tmp_path):
+    with closing(Hosts(tmp_path, "[replication]\ncopies = 1\n")) as hosts:
+        for node in hosts.nodes:
+            hosts.start(node.id)
+        hosts.wait_ready()
+        output = hosts.stele("add", "a4=127.0.1.4", "--no-wait")
+    assert "the replication factor is 1" in output
+    assert "config set replication.copies 3" in output
+
+
 def test_lost_host_can_be_replaced_by_one_at_another_address(hosts):
     """The new host's empty disk is detected, and the other nodes find its new address."""
     document = hosts.stele("put", "-c", "all", content=b"kept").strip()

@@ -1,6 +1,8 @@
 """Ablations of the safeguards against wrong clocks."""
 
+import asyncio
 from functools import partial
+from unittest import mock
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.clocks.jumps import ClockJump
@@ -11,11 +13,14 @@ from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecisio
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
+from kvnode.services.removal.erasures import ErasureCoordinator
+from kvnode.services.removal.order_execution import OrderExecutor, _UncertainDate
 from kvnode.services.removal.sweep import Sweep
-from tests.simulation import test_clocks
+from tests.simulation import test_clocks, test_receipts, test_reused_keys
 from tests.simulation.ablations import ablation, instead, played
 from tests.simulation.clocks import HOUR_S
 from tests.simulation.histories import random_clocks
+from tests.unit.test_subject_index import test_order_waits_while_a_clock_jump_may_hide_a_future_date
 
 _HISTORIES = played(random_clocks, 0)
 _LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)
@@ -32,6 +37,9 @@ _WATERMARKS = partial(
     test_clocks.test_future_replication_watermarks_are_rewound_after_the_clocks_are_corrected, 0
 )
 _NEW_DISK = partial(test_clocks.test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump, 0)
+_DOWNTIME = partial(
+    test_reused_keys.test_downtime_delays_only_the_reuse_of_keys_that_were_set_before_it, 0
+)
 _WRONG_START = partial(
     test_clocks.test_a_node_that_starts_with_a_wrong_clock_is_never_ready, 0, 5 * HOUR_S, wiped=True
 )
@@ -140,3 +148,47 @@ def future_watermarks_kept(patch):
     """Watermarks in the future are not rewound after the clocks are corrected."""
     patch.setattr(Outbox, "reset_future_timestamps", lambda *_: None)
     patch.setattr(Watermarks, "reset_future_timestamps", lambda *_: None)
+
+
+@instead(ClockGuard, "earliest_possible_end_of_period_ms", "may not have expired", _DOWNTIME)
+def downtime_delays_later_keys(self, _):
+    """A key that was set after a downtime cannot be reused until that downtime is confirmed."""
+    return self.earliest_possible_now_ms()
+
+
+@instead(ClockGuard, "earliest_possible_end_of_period_ms", "DID NOT RAISE", _DOWNTIME)
+def downtime_frees_earlier_keys(self, _):
+    """A key expires during a downtime, which may have been a jump of the clocks."""
+    return self.wall_ms()
+
+
+@instead(
+    ErasureCoordinator,
+    "new_order",
+    "I46: ",
+    partial(
+        test_receipts.test_erasure_during_a_jump_of_all_clocks_does_not_block_later_documents,
+        0,
+        "subject",
+    ),
+)
+def orders_dated_by_a_jumped_clock(self, original, search, **options):
+    """After the clocks are corrected, the erasure waits for a cutoff that is far in the future."""
+    with mock.patch.object(ClockGuard, "has_jumped_while_running", new=False):
+        return original(self, search, **options)
+
+
+@instead(
+    OrderExecutor,
+    "_is_covered",
+    "is_clean",
+    lambda: asyncio.run(
+        test_order_waits_while_a_clock_jump_may_hide_a_future_date(is_jump_right=False)
+    ),
+)
+def future_dates_hidden_by_a_jump(self, original, *arguments):
+    """A node whose clock has jumped ahead confirms an order that has missed a document."""
+    try:
+        return original(self, *arguments)
+    except _UncertainDate:
+        return False

@@ -277,6 +277,24 @@ groups:
 
   - name: stele-backups
     rules:
+      - alert: SteleBackupFailed
+        # The nodes learn only of complete backups, so a failure comes from the scheduler: systemd
+        # through node_exporter, or the chart's CronJob through kube-state-metrics. The controller's
+        # Service identifies the CronJobs that are Stele's.
+        expr: |
+          node_systemd_unit_state{name="stele-backup.service", state="failed"} == 1
+          or max by (stele_cluster, namespace, cronjob) (
+            label_replace(up{job="stele-controller"}, "cronjob", "$1-backup", "service", "(.*)-controller")
+          ) and on (namespace, cronjob) (
+            kube_cronjob_status_last_schedule_time
+            unless kube_cronjob_status_last_successful_time >= kube_cronjob_status_last_schedule_time
+            unless kube_cronjob_status_active > 0
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the latest scheduled backup or its verification has failed"
+          do: "Check `journalctl -u stele-backup` on the backup host, fix the cause, and run `systemctl start stele-backup`."
       - alert: SteleBackupOld
         # The backup host's last sample counts for 30 days, so the alert also fires if that host is
         # gone. The nodes know the time of the latest backup to any target, but not its location.

@@ -73,7 +73,8 @@ def delete_before_create(stage: Stage) -> None:
 
     A node misses both writes. One hint is on a healthy node, and the other on a frozen node that
     resumes later. Expected: if the delete arrives first, the node returns 410 immediately, and the
-    late create changes nothing. If the create arrives first, it returns 410 after the delete.
+    late create changes nothing. If the create arrives first, the node returns 410 too, because a
+    restarted node checks with the healthy peer.
     """
     stage.crash("a3")
     delete_first = stage.create("a1", 10, "a3 gets the deletes first", copies=2)
@@ -87,7 +88,7 @@ def delete_before_create(stage: Stage) -> None:
     stage.expect(
         ["a3"], delete_first, 410, "the first 10 are deleted, before their creates arrived"
     )
-    stage.expect(["a3"], create_first, 200, "the others exist until their deletes arrive")
+    stage.expect(["a3"], create_first, 410, "so are the others, although a1 still has those hints")
     stage.send_signal("a1", signal.SIGCONT)
     stage.wait("a1 resumes, and delivers its hints", lambda: not stage.hints("a1", "a3"))
     _check_a3_alone(stage, {}, delete_first | create_first)

@@ -24,6 +24,8 @@ from kvnode.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.topology.ids import is_derived_from_key
 
 ERASURE_ID_BYTES: Final = 16
+#: How long a request may wait for its order's cutoff. `stele erase` times out after twice as long.
+CUTOFF_WAIT_MS_MAX: Final = 30_000
 _DIGEST_BYTES: Final = 16
 
 RawErasureId = Annotated[bytes, Meta(min_length=ERASURE_ID_BYTES, max_length=ERASURE_ID_BYTES)]

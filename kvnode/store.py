@@ -547,6 +547,9 @@ class SubjectEraser(Protocol):
         deadline. If an earlier erasure has left nothing to erase, the result is that erasure's
         state. It is None if every node was searched, and none knows the subject.
 
+        If a node cannot be searched, the call lasts for the clocks' tolerance, whatever the
+        deadline, so that the erasure covers no document that is created afterwards.
+
         Raises:
             WriteTimeout: The outcome is unknown. It is safe to repeat the call.
         """

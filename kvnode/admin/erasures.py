@@ -158,7 +158,7 @@ async def _issue_order(
     await erasures.send_order(order, search, _REQUEST_TIMEOUT_S, is_dry_run=is_dry_run)
     if not is_dry_run:
         erasures.log_order(order, by)
-        await erasures.wait_for_cutoff(order, _REQUEST_TIMEOUT_S)
+        await erasures.wait_for_cutoff(order)
     query = ProgressQuery(order.id, None)
     outcomes = await erasures.poll(query, _REQUEST_TIMEOUT_S, search.unresponsive_nodes)
     status = _report_progress(node, query, outcomes)

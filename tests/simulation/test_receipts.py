@@ -68,6 +68,38 @@ async def test_cutoff_covers_a_document_from_a_document_service_with_a_fast_cloc
     await complete(cluster, start(cluster, kind, "a1"))
 
 
+@pytest.mark.parametrize("cut_s", [0, 10])
+@pytest.mark.parametrize(
+    ("kind", "via"),
+    [("subject", "a1"), ("tenant", "a1"), ("application", "a1"), ("application", DOCS)],
+)
+@with_erasers(regions="ab")
+async def test_cut_off_region_keeps_a_document_that_follows_the_response(cluster, kind, via, cut_s):
+    await create(cluster, "a1", "earlier", write=3)
+    cluster.cut_off("b")
+    await asyncio.sleep(cut_s)
+    erasure = start(cluster, kind, via)
+    await cluster.until(lambda: erasure.order_id, 10.0, lambda: "I46: there is no response")
+    assert len(cluster.erasers.receipts.orders) == 1, "the request had to be repeated"
+    await create(cluster, "b1", "later", write=3)
+    later_id = cluster.history[-1].document_id
+    await cluster.heal()
+    await asyncio.sleep(20)
+    assert cluster.nodes["b1"].stored(later_id).tombstone is None, "I45: it was erased"
+
+
+@with_erasers()
+async def test_repeated_erasure_also_responds_only_after_the_cutoff(cluster):
+    await create(cluster, "a1", "earlier", write=3)
+    cluster.nodes["a2"].clock.jump(4)
+    start(cluster, "application", "a1")
+    await asyncio.sleep(1)
+    repeat = start(cluster, "application", "a3")
+    await cluster.until(lambda: repeat.order_id, 10.0, lambda: "I46: there is no response")
+    assert len(cluster.erasers.receipts.orders) == 1
+    await create(cluster, "a3", "later", write=3)
+
+
 @with_erasers()
 async def test_document_that_is_dated_in_the_future_prevents_a_complete_receipt(cluster):
     cluster.nodes["a2"].clock.jump(HOUR_S)

@@ -9,7 +9,8 @@ Rules for starting an order
 2. The cutoff covers every document that was acknowledged before the request. It is the latest of
    the nodes' clocks and the creation times found. After an incomplete search, and for a tenant, an
    unseen document may be from a faster clock, so the cutoff is later by the clocks' tolerance. The
-   request then waits for the cutoff to pass, so that it covers no document that follows it.
+   request then waits for the cutoff to pass, even beyond its deadline. A node that lacks the order
+   would otherwise acknowledge a document after the response, and erase it later.
 3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
 4. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
    cutoff would reject all creates of the subject or tenant until that time came.
@@ -23,7 +24,7 @@ from typing import Final, TypeVar, cast
 import msgspec
 
 from kvnode.coordinator.timestamps import wrong_clock_error
-from kvnode.erasure_order import ERASURE_ID_BYTES, ErasureOrder
+from kvnode.erasure_order import CUTOFF_WAIT_MS_MAX, ERASURE_ID_BYTES, ErasureOrder
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import RequestTasks, ResponseWithSize
@@ -190,11 +191,13 @@ class ErasureCoordinator(ServiceBase):
             error = WriteTimeout if any(f.may_have_executed for f in failures) else Unavailable
             raise error(f"no node has acknowledged the erasure: {failures[-1].detail}")
 
-    async def wait_for_cutoff(self, order: ErasureOrder, timeout_s: float) -> None:
+    async def wait_for_cutoff(self, order: ErasureOrder) -> None:
         """Wait until this node's clock has passed an order's cutoff (rule 2)."""
         left_ms = order.created_until_ms - self._node_state.clock_guard.latest_possible_now_ms()
         if left_ms >= 0:
-            await asyncio.sleep(max(_FIRST_POLL_DELAY_S, min((left_ms + 1) / 1000, timeout_s)))
+            # If this clock has jumped back, the cutoff passes sooner on the other clocks.
+            left_ms = min(left_ms, self._replica.lifecycle.clock_skew_max_ms, CUTOFF_WAIT_MS_MAX)
+            await asyncio.sleep(max(_FIRST_POLL_DELAY_S, (left_ms + 1) / 1000))
 
     async def poll(
         self, query: ProgressQuery, timeout_s: float, skipped: Collection[NodeId] = ()
@@ -214,7 +217,8 @@ class ErasureCoordinator(ServiceBase):
             earlier_id = known.id if known else next(iter(search.earlier_order_ids), None)
             if earlier_id is None:
                 return None
-            return await self.subject_erasure(tenant, earlier_id, deadline_s)
+            # The earlier request may have failed, or may still be waiting.
+            return await self.subject_erasure(tenant, earlier_id, deadline_s, awaits_cutoff=True)
         self._replica.erasure_orders.require_space(tenant, is_operator=False)
         if self._clock.monotonic_s() >= deadline_s:
             # The caller may have repeated the request and created documents since.
@@ -222,7 +226,6 @@ class ErasureCoordinator(ServiceBase):
         order = self.new_order(search, is_urgent=False)
         await self.send_order(order, search, self._round_timeout_s(deadline_s))
         self.log_order(order, by="application")
-        await self.wait_for_cutoff(order, 3 * self._round_timeout_s(deadline_s))
         query, delay_s = ProgressQuery(order.id, None), _FIRST_POLL_DELAY_S
         while True:
             await asyncio.sleep(delay_s)
@@ -233,10 +236,11 @@ class ErasureCoordinator(ServiceBase):
                 isinstance(outcome, RpcFailure) or outcome.is_dropped
                 for outcome in outcomes.values()
             ):
+                await self.wait_for_cutoff(order)
                 return self._summarize(order, outcomes)
 
     async def subject_erasure(
-        self, tenant: str, erasure_id: bytes, deadline_s: float
+        self, tenant: str, erasure_id: bytes, deadline_s: float, *, awaits_cutoff: bool = False
     ) -> SubjectErasure | None:
         """Report an erasure's state, as ``kvnode.store.SubjectEraser`` describes."""
         query = ProgressQuery(erasure_id, None)
@@ -246,6 +250,8 @@ class ErasureCoordinator(ServiceBase):
             raise Unavailable("the responding nodes do not know this erasure, but others may")
         if order is None or order.tenant != tenant or not order.subject_prefix:
             return None
+        if awaits_cutoff:
+            await self.wait_for_cutoff(order)
         return self._summarize(order, outcomes)
 
     def log_order(self, order: ErasureOrder, by: str) -> None:

@@ -76,6 +76,19 @@ def cutoff_is_the_coordinators_time(self, original, search, **options):
     return replace(order, created_until_ms=order.requested_at_ms)
 
 
+@instead(
+    ErasureCoordinator,
+    "wait_for_cutoff",
+    "I45",
+    _scenario(
+        test_receipts.test_cut_off_region_keeps_a_document_that_follows_the_response,
+        *("application", "a1", 10),
+    ),
+)
+async def response_precedes_the_cutoff(*_):
+    pass
+
+
 # The search before an order ---------------------------------------------------------------
 
 

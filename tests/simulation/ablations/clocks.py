@@ -165,7 +165,7 @@ def downtime_frees_earlier_keys(self, _):
 @instead(
     ErasureCoordinator,
     "new_order",
-    "I46: ",
+    "has just been erased",
     partial(
         test_receipts.test_erasure_during_a_jump_of_all_clocks_does_not_block_later_documents,
         0,
@@ -173,8 +173,8 @@ def downtime_frees_earlier_keys(self, _):
     ),
 )
 def orders_dated_by_a_jumped_clock(self, original, search, **options):
-    """After the clocks are corrected, the erasure waits for a cutoff that is far in the future."""
-    with mock.patch.object(ClockGuard, "has_jumped_while_running", new=False):
+    """After the clocks are corrected, a cutoff in the future blocks the subject's creates."""
+    with mock.patch.object(self._node_state.clock_guard, "has_jumped_while_running", new=False):
         return original(self, search, **options)
 
 

@@ -258,7 +258,7 @@ class DiskWatch:
                     what = f"{disk.name} removed {describe(old)} before its deadline"
                     self._violated("I30", what, document_id)
                 self._purged(disk, document_id)
-            elif not self._expired(disk, old):
+            elif not (self._expired(disk, old) or self._skips_quarantine(document_id, old)):
                 self._violated("I5", f"{disk.name} lost its record {describe(old)}", document_id)
             return
         owners = (*self._owners(document_id), *self._owners_by(disk, document_id))
@@ -366,6 +366,10 @@ class DiskWatch:
         """Whether an erasure order may remove a live document, so its copies need not arrive."""
         is_live = record is not None and record.tombstone is None
         return is_live and self.receipts is not None and self.receipts.may_erase(record.create)
+
+    def _skips_quarantine(self, document_id, record):
+        """Whether a record is a stale copy of a purged document, which an order forbids to keep."""
+        return document_id in self._ever_purged and self._is_ordered_erased(record)
 
     def _expired(self, disk, record):
         expires_at_ms = record.create.expires_at_ms if record.create is not None else 0

@@ -8,8 +8,9 @@ store such copies.
 from collections.abc import Callable, Iterator
 from typing import Final, Literal, NamedTuple
 
-from kvnode.codec import encode
-from kvnode.record import Record, Tombstone
+from kvnode.codec import decode, encode
+from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.record import Record, Tombstone, merge
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import OutboxEntry
 from kvnode.replica.quarantine import QuarantinedCopy
@@ -74,12 +75,22 @@ def _copy_in_hint(
 
 def _copy_in_outbox(replica: Replica, entry: OutboxEntry) -> PendingDocumentCopy:
     def drop(tombstone: Tombstone | None) -> None:
-        record = Record(tombstone=tombstone)
-        erased = None if tombstone is None else encode(entry.document_id, record)
+        erased = None if tombstone is None else _erased_record(entry, tombstone)
         replica.outbox.replace_record(entry, erased)
 
     assert entry.record is not None
     return PendingDocumentCopy("outbox", entry.document_id, entry.record, drop)
+
+
+def _erased_record(entry: OutboxEntry, tombstone: Tombstone) -> bytes:
+    """Return the record that replaces an entry's. A delete in the entry must still be shipped."""
+    assert entry.record is not None
+    try:
+        queued = decode(entry.document_id, entry.record).tombstone or tombstone
+    except (CorruptRecord, UnsupportedFormat):
+        # An unreadable record could not have been shipped either.
+        queued = tombstone
+    return encode(entry.document_id, merge(Record(tombstone=tombstone), Record(tombstone=queued)))
 
 
 def _copy_in_quarantine(replica: Replica, copy: QuarantinedCopy) -> PendingDocumentCopy:

@@ -53,6 +53,13 @@ async def test_erase_request_removes_its_generation_and_earlier_ones_only(stored
         assert [node.replica.get(ID)[0], *copies(node)] == [record] * 4
 
 
+async def test_erased_copies_keep_the_purge_time_of_their_own_delete():
+    later = replace(erased(2), purge_at_ms=ERASED.purge_at_ms + 60_000)
+    node = await node_with_copies(Record(document(2), replace(later, erased=False)))
+    await node.erase_now(erased(2))
+    assert copies(node) == [Record(tombstone=later)] * 2
+
+
 async def test_concurrent_erase_requests_for_two_generations_both_take_effect():
     node = await node_with_copies(Record(document(2)))
     for generation in (2, 1):

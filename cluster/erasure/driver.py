@@ -3,7 +3,8 @@
 Rules
 -----
 1. Any request may be executed twice, because the client fails over. A key's generation is therefore
-   read before the key is erased, and every later request specifies that generation.
+   read before the key is erased, and every later request specifies that generation. If too few
+   replicas respond to tell the generation, the time of that read limits the erasure instead.
 2. All documents form one job, and each subject or tenant another. All jobs start before the first
    is polled, so that the nodes can serve them in one pass.
 3. If a node reports that a job was interrupted, the job is sent again, a limited number of times.
@@ -142,8 +143,10 @@ class Erasure:
             for document in self.receipt.documents
             if document.has_key and document.generation is None
         ]
-        for document, found, _ in self._send_pages(unpinned, _new_erasure_id(), dry_run=True):
+        for document, found, at_ms in self._send_pages(unpinned, _new_erasure_id(), dry_run=True):
             document.generation, document.error = found.generation, found.error
+            if found.generation is None:
+                document.created_until_ms = at_ms
             if found.result == "erased":
                 self._stored.add((document.tenant, document.id))
 
@@ -209,7 +212,7 @@ class Erasure:
             key,
             document.tenant,
             document.generation,
-            document.created_until_ms if self.is_replay else None,
+            document.created_until_ms if self.is_replay or document.generation is None else None,
         )
 
     def _send_order(self, order: OrderTarget, job: _Job) -> ErasureStatusRequest | None:

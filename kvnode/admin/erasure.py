@@ -14,6 +14,9 @@ Rules
 4. ``POST /admin/erase`` also works with nodes of release 0.2. Its caller repeats the request to
    poll. A poll includes the erasure's timestamp and generation, from which any node can rebuild the
    tombstone, even if the key has its next document by then.
+5. Replicas that could not be read (``kvnode.admin.newest_record``) may have a later generation or a
+   recovered copy, so they must not confirm the erasure. A generation that was found without them is
+   erased but not reported, because callers limit their later requests to the reported generation.
 """
 
 import asyncio
@@ -21,7 +24,8 @@ from typing import Final
 
 import msgspec
 
-from kvnode.admin.lookup import fetch_newest_record, has_generations, look_up, selected_document_id
+from kvnode.admin.lookup import has_generations, look_up, selected_document_id
+from kvnode.admin.newest_record import fetch_newest_record
 from kvnode.admin.recovery import find_recovered_copies
 from kvnode.codec import encode
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
@@ -61,6 +65,8 @@ class DocumentErasure(msgspec.Struct):
     #: Whether the key has a later document than the one to erase.
     is_replaced: bool = False
     has_copy_with_content: bool = False
+    #: The nodes that must not confirm this erasure (rule 5).
+    unread_nodes: set[NodeId] = set()
 
 
 def erasure_time_ms(node: Node) -> int:
@@ -85,7 +91,7 @@ async def plan_erasure(
     report = ErasedDocument(format_document_id(document_id), tenant, None)
     plan, newest = DocumentErasure(selector, report, {stored_id: unnamed}, stored_id), Record()
     if has_generations(node, stored_id):
-        newest = await fetch_newest_record(node, stored_id)
+        newest, plan.unread_nodes = await fetch_newest_record(node, stored_id)
         generation = selector.generation
         if (until_ms := selector.created_until_ms) is not None:
             plan.is_replaced = newest.created_at_ms > until_ms + node.state.clock_guard.tolerance_ms
@@ -95,12 +101,15 @@ async def plan_erasure(
             plan.tombstones.clear()
         else:
             tombstone = _name_generation(unnamed, newest, generation, is_poll=is_poll)
-            plan.tombstones[stored_id], report.generation = tombstone, tombstone.generation
+            plan.tombstones[stored_id] = tombstone
+            report.generation = selector.generation if plan.unread_nodes else tombstone.generation
             plan.is_replaced = tombstone.generation < newest.generation
     elif selector.generation:
         raise _unknown_generation_error(selector.generation, 0)
     created_at_ms = 0 if plan.is_replaced else newest.created_at_ms
-    for copy_id, copy in await find_recovered_copies(node, tenant, document_id, created_at_ms):
+    copies, unread_nodes = await find_recovered_copies(node, tenant, document_id, created_at_ms)
+    plan.unread_nodes |= unread_nodes
+    for copy_id, copy in copies:
         stored_copy_id = node.tenant_scoped_document_id(copy_id, tenant)
         is_named = has_generations(node, stored_copy_id)
         plan.tombstones[stored_copy_id] = unnamed.naming(copy) if is_named else unnamed
@@ -168,6 +177,11 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
     outcomes = await asyncio.gather(
         *(_send_erase_to_all_nodes(node, *pair) for pair in plan.tombstones.items())
     )
+    nodes = [_least_advanced(*receipts) for receipts in zip(*outcomes, strict=False)]
+    for receipt in nodes:
+        if receipt.node in plan.unread_nodes and receipt.completed_at:
+            receipt.state, receipt.completed_at = "running", None
+            receipt.reason = "its records could not be read, so it may have another copy"
     return ErasureReceipt(
         cluster_id=node.settings.cluster_id,
         id=id_text,
@@ -175,7 +189,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
         requested_by=by,
         erased_at=format_iso_time(erased_ms),
         erased_at_ms=erased_ms,
-        nodes=[_least_advanced(*receipts) for receipts in zip(*outcomes, strict=False)],
+        nodes=nodes,
         last_backup_at=last_backup_time(node),
         result=plan.report.result,
         generation=plan.report.generation,
@@ -197,6 +211,12 @@ def _name_generation(
     may_be_later = is_poll and not (newest.tombstone and newest.tombstone.erased)
     if generation is None:
         generation = max(0, newest.generation - may_be_later)
+        if generation < newest.generation and newest.created_at_ms < tombstone.deleted_at_ms:
+            raise AdminRequestRefused(
+                f"this erasure may have missed generation {newest.generation} of the key, which is "
+                "dated before it; poll with the receipt's generation, or if the receipt has none, "
+                "omit erased_at_ms to erase that document"
+            )
     if generation > newest.generation and not is_poll:
         raise _unknown_generation_error(generation, newest.generation)
     if generation != newest.generation:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from kvnode.admin.erasure import (
+    DocumentErasure,
     build_node_receipt,
     erasure_time_ms,
     last_backup_time,
@@ -21,7 +22,7 @@ from kvnode.admin.lookup import check_tenant, selected_document_id
 from kvnode.codec import encode
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.node import Node
-from kvnode.record import Record, Tombstone
+from kvnode.record import Record
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.removal.erasures import Search
@@ -62,21 +63,26 @@ async def erase_documents(
         selected_document_id(node, document)
     response = ErasedDocuments(operator or request.requested_by, erasure_time_ms(node), [])
     page = SetPage(bytes.fromhex(request.erasure), request.page, [])
+    unread_nodes: set[NodeId] = set()
     with _rejecting_store_errors():
         node.state.format.require(ERASURE_ORDERS_FORMAT, "erasing a set of documents")
         for start in range(0, len(request.documents), _CONCURRENT_DOCUMENTS):
             batch = request.documents[start : start + _CONCURRENT_DOCUMENTS]
-            for erased, tombstones in await asyncio.gather(
+            for plan in await asyncio.gather(
                 *(_erase_document(node, document, request, response) for document in batch)
             ):
-                response.documents.append(erased)
+                response.documents.append(plan.report)
+                unread_nodes |= plan.unread_nodes
                 page.tombstones += [
                     (stored_id, encode(stored_id, Record(tombstone=tombstone)))
-                    for stored_id, tombstone in tombstones.items()
+                    for stored_id, tombstone in plan.tombstones.items()
                 ]
         if not request.dry_run:
-            # A node that misses the page reports that in its progress.
-            await node.erasures.query_all(Op.ERASE_PAGE, page, Done, _REQUEST_TIMEOUT_S)
+            # A node that misses the page reports that in its progress, and the caller then repeats
+            # the page. The unread nodes need a repeat too, so they do not get this one.
+            await node.erasures.query_all(
+                Op.ERASE_PAGE, page, Done, _REQUEST_TIMEOUT_S, unread_nodes
+            )
     return response
 
 
@@ -127,13 +133,15 @@ def _rejecting_store_errors() -> Iterator[None]:
 
 async def _erase_document(
     node: Node, document: DocumentToErase, request: EraseDocumentsRequest, page: ErasedDocuments
-) -> tuple[ErasedDocument, dict[DocumentId, Tombstone]]:
-    """Erase one document of a page. Returns its report, and the tombstones for all nodes."""
+) -> DocumentErasure:
+    """Erase one document of a page. A failure goes into the document's report."""
     try:
         plan = await plan_erasure(node, document, page.erased_at_ms)
     except AdminRequestRefused as error:
-        id_text = format_document_id(selected_document_id(node, document))
-        return ErasedDocument(id_text, document.tenant, None, error=str(error)), {}
+        document_id, tenant = selected_document_id(node, document), document.tenant
+        report = ErasedDocument(format_document_id(document_id), tenant, None, error=str(error))
+        stored_id = node.tenant_scoped_document_id(document_id, tenant)
+        return DocumentErasure(document, report, {}, stored_id)
     try:
         await look_up_and_delete(
             node,
@@ -145,7 +153,7 @@ async def _erase_document(
         )
     except StoreError as error:
         plan.report.error = str(error)
-    return plan.report, plan.tombstones
+    return plan
 
 
 async def _issue_order(

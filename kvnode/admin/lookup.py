@@ -19,6 +19,7 @@ from collections.abc import Container, Sequence
 from itertools import compress
 from typing import Final
 
+from kvnode.admin.newest_record import fetch_newest_record
 from kvnode.admin.reports import report_document_replicas
 from kvnode.admin.traces import PEER_TIMEOUT_S
 from kvnode.codec import decode
@@ -30,7 +31,6 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.services.delivery import record_from_response
-from kvnode.services.integrity import is_record_valid
 from kvnode.topology.ids import (
     DocumentId,
     NodeId,
@@ -60,7 +60,8 @@ async def serve_lookup(node: Node, request: LookupRequest) -> DocumentLookup:
     lookup = await look_up(node, request)
     stored_id = node.tenant_scoped_document_id(selected_document_id(node, request), request.tenant)
     if request.with_generation and has_generations(node, stored_id):
-        lookup.generation = (await fetch_newest_record(node, stored_id)).generation
+        newest, unread_nodes = await fetch_newest_record(node, stored_id)
+        lookup.generation = None if unread_nodes else newest.generation
     return lookup
 
 
@@ -102,23 +103,6 @@ async def look_up(node: Node, selector: DocumentSelector, set_size: int = 1) -> 
 
 def has_generations(node: Node, stored_id: DocumentId) -> bool:
     return is_derived_from_key(stored_id) and node.state.format.allows_generations
-
-
-async def fetch_newest_record(
-    node: Node, stored_id: DocumentId, *, owners_only: bool = False
-) -> Record:
-    """Return the merge of the readable records and hints that all nodes have for an id."""
-    requester, peers = Requester(node.transport, node.clock, PEER_TIMEOUT_S), node.all_peers()
-    if owners_only:
-        owners = node.rings.owners(partition_of(stored_id, node.rings.partitions))
-        peers = [peer for peer in peers if peer in owners]
-    responses = await requester.send_all(peers, Op.FETCH, [stored_id, None])
-    own: ResponseOrFailure = list(node.replica.fetch(stored_id, None))
-    found = filter(None, map(record_from_response, [own, *dict(responses).values()]))
-    records = [
-        decode(stored_id, encoded) for encoded in found if is_record_valid(stored_id, encoded)
-    ]
-    return merge_oldest_first([Record(), *records])
 
 
 def check_tenant(node: Node, tenant: str) -> None:

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvnode.admin.listener import decode_body
-from kvnode.admin.lookup import fetch_newest_record
+from kvnode.admin.newest_record import fetch_newest_record
 from kvnode.attributes import decode_attributes, encode_attributes
 from kvnode.codec import decode
 from kvnode.errors import AdminRequestRefused, IdempotencyKeyDeleted, StoreError
@@ -28,6 +28,7 @@ from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import (
     RECOVERY_KEY_PREFIX,
     DocumentId,
+    NodeId,
     format_document_id,
     id_from_idempotency_key,
 )
@@ -95,20 +96,23 @@ async def recover_deleted_document(
 
 async def find_recovered_copies(
     node: Node, tenant: str, document_id: DocumentId, created_at_ms: int
-) -> list[tuple[DocumentId, Record]]:
+) -> tuple[list[tuple[DocumentId, Record]], set[NodeId]]:
     """Return the id and record of each copy of a document, including copies of copies.
 
-    ``created_at_ms`` identifies the document of a key, and is 0 for any other. Raises
-    AdminRequestRefused if there are too many copies.
+    Also returns the unread nodes, which may have further copies. ``created_at_ms`` identifies the
+    document of a key, and is 0 for any other. Raises AdminRequestRefused if there are too many
+    copies.
     """
     copies: list[tuple[DocumentId, Record]] = []
+    unread_nodes: set[NodeId] = set()
     originals = [(document_id, created_at_ms)]
     while originals:
         original_id, original_ms = originals.pop()
         for named_ms in dict.fromkeys((0, original_ms)):
             copy_id = _id_of_copy(node, tenant, original_id, named_ms)
             stored_id = node.tenant_scoped_document_id(copy_id, tenant)
-            copy = await fetch_newest_record(node, stored_id, owners_only=True)
+            copy, unread = await fetch_newest_record(node, stored_id, owners_only=True)
+            unread_nodes |= unread
             if copy != Record():
                 copies.append((copy_id, copy))
                 originals.append((copy_id, copy.created_at_ms))
@@ -117,7 +121,7 @@ async def find_recovered_copies(
                 f"nothing was erased, because it has more than {RECOVERED_COPIES_MAX} recovered "
                 "copies; erase its subject or its tenant instead"
             )
-    return copies
+    return copies, unread_nodes
 
 
 def _id_of_copy(node: Node, tenant: str, original_id: DocumentId, named_ms: int) -> DocumentId:

@@ -47,7 +47,7 @@ class DocumentLookup(msgspec.Struct):
     unchecked_nodes: dict[str, str] = {}
     #: Other tenants that have a document with this id or key. The default tenant is "".
     other_tenants: list[str] = []
-    #: The key's newest generation, if it was requested and the id has generations.
+    #: The key's newest generation, if it was requested and enough replicas could be read.
     generation: int | None = None
 
     @property
@@ -147,7 +147,7 @@ class ErasureReceipt(msgspec.Struct):
     #: What the erasure found. None in the response to a poll, and from release 0.2.
     result: ErasureResult | None = None
     #: The key's generation that was erased, with all earlier ones. None if the document has no
-    #: key, or before cluster format 6.
+    #: key, if too few replicas could be read, or before cluster format 6.
     generation: int | None = None
     #: The ids of the copies that ``stele recover`` created, which are erased too.
     recovered_copies: list[str] = []
@@ -203,7 +203,8 @@ class ErasedDocument(msgspec.Struct):
     tenant: str
     #: None if the document could not be erased; ``error`` then has the reason.
     result: ErasureResult | None
-    #: The key's generation that was erased, with all earlier ones. None if it has no key.
+    #: The key's generation that was erased, with all earlier ones. None if it has no key, or if
+    #: too few replicas could be read.
     generation: int | None = None
     #: The ids of the copies that ``stele recover`` created, which were erased too.
     recovered_copies: list[str] = []

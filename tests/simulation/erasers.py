@@ -237,19 +237,24 @@ class Erasers(Trouble):
         """Send a set's pages. Returns the request that polls it, or None if nothing was found."""
         selectors, receipts = erasure.selectors, self.receipts
         if erasure.first_ended_s is None:
-            for stored_id, found, _ in await self._send_pages(
+            for stored_id, found, at_ms in await self._send_pages(
                 erasure, self._new_id(), dry_run=True
             ):
                 selectors[stored_id].generation = found.generation
+                selectors[stored_id].created_until_ms = at_ms if found.generation is None else None
         erasure_id, page_count = self._new_id(), -(-len(selectors) // _PAGE_SIZE)
         results = await self._send_pages(erasure, erasure_id, dry_run=False)
         if errors := [found.error for _, found, _ in results if found.result is None]:
             erasure.status = errors
             raise AdminRequestRefused(errors[0])
+        for stored_id, found, _ in results:
+            if selectors[stored_id].generation is None:
+                selectors[stored_id].generation = found.generation
         if erasure.first_ended_s is None:
             erasure.first_ended_s = self._cluster.now_s()
             for stored_id, found, at_ms in results:
-                selectors[stored_id].created_until_ms = erasure.created_until_ms = at_ms
+                until_ms = selectors[stored_id].created_until_ms or at_ms
+                selectors[stored_id].created_until_ms = erasure.created_until_ms = until_ms
                 if found.result == "not_found" and not found.unchecked_nodes:
                     missing = [one for one in erasure.documents if one.document_id == stored_id]
                     receipts.found_nothing(erasure, missing)

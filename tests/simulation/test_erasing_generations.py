@@ -65,7 +65,8 @@ async def test_erasure_covers_earlier_generations_and_spares_one_that_starts_mea
     second = await cluster.put("a1", KEY, "second secret", QUORUMS)
     receipt = await request_erasure(cluster)
     assert (receipt.result, receipt.generation) == ("erased", 1)
-    await cluster.put("a1", KEY, "third secret", QUORUMS)
+    # Without the generation, a poll can tell a later document only by its time.
+    await cluster.put("a1" if poll else "a2", KEY, "third secret", QUORUMS)
 
     receipt = await finish(cluster, receipt, **poll)
     assert receipt.generation == 1

@@ -168,6 +168,13 @@ def test_interrupted_set_is_sent_again_with_its_generations_and_without_missing_
     assert ([item.generation for item in second.documents], second.missing_ok) == ([3], True)
 
 
+def test_key_whose_generation_is_unknown_is_limited_by_the_time_of_the_first_request(fake):
+    fake.generations[key_id("k")], fake.states = None, ["interrupted", "unreachable"]
+    fake.replay(fake.receipt("--key", "k"))
+    limits = [(item.generation, item.created_until_ms) for p in fake.pages for item in p.documents]
+    assert limits == [(None, NOW_MS)] * 3
+
+
 @pytest.mark.parametrize("state", ["interrupted", "unreachable", "running", "failed", "partial"])
 def test_any_node_that_does_not_confirm_leaves_the_receipt_incomplete(fake, state):
     fake.states = [state]

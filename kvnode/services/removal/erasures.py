@@ -130,7 +130,8 @@ class ErasureCoordinator(ServiceBase):
             nodes, RpcFailure("unreachable", "it did not respond", may_have_executed=False)
         )
         try:
-            outcomes[self._node] = cast("_Response", await self._local.serve(op, request))
+            if self._node not in skipped:
+                outcomes[self._node] = cast("_Response", await self._local.serve(op, request))
         except StoreError as error:
             outcomes[self._node] = RpcFailure(error.code, str(error), may_have_executed=False)
         for node, outcome in sent.items():
@@ -184,7 +185,11 @@ class ErasureCoordinator(ServiceBase):
         Raises Unavailable if no node has stored it, or WriteTimeout if that is unknown.
         """
         outcomes = await self.query_all(
-            Op.STORE_ORDERS, Orders([order], is_dry_run), Done, timeout_s, search.unresponsive_nodes
+            Op.STORE_ORDERS,
+            Orders([order], is_dry_run),
+            Done,
+            timeout_s,
+            {*search.unresponsive_nodes} - {self._node},
         )
         failures = [outcome for outcome in outcomes.values() if isinstance(outcome, RpcFailure)]
         if len(failures) == len(outcomes):
@@ -202,7 +207,8 @@ class ErasureCoordinator(ServiceBase):
     async def poll(
         self, query: ProgressQuery, timeout_s: float, skipped: Collection[NodeId] = ()
     ) -> dict[NodeId, NodeProgress | RpcFailure]:
-        return await self.query_all(Op.ERASURE_PROGRESS, query, NodeProgress, timeout_s, skipped)
+        peers = {*skipped} - {self._node}
+        return await self.query_all(Op.ERASURE_PROGRESS, query, NodeProgress, timeout_s, peers)
 
     # Applications -------------------------------------------------------------------------
 

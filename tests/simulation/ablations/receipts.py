@@ -4,6 +4,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from kvnode.admin import newest_record
+from kvnode.coordinator.election import KeyElection
 from kvnode.erasure_order import ErasureOrder
 from kvnode.replica.conflicts import IdempotencyConflictLog
 from kvnode.replica.erasure_filter import ErasureFilter
@@ -17,7 +19,7 @@ from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.order_sync import OrderSync
 from kvnode.services.removal.receipts import SetEraser
 from kvnode.services.removal.rewrites import UrgentRewriter
-from tests.simulation import test_erasure_orders, test_receipts
+from tests.simulation import test_erasure_orders, test_erasure_quorums, test_receipts
 from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_history
 
@@ -255,3 +257,48 @@ def set_rewrites_only_records(self, original, slots):
 @instead(ErasureMarks, "is_marked_before", _FALSE_RECEIPT, _erasing(0))
 def ticket_ignores_marks_from_before_an_earlier_one(self, original, slot, ticket):
     return original(self, slot, ticket) and not original(self, slot, ticket - 1)
+
+
+# The reads before a set is erased ---------------------------------------------------------
+
+
+def _hidden_copy(fault):
+    test = test_erasure_quorums.test_unread_replicas_confirm_only_a_repeated_page
+    return _scenario(test, "recovered copy", fault)
+
+
+@instead(
+    newest_record,
+    "_missing_majorities",
+    "the generation is a guess",
+    _scenario(test_erasure_quorums.test_generation_is_reported_only_from_a_quorum, 3, None),
+)
+def generation_is_read_without_a_quorum(*_):
+    return set()
+
+
+@instead(
+    ErasureCoordinator, "query_all", _FALSE_RECEIPT, _hidden_copy(test_erasure_quorums.lose_reads)
+)
+def unread_replicas_get_the_page(self, original, *arguments):
+    return original(self, *arguments[:4])
+
+
+@instead(
+    newest_record,
+    "_has_nothing_newer",
+    _FALSE_RECEIPT,
+    _hidden_copy(test_erasure_quorums.decline_reads),
+)
+def replica_that_declines_a_read_counts_as_read(*_):
+    return True
+
+
+@instead(
+    KeyElection,
+    "_commit_options",
+    "a quorum can miss the generation",
+    _scenario(test_erasure_quorums.test_later_generation_is_acknowledged_only_by_a_majority),
+)
+def later_generation_is_committed_at_any_quorum(*arguments):
+    return arguments[-1]

@@ -1,0 +1,145 @@
+"""A receipt stays true if the node that plans an erasure cannot read a quorum of the replicas."""
+
+import asyncio
+
+import pytest
+
+from docservice.keys import object_quorums
+from kvnode.admin.lookup import serve_lookup
+from kvnode.admin.recovery import recover_deleted_document
+from kvnode.errors import AdminRequestRefused
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.operations import FetchResult, Op
+from kvnode.topology.ids import format_document_id, parse_document_id
+from kvnode.views.erasure import DocumentToErase, LookupRequest
+from tests.simulation.run import simulated
+from tests.simulation.test_erasing_generations import (
+    ID,
+    KEY,
+    QUORUMS,
+    SETTINGS,
+    finish,
+    request_erasure,
+)
+from tests.simulation.test_erasure import erasing, keep_old_values, on
+from tests.simulation.test_erasure_orders import SET_ID, create, erase_page, holders, states_after
+from tests.simulation.test_takes import intercept
+
+
+def lose_reads(patch, cluster, via, peers):
+    """Make a node's reads from some peers time out, while its other requests arrive."""
+    transport = cluster.nodes[via].serving.transport
+    request = transport.request
+
+    def failing(peer, op, *rest):
+        if peer in peers and op in (Op.FETCH, Op.INSPECT):
+            rest[-1](RpcFailure("timeout", "", may_have_executed=True))
+        else:
+            request(peer, op, *rest)
+
+    patch.setattr(transport, "request", failing)
+
+
+def decline_reads(patch, cluster, _via, names):
+    """Make some replicas respond as they do without a lease."""
+    for name in names:
+        replica = cluster.nodes[name].serving.replica
+        patch.setattr(replica, "fetch", lambda *_: (FetchResult.UNKNOWN, None))
+
+
+def non_owner(cluster, document_id):
+    return next(name for name in cluster.nodes if name not in cluster.owners(document_id))
+
+
+async def reuse_key(cluster):
+    """Give the key its generation 1, and return the node that is no replica of it."""
+    keep_old_values(cluster)
+    await cluster.put("a1", KEY, "<first>", QUORUMS)
+    await cluster.take_key("a1", KEY)
+    await cluster.put("a1", KEY, "<second>", QUORUMS)
+    await asyncio.sleep(3)
+    return non_owner(cluster, ID)
+
+
+@pytest.mark.parametrize(("lost_count", "generation"), [(1, 1), (2, None), (3, None)])
+@simulated(SETTINGS)
+async def test_generation_is_reported_only_from_a_quorum(cluster, lost_count, generation):
+    via, request = await reuse_key(cluster), LookupRequest(key=KEY, with_generation=True)
+    with pytest.MonkeyPatch.context() as patch:
+        lose_reads(patch, cluster, via, cluster.owners(ID)[:lost_count])
+        (report,) = await erase_page(cluster, via, 0, [DocumentToErase(key=KEY)], dry_run=True)
+        lookup = await on(cluster, via, lambda node: serve_lookup(node, request))
+    assert report.generation == lookup.generation == generation, "the generation is a guess"
+
+
+@pytest.mark.parametrize("fault", [lose_reads, decline_reads])
+@pytest.mark.parametrize("hidden", ["generation", "recovered copy"])
+@simulated(SETTINGS)
+async def test_unread_replicas_confirm_only_a_repeated_page(cluster, hidden, fault):
+    await reuse_key(cluster)
+    hidden_id = ID
+    if hidden == "recovered copy":
+        await cluster.delete_key("a1", KEY, QUORUMS)
+        view = await on(cluster, "a1", lambda node: recover_deleted_document(node, "", ID, b"", ""))
+        hidden_id = parse_document_id(view.id)
+        await asyncio.sleep(1)
+    via, owners = non_owner(cluster, hidden_id), cluster.owners(hidden_id)
+    with pytest.MonkeyPatch.context() as patch:
+        fault(patch, cluster, via, owners)
+        await erase_page(cluster, via, 0, [DocumentToErase(key=KEY)])
+    states = await states_after(cluster, 2, via, SET_ID, 1)
+    assert holders(cluster, "second")
+    assert set(states.values()) == {"interrupted"}, "I43: the receipt is complete"
+    await erase_page(cluster, via, 0, [DocumentToErase(key=KEY)])
+    assert await states_after(cluster, 2, via, SET_ID, 1) == {}
+    assert holders(cluster, "second") == []
+
+
+@simulated(SETTINGS)
+async def test_node_that_cannot_read_its_own_replica_does_not_confirm(cluster):
+    await reuse_key(cluster)
+    owners = cluster.owners(ID)
+    with pytest.MonkeyPatch.context() as patch:
+        decline_reads(patch, cluster, None, owners)
+        await erase_page(cluster, owners[0], 0, [DocumentToErase(key=KEY)])
+    assert set(await states_after(cluster, 2, "a1", SET_ID, 1)) == set(owners)
+
+
+@simulated(erasing(3, "ab"))
+async def test_region_that_declines_reads_confirms_if_it_has_nothing_newer(cluster):
+    keep_old_values(cluster)
+    ids = [await create(cluster, "a1", "x", key=key) for key in (None, KEY)]
+    await asyncio.sleep(2)
+    with pytest.MonkeyPatch.context() as patch:
+        decline_reads(patch, cluster, None, cluster.region("b"))
+        await erase_page(
+            cluster, "a1", 0, [DocumentToErase(format_document_id(id_)) for id_ in ids]
+        )
+    assert await states_after(cluster, 2, "a1", SET_ID, 1) == {}, "I46: the erasure waits"
+    assert holders(cluster, "x") == []
+
+
+@simulated(SETTINGS)
+async def test_poll_of_a_single_erasure_does_not_confirm_a_missed_generation(cluster):
+    via = await reuse_key(cluster)
+    with pytest.MonkeyPatch.context() as patch:
+        lose_reads(patch, cluster, via, cluster.owners(ID))
+        receipt = await request_erasure(cluster, via)
+        await asyncio.sleep(2)
+        polled = await request_erasure(cluster, via, erased_at_ms=receipt.erased_at_ms)
+    assert "confirmed" not in {node.state for node in polled.nodes if node.node != via}
+    with pytest.raises(AdminRequestRefused, match="may have missed generation 1"):
+        await finish(cluster, receipt, generation=receipt.generation)
+    await finish(cluster, await request_erasure(cluster))
+    assert holders(cluster, "second") == []
+
+
+@simulated(SETTINGS)
+async def test_later_generation_is_acknowledged_only_by_a_majority(cluster):
+    await reuse_key(cluster)
+    await cluster.take_key("a1", KEY)
+    via = cluster.owners(ID)[0]
+    intercept(cluster, via, Op.MERGE, lambda send, _: cluster.loop.call_later(0.05, send))
+    await cluster.put(via, KEY, "<third>", object_quorums(SETTINGS, w=1))
+    stored = [cluster.nodes[name].stored(ID).generation for name in cluster.owners(ID)]
+    assert stored.count(2) >= 2, "a quorum can miss the generation"

@@ -273,11 +273,14 @@ class Erasers(Trouble):
             )
             for stored_id in () if dry_run else page:
                 self.receipts.deleting(stored_id)
+            sent_s = self._cluster.now_s()
             response = await self._ask(erasures.erase_documents, request, "")
             for stored_id, found in zip(page, response.documents, strict=True):
                 results.append((stored_id, found, response.erased_at_ms))
                 if is_repeat and is_derived_from_key(stored_id):
-                    self.receipts.repeated(stored_id, response.erased_at_ms, erasure.first_ended_s)
+                    self.receipts.repeated(
+                        stored_id, response.erased_at_ms, sent_s, erasure.first_ended_s
+                    )
         return results
 
     async def _poll(self, erasure, request):

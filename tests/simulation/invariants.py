@@ -37,7 +37,7 @@ from math import inf
 
 import msgspec
 
-from kvnode.record import NEVER_EXPIRES_MS, merge, presumes_purge_of, supersedes
+from kvnode.record import NEVER_EXPIRES_MS, Record, Tombstone, merge, presumes_purge_of, supersedes
 from kvnode.replica.cluster_state import decode_incarnations
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -352,14 +352,25 @@ class DiskWatch:
     def _has_all(self, owner, document_id, wanted):
         """Whether an owner has a record, or validly lacks it (expired, purged, or disk lost)."""
         disk = self._disks[owner]
+        held = readable(document_id, disk.values.get(record_key(document_id)))
         return (
-            covers(readable(document_id, disk.values.get(record_key(document_id))), wanted)
+            covers(held, wanted)
+            or self._was_renewed_after_rejecting(document_id, held, wanted)
             or quarantine_key(document_id) in disk.values
             or owner in self.purged.get(document_id, ())
             or self._excused(owner, document_id)
             or self._expired_or_displaced(disk, wanted)
             or self._is_ordered_erased(wanted)
             or self.is_purged(disk, document_id, wanted)
+        )
+
+    def _was_renewed_after_rejecting(self, document_id, held, wanted):
+        """Whether a tombstone was overdue when it met a later one, and has a new purge time now."""
+        return bool(held and held.tombstone and wanted.create is None) and any(
+            (part.generation, part.created_at_ms) == (held.generation, held.created_at_ms)
+            and presumes_purge_of(wanted, Record(tombstone=part))
+            for part in self.stored_s.get(document_id, ())
+            if isinstance(part, Tombstone)
         )
 
     def _is_ordered_erased(self, record):

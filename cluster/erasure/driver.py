@@ -9,6 +9,9 @@ Rules
    is polled, so that the nodes can serve them in one pass.
 3. If a node reports that a job was interrupted, the job is sent again, a limited number of times.
 4. A node's confirmation stays true if the node goes down afterwards.
+5. A limit by time allows for clock skew, so it also covers slightly later documents. A run that
+   leaves a key without a generation lasts until every clock is past that allowance. A replay then
+   spares every document that was created after the run.
 """
 
 import getpass
@@ -91,6 +94,7 @@ class Erasure:
         self._stored: set[tuple[str, str]] = set()
         self._jobs: list[_Job] = []
         self._page_count = 0
+        self._clock_tolerance_s = 0.0
         self._report: ProgressReporter = lambda _step, _fraction: None
         #: When each node was last reachable, on the monotonic clock.
         self._last_seen_s: dict[str, float] = {}
@@ -121,7 +125,9 @@ class Erasure:
             self._pin_generations()
             for job in self._jobs:
                 self._send(job)
+            sent_s = time.monotonic()
             self._wait(timeout_s)
+            self._outlast_time_limits(sent_s, timeout_s)
         except KeyboardInterrupt:
             receipt.error = "the command was interrupted"
             return Interrupted("the nodes continue with the erasures that they have received")
@@ -202,6 +208,7 @@ class Erasure:
             )
             response = self._client.erase_documents(request)
             self.receipt.requested_by = response.requested_by
+            self._clock_tolerance_s = response.clock_tolerance_ms / 1000
             for document, found in zip(page, response.documents, strict=True):
                 yield document, found, response.erased_at_ms
 
@@ -259,6 +266,14 @@ class Erasure:
                     return
             if jobs:
                 time.sleep(_POLL_INTERVAL_S)
+
+    def _outlast_time_limits(self, sent_s: float, timeout_s: float) -> None:
+        """Wait until a replay can tell new documents from those to erase (rule 5)."""
+        if self.is_replay or self.receipt.dry_run:
+            return
+        if any(item.has_key and item.generation is None for item in self.receipt.documents):
+            until_s = sent_s + min(2 * self._clock_tolerance_s, timeout_s)
+            time.sleep(max(0.0, until_s - time.monotonic()))
 
     def _poll(self, job: _Job) -> None:
         if _needs_resending(job):

@@ -220,6 +220,8 @@ class ErasedDocuments(msgspec.Struct):
     requested_by: str
     erased_at_ms: int
     documents: list[ErasedDocument]
+    #: A key's document is spared only if it is dated more than this after ``created_until_ms``.
+    clock_tolerance_ms: int = 0
 
 
 class EraseSubjectRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True):

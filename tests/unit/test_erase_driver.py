@@ -54,7 +54,7 @@ class FakeCluster:
         if not request.dry_run:
             self.pages.append(request)
             self.erased |= {document.id for document in documents}
-        return ErasedDocuments("anna", NOW_MS, documents)
+        return ErasedDocuments("anna", NOW_MS, documents, 5000)
 
     def order_erasure(self, request):
         self.orders.append(request)
@@ -173,6 +173,15 @@ def test_key_whose_generation_is_unknown_is_limited_by_the_time_of_the_first_req
     fake.replay(fake.receipt("--key", "k"))
     limits = [(item.generation, item.created_until_ms) for p in fake.pages for item in p.documents]
     assert limits == [(None, NOW_MS)] * 3
+
+
+@pytest.mark.parametrize(
+    ("generation", "timeout_s", "wait_s"), [(3, 60, 0), (None, 60, 10), (None, 4, 4)]
+)
+def test_command_outlasts_the_time_that_its_replay_may_cover(fake, generation, timeout_s, wait_s):
+    fake.generations[key_id("k")], fake.states = generation, ["failed"]
+    fake.receipt("--key", "k", "--timeout-s", timeout_s)
+    assert fake.now_s == wait_s
 
 
 @pytest.mark.parametrize("state", ["interrupted", "unreachable", "running", "failed", "partial"])

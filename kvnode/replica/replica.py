@@ -682,7 +682,11 @@ class Replica:
         if stored is None:
             return False
         ours = self.decode_stored(document_id, stored)
-        merged = merge(ours, Record(tombstone=tombstone))
+        theirs, kept = Record(tombstone=tombstone), None
+        if presumes_purge_of(theirs, ours):
+            partition = partition_of(document_id, self._partitions)
+            kept = self.lifecycle.keep_unpurged_tombstone(partition, ours, theirs)
+        merged = kept or merge(ours, theirs)
         if merged is not ours:
             self._replace_record(document_id, stored, ours, merged)
         return ours.create is not None and merged.create is None

@@ -60,6 +60,18 @@ async def test_erased_copies_keep_the_purge_time_of_their_own_delete():
     assert copies(node) == [Record(tombstone=later)] * 2
 
 
+@pytest.mark.parametrize("generation", [0, 1])
+async def test_late_erasure_of_an_earlier_generation_keeps_an_overdue_tombstone(generation):
+    """A replica that missed the delete delays the purge, and still has the document."""
+    node, late_ms = Node(), erased(2).purge_at_ms + 1000
+    await node.merge(tombstone=erased(2))
+    node.passed_s = (late_ms - NOW_MS) / 1000
+    late = Tombstone(late_ms, late_ms + 60_000, erased=True).naming(None)
+    await node.erase_now(replace(late, generation=generation))
+    await node.merge(document(2))
+    assert node.holds(document(2).content) == ""
+
+
 async def test_concurrent_erase_requests_for_two_generations_both_take_effect():
     node = await node_with_copies(Record(document(2)))
     for generation in (2, 1):

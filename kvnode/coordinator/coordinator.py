@@ -160,7 +160,7 @@ class Coordinator:
         allowed = self._cluster_format.number
         if (
             allowed < NEWEST_FORMAT and max(map(required_format, records.flat[1::2])) > allowed
-        ) or (self._erasure_orders.may_cover_new_documents and self._is_any_erased(records)):
+        ) or (self._erasure_orders.states and self._is_any_erased(records)):
             return await asyncio.gather(
                 *(self._create_if_allowed(*pair, options, deadline_s) for pair in records)
             )
@@ -173,7 +173,7 @@ class Coordinator:
         return await self.writes.start(records, options, deadline_s)
 
     def _is_any_erased(self, records: EncodedRecords) -> bool:
-        return any(self._erasure_orders.covers_new_document(record.create) for _, record in records)
+        return any(map(self._erasure_orders.covers_new_document, records.flat[1::2]))
 
     async def _create_if_allowed(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
@@ -183,12 +183,12 @@ class Coordinator:
         The error is returned instead of raised, so that the other documents in the batch still
         succeed.
         """
-        if self._erasure_orders.covers_new_document(record.create):
+        records = EncodedRecords.from_pairs([(document_id, record)])
+        if self._is_any_erased(records):
             return Unavailable(
                 "the document's subject or tenant has just been erased, and its timestamp is not "
                 "later than that erasure: retry in a moment"
             )
-        records = EncodedRecords.from_pairs([(document_id, record)])
         try:
             self._cluster_format.require_record_allowed(records.flat[1])
         except UpgradeNotFinalized as error:

@@ -23,9 +23,9 @@ from typing import Final
 import msgspec
 
 from kvnode.attributes import decode_attributes
+from kvnode.codec import decode_without_verifying, lifetime_of
 from kvnode.erasure_order import ErasureOrder
 from kvnode.errors import CorruptRecord, Overloaded
-from kvnode.ports import Clock
 from kvnode.record import Create
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, scan_prefix_skipping_corruption
@@ -36,9 +36,6 @@ from kvnode.subjects import SUBJECT_PREFIX_BYTES
 ORDERS_PER_TENANT_MAX: Final = 50_000
 APPLICATION_ORDERS_MAX: Final = 100_000
 ORDERS_MAX: Final = 110_000
-#: How long after an order's cutoff a new document may still be dated before it. A clock that is
-#: further behind is detected as wrong.
-_NEW_DOCUMENT_MARGIN_MS: Final = 60_000
 
 
 class OrderState(msgspec.Struct, array_like=True):
@@ -61,10 +58,8 @@ class OrderState(msgspec.Struct, array_like=True):
 class ErasureOrders:
     """The durable set of erasure orders, indexed by what they cover."""
 
-    def __init__(self, engine: Engine, clock: Clock, clock_skew_max_ms: int) -> None:
+    def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._clock = clock
-        self._margin_ms = _NEW_DOCUMENT_MARGIN_MS + clock_skew_max_ms
         self.states: dict[bytes, OrderState] = {}
         #: Called with each order that is added.
         self.on_added: list[Callable[[OrderState], None]] = []
@@ -82,8 +77,6 @@ class ErasureOrders:
         self.created_until_ms = -1
         #: No order for a tenant covers a document that was created after this time.
         self.tenants_created_until_ms = -1
-        #: False if no order can cover a document that is being created (rule 2).
-        self.may_cover_new_documents = False
 
     def covering(self, create: Create | None) -> ErasureOrder | None:
         """Return an order that covers a document, or None."""
@@ -100,11 +93,11 @@ class ErasureOrders:
                     return order
         return None
 
-    def covers_new_document(self, create: Create | None) -> bool:
+    def covers_new_document(self, encoded: bytes) -> bool:
         """Return whether an order covers a document that a client is creating (rule 2)."""
-        if self._clock.wall_ms() > self.created_until_ms + self._margin_ms:
-            self.may_cover_new_documents = False
-        return self.covering(create) is not None
+        if lifetime_of(encoded).created_at_ms > self.created_until_ms:
+            return False
+        return self.covering(decode_without_verifying(encoded).create) is not None
 
     def latest_for(self, tenant: str, subject_hash: bytes) -> ErasureOrder | None:
         """Return the latest order that erased a subject, or the tenant if the hash is empty.
@@ -193,4 +186,3 @@ class ErasureOrders:
         self.created_until_ms = max(self.created_until_ms, until_ms)
         if not order.subject_prefix:
             self.tenants_created_until_ms = max(self.tenants_created_until_ms, until_ms)
-        self.may_cover_new_documents = True

@@ -187,7 +187,7 @@ async def merge_databases(
     node_state.load_from_disk()
     if not replica.load_from_disk():
         await replica.rebuild_merkle_trees()
-    old_orders = ErasureOrders(old, clock, replica.lifecycle.clock_skew_max_ms)
+    old_orders = ErasureOrders(old)
     old_orders.load_from_disk()
     for order_state in old_orders.states.values():
         replica.erasure_orders.add(order_state.order)

@@ -170,7 +170,7 @@ class Replica:
         self.erasure_marks = erasure_marks = ErasureMarks(engine, clock, partitions, deadline_s)
         clock_guard = node_state.clock_guard
         self.lifecycle = ExpiryAndPurgePolicy(clock_guard, settings.lifecycle, partitions)
-        self.erasure_orders = ErasureOrders(engine, clock, self.lifecycle.clock_skew_max_ms)
+        self.erasure_orders = ErasureOrders(engine)
         self.erasure_filter = ErasureFilter(
             self.erasure_orders, clock, clock_guard, self.lifecycle.retention_ms
         )

@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from kvnode.errors import WriteTimeout
+from kvnode.errors import Unavailable, WriteTimeout
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
 from kvnode.subjects import SUBJECT_PREFIX_BYTES
@@ -121,6 +121,21 @@ async def test_erasure_during_a_jump_of_all_clocks_does_not_block_later_document
     await complete(cluster, erasure)
     await asyncio.sleep(cluster.settings.lifecycle.clock_skew_max_s)
     await create(cluster, "a1", "later", write=3)
+
+
+@with_erasers()
+async def test_create_before_the_cutoff_is_rejected_after_the_clocks_jumped_and_returned(cluster):
+    await create(cluster, "a1", "earlier", write=3)
+    cluster.nodes["a2"].clock.jump(4)
+    start(cluster, "subject", "a1")
+    await asyncio.sleep(0.5)
+    for jump_s in (HOUR_S, -HOUR_S):
+        for machine in cluster.machines.values():
+            machine.clock.jump(jump_s)
+        await asyncio.sleep(1.2)
+        await create(cluster, "a3", f"after a jump of {jump_s} s", "bob")
+    with pytest.raises(Unavailable, match="not later than that erasure"):
+        await create(cluster, "a3", "later", write=3)
 
 
 @with_erasers()

@@ -69,6 +69,8 @@ class Erasure(msgspec.Struct, eq=False):
     #: The first attempt's cutoff, and when that attempt ended.
     created_until_ms: int | None = None
     first_ended_s: float | None = None
+    #: The keys whose generation the first attempt did not learn. The command waits for those.
+    unpinned: set = set()
     order_id: bytes | None = None
     #: The last status, and whether nothing more is expected of the erasure.
     status: object = None
@@ -252,6 +254,7 @@ class Erasers(Trouble):
                 selectors[stored_id].generation = found.generation
         if erasure.first_ended_s is None:
             erasure.first_ended_s = self._cluster.now_s()
+            erasure.unpinned = {id_ for id_, item in selectors.items() if item.generation is None}
             for stored_id, found, at_ms in results:
                 until_ms = selectors[stored_id].created_until_ms or at_ms
                 selectors[stored_id].created_until_ms = erasure.created_until_ms = until_ms
@@ -273,13 +276,18 @@ class Erasers(Trouble):
             )
             for stored_id in () if dry_run else page:
                 self.receipts.deleting(stored_id)
-            sent_s = self._cluster.now_s()
             response = await self._ask(erasures.erase_documents, request, "")
             for stored_id, found in zip(page, response.documents, strict=True):
                 results.append((stored_id, found, response.erased_at_ms))
                 if is_repeat and is_derived_from_key(stored_id):
+                    wait_s = (
+                        2 * response.clock_tolerance_ms / 1000 * (stored_id in erasure.unpinned)
+                    )
                     self.receipts.repeated(
-                        stored_id, response.erased_at_ms, sent_s, erasure.first_ended_s
+                        stored_id,
+                        response.erased_at_ms,
+                        found.generation,
+                        erasure.first_ended_s + wait_s,
                     )
         return results
 

@@ -37,7 +37,7 @@ from math import inf
 
 import msgspec
 
-from kvnode.record import NEVER_EXPIRES_MS, Record, Tombstone, merge, presumes_purge_of, supersedes
+from kvnode.record import NEVER_EXPIRES_MS, merge, presumes_purge_of, supersedes
 from kvnode.replica.cluster_state import decode_incarnations
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -110,6 +110,8 @@ class DiskWatch:
         #: When each create and each tombstone was first durable, and when each tombstone was first
         #: purged, by document.
         self.stored_s = {}
+        #: By node and id, its former tombstones, each with the latest time on any clock at its end.
+        self._replaced_tombstones = {}
         self.purged_tombstones_s = {}
         #: (machine, from, until) for each time that a clock was wrong (``clocks``).
         self.wrong_clocks = []
@@ -206,7 +208,8 @@ class DiskWatch:
                 case b"f" if value is not None and decode_purge_state(value).fenced:
                     self.atlas.is_told(disk.name)
                     self.undoubted.pop(disk.name, None)
-                case b"w" if value is not None:
+                # Erasing an entry's content is no new write, and the entry may be in flight.
+                case b"w" if value is not None and before is None:
                     self._logged(disk, value, changes)
                 case b"a" if value is not None:
                     self._told(disk, key[1:].decode(), value)
@@ -246,10 +249,12 @@ class DiskWatch:
             self._violated("I9", f"a vote changed on {disk.name}", document_id)
 
     def _record_changed(self, disk, document_id, before, after):
-        new = readable(document_id, after)
+        old, new = readable(document_id, before), readable(document_id, after)
         self._note(disk, document_id, "record", new)
+        if old and old.tombstone:
+            now_ms = START_MS + 1000 * (self._true_s() + BOUNDS.clock_error_s)
+            self._replaced_tombstones.setdefault((disk.name, document_id), []).append((old, now_ms))
         if new is None:
-            old = readable(document_id, before)
             if disk.name not in self._owners(document_id):
                 self._handed_over(disk, document_id, old)
                 return
@@ -270,7 +275,6 @@ class DiskWatch:
             self.purged[document_id].remove(disk.name)
         if new.create is not None:
             self._created_ms[document_id, disk.name] = new.create.created_at_ms
-        old = readable(document_id, before)
         if old is None:
             return
         if merge(new, old) is new or presumes_purge_of(old, new):
@@ -355,7 +359,7 @@ class DiskWatch:
         held = readable(document_id, disk.values.get(record_key(document_id)))
         return (
             covers(held, wanted)
-            or self._was_renewed_after_rejecting(document_id, held, wanted)
+            or self._has_ignored(owner, document_id, wanted)
             or quarantine_key(document_id) in disk.values
             or owner in self.purged.get(document_id, ())
             or self._excused(owner, document_id)
@@ -364,13 +368,14 @@ class DiskWatch:
             or self.is_purged(disk, document_id, wanted)
         )
 
-    def _was_renewed_after_rejecting(self, document_id, held, wanted):
-        """Whether a tombstone was overdue when it met a later one, and has a new purge time now."""
-        return bool(held and held.tombstone and wanted.create is None) and any(
-            (part.generation, part.created_at_ms) == (held.generation, held.created_at_ms)
-            and presumes_purge_of(wanted, Record(tombstone=part))
-            for part in self.stored_s.get(document_id, ())
-            if isinstance(part, Tombstone)
+    def _has_ignored(self, owner, document_id, wanted):
+        """Whether a delete may have met an overdue tombstone, which has been replaced since.
+
+        A replica keeps such a tombstone until the purge, and rejects the key's later records.
+        """
+        return wanted.create is None and any(
+            presumes_purge_of(wanted, old) and replaced_ms >= wanted.created_at_ms
+            for old, replaced_ms in self._replaced_tombstones.get((owner, document_id), ())
         )
 
     def _is_ordered_erased(self, record):
@@ -638,8 +643,7 @@ class DiskWatch:
         near = {
             name: disk
             for name, disk in self._disks.items()
-            if (operation.options.quorum_in_each_region and self.bounds.region_of[name] not in away)
-            or self.bounds.together(name, operation.via)
+            if operation.options.quorum_in_each_region or self.bounds.together(name, operation.via)
         }
         replicas = [
             name
@@ -658,7 +662,12 @@ class DiskWatch:
         gone = self._given_up.get((document_id, deleted), [])
         holders += [name for at_s, name in gone if at_s >= operation.invoked_s]
         found = f"on disk at {replicas}, hints at {holders}: {operation}"
-        regions = {self.bounds.region_of.get(name): None for name in near}
+        # A region that was declared gone meanwhile may have acknowledged, but need not have.
+        regions = {
+            self.bounds.region_of.get(name)
+            for name in near
+            if self.bounds.together(name, operation.via) or self.bounds.region_of[name] not in away
+        }
         fewest = min(
             sum(self.bounds.region_of.get(name) == region for name in replicas)
             for region in regions

@@ -88,8 +88,8 @@ class ReceiptWatch:
         #: By node, the contents of the old copies that were put into it.
         self._restored = {}
         self._set_deletes = []
-        #: For each attempt to erase a key again: its id, the attempt's timestamp, when it was
-        #: sent, and when the first attempt had ended.
+        #: For each attempt to erase a key again: its id, the attempt's timestamp, its reported
+        #: generation, and when the first attempt had ended.
         self._repeats = []
         self._creates, self._indexed_count = {}, 0
         self.met = Counter()
@@ -147,8 +147,8 @@ class ReceiptWatch:
         """Record that a page with a document is being sent, which may store a tombstone."""
         self._set_deletes.append(self._new_delete(document_id, self._cluster.now_s()))
 
-    def repeated(self, document_id, erased_at_ms, sent_s, first_ended_s):
-        self._repeats.append((document_id, erased_at_ms, sent_s, first_ended_s))
+    def repeated(self, document_id, erased_at_ms, generation, first_ended_s):
+        self._repeats.append((document_id, erased_at_ms, generation, first_ended_s))
 
     # Which documents an order affects -----------------------------------------------------
 
@@ -269,18 +269,16 @@ class ReceiptWatch:
 
     def judge_repeats(self):
         """Yield a violation for each later document that a repeated erasure has removed (I45)."""
-        for document_id, erased_at_ms, sent_s, first_ended_s in self._repeats:
+        for document_id, erased_at_ms, generation, first_ended_s in self._repeats:
             stored = self._cluster.watch.stored_s.get(document_id, {})
             tombstones = [part for part in stored if isinstance(part, Tombstone)]
             for create in (part for part in stored if isinstance(part, Create)):
-                # With coarse clocks, an earlier request may have had the same timestamp.
-                from_repeat = {
-                    one.deleted_at_ms == erased_at_ms and stored[one] >= sent_s
-                    for one in tombstones
-                    if deletes(one, create)
-                }
+                if generation not in (None, create.generation):
+                    # With coarse clocks, another request may have had the same timestamp.
+                    continue
+                times_ms = {one.deleted_at_ms for one in tombstones if deletes(one, create)}
                 is_later = all(op.invoked_s > first_ended_s for op in self._origins(create))
-                if is_later and from_repeat == {True}:
+                if is_later and times_ms == {erased_at_ms}:
                     what = f"a repeated erasure removes the later document {create.content!r}"
                     yield Violation("I45", what, document_id)
 

@@ -254,7 +254,7 @@ def set_rewrites_only_records(self, original, slots):
     return original(self, slots and {*slots} - {*NON_RECORD_KEY_RANGES})
 
 
-@instead(ErasureMarks, "is_marked_before", _FALSE_RECEIPT, _erasing(0))
+@instead(ErasureMarks, "is_marked_before", _FALSE_RECEIPT, _erasing(4))
 def ticket_ignores_marks_from_before_an_earlier_one(self, original, slot, ticket):
     return original(self, slot, ticket) and not original(self, slot, ticket - 1)
 

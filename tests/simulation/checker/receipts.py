@@ -209,7 +209,9 @@ class ReceiptWatch:
         """Return a delete with an unknown outcome for each document that an erasure may remove."""
         implied = list(self._set_deletes)
         for content, requests in self._requests_by_content().items():
-            document_id = requests[0].document_id
+            # The client of a failed create has not learned the id.
+            stored_id = self._cluster.watch.contents.get(content.encode())
+            document_id = requests[0].document_id or stored_id
             stored = self._cluster.watch.stored_s.get(document_id, ())
             known = [part for part in stored if isinstance(part, Create)]
             known += [op.answer.stored_document for op in requests if op.acknowledged]

@@ -4,14 +4,14 @@ Rules
 -----
 1. Any request may be executed twice, because the client fails over. A key's generation is therefore
    read before the key is erased, and every later request specifies that generation. If too few
-   replicas respond to tell the generation, the time of that read limits the erasure instead.
+   replicas respond, the requests specify the time of that read as a cutoff instead.
 2. All documents form one job, and each subject or tenant another. All jobs start before the first
    is polled, so that the nodes can serve them in one pass.
 3. If a node reports that a job was interrupted, the job is sent again, a limited number of times.
 4. A node's confirmation stays true if the node goes down afterwards.
-5. A limit by time allows for clock skew, so it also covers slightly later documents. A run that
-   leaves a key without a generation lasts until every clock is past that allowance. A replay then
-   spares every document that was created after the run.
+5. A cutoff time allows for clock skew, so it also covers slightly later documents. If a key's
+   generation stays unknown, the run waits until every clock has passed that allowance, or until its
+   timeout. After a full wait, a replay spares every document that was created after the run.
 """
 
 import getpass

@@ -226,7 +226,7 @@ class KeyElection:
             raise error
 
     def _commit_options(self, record: Record, options: WriteOptions) -> WriteOptions:
-        """Require at least a strict majority for a later generation.
+        """Return ``options``, raised to a strict majority if the record reuses its key.
 
         An erasure spares generations that it does not know, and learns them from a majority.
         """

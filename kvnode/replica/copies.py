@@ -83,7 +83,7 @@ def _copy_in_outbox(replica: Replica, entry: OutboxEntry) -> PendingDocumentCopy
 
 
 def _erased_record(entry: OutboxEntry, tombstone: Tombstone) -> bytes:
-    """Return the record that replaces an entry's. A delete in the entry must still be shipped."""
+    """Encode an erasing tombstone, merged with any delete that the outbox entry has to ship."""
     assert entry.record is not None
     try:
         queued = decode(entry.document_id, entry.record).tombstone or tombstone

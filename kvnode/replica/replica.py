@@ -683,6 +683,7 @@ class Replica:
             return False
         ours = self.decode_stored(document_id, stored)
         theirs, kept = Record(tombstone=tombstone), None
+        # A stale replica could resurrect the document if its tombstone left before the purge.
         if presumes_purge_of(theirs, ours):
             partition = partition_of(document_id, self._partitions)
             kept = self.lifecycle.keep_unpurged_tombstone(partition, ours, theirs)

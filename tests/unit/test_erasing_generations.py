@@ -147,3 +147,15 @@ async def test_fenced_replica_with_a_higher_generation_does_not_confirm():
     node.replica.set_fenced(0, True)
     progress = await node.erase_now(ERASED.naming(None))
     assert "being rebuilt" in progress.error_message
+
+
+async def test_later_page_does_not_turn_a_failed_set_into_one_that_runs_forever():
+    node = Node()
+    await node.merge(document(3))
+    node.replica.set_fenced(0, True)
+    for page, document_id in enumerate([ID, ID[::-1]]):
+        node.requests.sets.add_page("set", page, [(document_id, ERASED.naming(None))])
+        await node.run_erasures()
+    progress = node.requests.sets.close_and_poll("set", 2)
+    assert "being rebuilt" in progress.error_message
+    assert progress.ended_at_ms is not None

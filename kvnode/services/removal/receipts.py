@@ -95,7 +95,9 @@ class SetEraser(ServiceBase):
         erasure.pages.add(page)
         erasure.document_count += len(tombstones)
         erasure.queued_count += len(tombstones)
-        erasure.rewrite = erasure.progress.ended_at_ms = None
+        # A failed set starts no rewrite, so it would never end again.
+        if not erasure.progress.error_message:
+            erasure.rewrite = erasure.progress.ended_at_ms = None
         for document_id, tombstone in tombstones:
             erasure.slots.add(self._replica.erasure_marks.slot_of(document_id))
             self._queue.append((document_id, tombstone, erasure))

@@ -26,7 +26,11 @@ from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator
 from kvnode.coordinator.take import take
-from kvnode.coordinator.timestamps import require_clock_independent_result, wrong_clock_error
+from kvnode.coordinator.timestamps import (
+    adjust_timestamps_after_clock_jump,
+    require_clock_independent_result,
+    wrong_clock_error,
+)
 from kvnode.coordinator.writes import WriteStarter
 from kvnode.errors import (
     CorruptRecord,
@@ -150,6 +154,11 @@ class Coordinator:
     ) -> Sequence[WriteResultOrError]:
         """Store new documents, as ``kvnode.store.DocumentStore`` describes."""
         context, records = self.context, EncodedRecords.from_pairs(records)
+        if context.clock_guard.is_wrong_or_jumped_back:
+            try:
+                self._check_timestamps_on_arrival(records)
+            except Unavailable as error:
+                return [error.with_traceback(None)] * len(records)
         if max(map(len, records.flat), default=0) > UNDELAYED_RECORD_BYTES_MAX:
             await self._backpressure.wait(records.flat[::2], deadline_s)
         guard = context.clock_guard
@@ -171,6 +180,14 @@ class Coordinator:
                 *(self._create_in_each_region(*pair, options, deadline_s) for pair in records)
             )
         return await self.writes.start(records, options, deadline_s)
+
+    def _check_timestamps_on_arrival(self, records: EncodedRecords) -> EncodedRecords:
+        """Adjust or reject records from a suspect clock, before their request waits for anything.
+
+        The write repeats this check, but the clock may be corrected by then. Raises Unavailable.
+        """
+        purged_ms = self.context.replica.lifecycle.maybe_purged_before_ms
+        return adjust_timestamps_after_clock_jump(records, self.context.clock_guard, purged_ms)
 
     def _is_any_erased(self, records: EncodedRecords) -> bool:
         return any(map(self._erasure_orders.covers_new_document, records.flat[1::2]))
@@ -375,8 +392,9 @@ class Coordinator:
         context = self.context
         self._cluster_format.require(ERASURE_FORMAT, "take")
         context.clock_guard.wall_ms()
-        if context.clock_guard.is_wrong:
-            raise wrong_clock_error(context.clock_guard)
+        if context.clock_guard.is_wrong_or_jumped_back:
+            records = EncodedRecords.from_pairs([(document_id, record)])
+            record = self._check_timestamps_on_arrival(records)[0][1]
         if context.replica.out_of_space:
             raise self._disk_low_error()
         # No quorum is required here. The take counts the responding replicas itself, and a single

@@ -7,12 +7,14 @@ import msgspec
 import pytest
 
 from docservice.documents import DocumentDeleted
+from docservice.keys import object_quorums
 from kvnode.admin.health import findings_by_check
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.errors import AdminRequestRefused, ClockWrong, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
+from kvnode.rpc.operations import Op
 from kvnode.services.membership.gossip import Gossip
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import uuid7
@@ -23,6 +25,7 @@ from tests.simulation.convergence import level, unready_reasons
 from tests.simulation.histories import random_clocks
 from tests.simulation.run import each_seed, simulated
 from tests.simulation.test_lifecycle import RETENTION_S, ending, holders, purged
+from tests.simulation.test_takes import intercept
 
 BOTH_WAYS = pytest.mark.parametrize(
     "seconds", [5 * HOUR_S, pytest.param(-5 * HOUR_S, marks=pytest.mark.long)]
@@ -294,6 +297,32 @@ async def test_writes_accepted_after_all_clocks_jump_back_are_not_lost(cluster):
     assert cluster.nodes["a1"].stored(target.document_id).tombstone.deleted_at_ms > (
         target.stored_document.created_at_ms - 5000
     )
+
+
+async def correct_clocks_during(cluster, op):
+    """Set all clocks back, and correct them while a1's next requests of one kind are delayed."""
+    await settled(cluster)
+    jump(cluster, -HOUR_S)
+    await asyncio.sleep(NOTICED_S)
+    intercept(cluster, "a1", op, lambda send, _: cluster.loop.call_later(0.7, send))
+    cluster.loop.call_later(0.01, jump, cluster, HOUR_S)
+
+
+@simulated(brief())
+async def test_create_is_not_lost_if_the_clocks_are_corrected_during_its_election(cluster):
+    await correct_clocks_during(cluster, Op.PREPARE)
+    with pytest.raises(Unavailable, match="jumped back"):
+        await cluster.put("a1", "k", "value", object_quorums(cluster.settings), ttl_s=60)
+    await asyncio.sleep(NOTICED_S)
+
+
+@simulated(brief())
+async def test_take_keeps_its_tombstone_if_the_clocks_are_corrected_while_it_waits(cluster):
+    created = await cluster.create("a1", "a secret", write=3)
+    await correct_clocks_during(cluster, Op.RESERVE)
+    await cluster.take("a1", created.document_id)
+    tombstone = cluster.nodes["a1"].stored(created.document_id).tombstone
+    assert tombstone.deleted_at_ms >= created.stored_document.created_at_ms
 
 
 @simulated(brief())

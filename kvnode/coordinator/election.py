@@ -218,25 +218,16 @@ class KeyElection:
                 context.clock_guard,
                 context.replica.lifecycle.maybe_purged_before_ms,
             )
-        options = self._commit_options(proposal.record, options)
+        options = writes.options_for_generation(proposal.record, options)
         plan = writes.plan_for_document(self._document_id, sloppy=options.sloppy)
         quorum = fit_quorum(options, context.copies).quorum
         error = writes.admission_error(plan, plan.required_acks(quorum))
         if error is not None:
             raise error
 
-    def _commit_options(self, record: Record, options: WriteOptions) -> WriteOptions:
-        """Return ``options``, raised to a strict majority if the record reuses its key.
-
-        An erasure spares generations that it does not know, and learns them from a majority.
-        """
-        if not record.generation or options.quorum > self._context.copies // 2 + 1:
-            return options
-        return replace(options, sloppy=False, level=options.level or "quorum")
-
     async def _commit_own(self, record: Record, options: WriteOptions) -> WriteResult:
         assert record.create is not None
-        options = self._commit_options(record, options)
+        options = self._writes.options_for_generation(record, options)
         stored = await self._writes.put(self._document_id, record, options, self._deadline_s)
         return result_of_commit(record.create, stored)
 
@@ -283,7 +274,7 @@ class KeyElection:
         if self._was_sent and existing.fingerprint != wanted.fingerprint:
             await self._ensure_request_has_no_effect(ballot)
         # The earlier write may have reached fewer than W replicas, so it is stored again.
-        options = self._commit_options(record, options)
+        options = self._writes.options_for_generation(record, options)
         stored = await self._writes.put(self._document_id, record, options, self._deadline_s)
         return replace(stored, record=record, replayed=True)
 

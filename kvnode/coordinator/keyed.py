@@ -210,6 +210,7 @@ class IdempotentCreates:
         """Return a key's existing document if ``wanted`` repeats it. Raises StoreError."""
         self._require_same_document(existing, wanted, options)
         # The earlier write may have reached fewer than W replicas, so it is stored again.
+        options = self._writes.options_for_generation(existing, options)
         stored = await self._writes.put(document_id, existing, options, deadline_s)
         self._require_same_document(stored.record, wanted, options)
         return replace(stored, replayed=True)

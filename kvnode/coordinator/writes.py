@@ -5,6 +5,8 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.regions import EachQuorumCoordinator
@@ -42,6 +44,15 @@ class WriteStarter:
         #: Whether this node may coordinate writes. It may not while it is joining or leaving its
         #: region (``kvnode.services.layout.phases``, rule 5).
         self.may_coordinate = True
+
+    def options_for_generation(self, record: Record, options: WriteOptions) -> WriteOptions:
+        """Return ``options``, raised to a strict majority if the record reuses its key.
+
+        An erasure spares generations that it does not know, and learns them from a majority.
+        """
+        if not record.generation or options.quorum > self._context.copies // 2 + 1:
+            return options
+        return replace(options, sloppy=False, level=options.level or "quorum")
 
     def plan_for_document(self, document_id: bytes, *, sloppy: bool) -> WritePlan:
         """Return the nodes to which a write of this document would be sent now."""

@@ -7,7 +7,7 @@ import pytest
 from docservice.keys import object_quorums
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
-from kvnode.errors import AdminRequestRefused
+from kvnode.errors import AdminRequestRefused, WriteTimeout
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.topology.ids import format_document_id, parse_document_id
@@ -141,5 +141,18 @@ async def test_later_generation_is_acknowledged_only_by_a_majority(cluster):
     via = cluster.owners(ID)[0]
     intercept(cluster, via, Op.MERGE, lambda send, _: cluster.loop.call_later(0.05, send))
     await cluster.put(via, KEY, "<third>", object_quorums(SETTINGS, w=1))
+    stored = [cluster.nodes[name].stored(ID).generation for name in cluster.owners(ID)]
+    assert stored.count(2) >= 2, "a quorum can miss the generation"
+
+
+@simulated(SETTINGS)
+async def test_repeat_of_a_later_generation_is_acknowledged_only_by_a_majority(cluster):
+    await reuse_key(cluster)
+    await cluster.take_key("a1", KEY)
+    via, quorums = cluster.owners(ID)[0], object_quorums(SETTINGS, w=1)
+    intercept(cluster, via, Op.MERGE, lambda send, _: cluster.loop.call_later(0.5, send))
+    with pytest.raises(WriteTimeout):
+        await cluster.put(via, KEY, "<third>", quorums, timeout_s=0.1)
+    await cluster.put(via, KEY, "<third>", quorums)
     stored = [cluster.nodes[name].stored(ID).generation for name in cluster.owners(ID)]
     assert stored.count(2) >= 2, "a quorum can miss the generation"

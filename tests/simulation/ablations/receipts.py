@@ -5,7 +5,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvnode.admin import newest_record
-from kvnode.coordinator.election import KeyElection
+from kvnode.coordinator.writes import WriteStarter
 from kvnode.erasure_order import ErasureOrder
 from kvnode.replica.conflicts import IdempotencyConflictLog
 from kvnode.replica.erasure_filter import ErasureFilter
@@ -295,8 +295,8 @@ def replica_that_declines_a_read_counts_as_read(*_):
 
 
 @instead(
-    KeyElection,
-    "_commit_options",
+    WriteStarter,
+    "options_for_generation",
     "a quorum can miss the generation",
     _scenario(test_erasure_quorums.test_later_generation_is_acknowledged_only_by_a_majority),
 )

@@ -20,6 +20,8 @@ Rules
    started. It adopts the jump of the first peer that reports one. Until then, it reports its own
    jump as unknown, so that no peer adopts it. The node stops waiting for a report
    ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first agrees with its peers' clocks.
+6. Only a running node can tell a jump from downtime. It stores that knowledge, and reports it to
+   the peers that have the same wall time, so a restart does not turn a jump into downtime.
 """
 
 from collections.abc import Callable
@@ -56,6 +58,7 @@ class SavedClockState(msgspec.Struct, frozen=True):
     jump_awaiting_confirmation_ms: int
     #: How long ``jump_awaiting_confirmation_ms`` has waited.
     jump_confirmation_waited_ms: int
+    has_jumped_while_running: bool = False
 
 
 class ClockGuard:
@@ -81,7 +84,7 @@ class ClockGuard:
         #: Whether this node knows how far its clock has jumped. A node that starts without a
         #: checkpoint does not know at first (rule 5).
         self._is_jump_size_known = False
-        #: Whether the unconfirmed jump happened while running, and so is not merely downtime.
+        #: Whether the unconfirmed jump happened while some node was running (rule 6).
         self.has_jumped_while_running = False
         #: The size of the clock jump that is not yet accepted as correct; 0 within the tolerance.
         self.jump_ms = 0
@@ -142,6 +145,11 @@ class ClockGuard:
         """
         is_later = time_ms > self.wall_ms() + self.tolerance_ms
         return is_later and self.is_reliable
+
+    @property
+    def is_unverified_after_start(self) -> bool:
+        """Whether the clock may have been set before this start, and no peer has agreed with it."""
+        return self._first_agreed_with_peers_ms is None and self.has_unconfirmed_or_unknown_jump
 
     @property
     def is_reliable(self) -> bool:
@@ -231,6 +239,8 @@ class ClockGuard:
             theirs_ms = 0
         if not self._is_jump_size_known or abs(theirs_ms) + self.tolerance_ms < abs(self.jump_ms):
             self._set_jump_size(theirs_ms)
+        if reply.has_jumped_while_running and theirs_ms > 0 and self.jump_ms > 0:
+            self.has_jumped_while_running = True
 
     def accept_current_time(self) -> None:
         """Accept the current wall time as correct, because an operator has confirmed it."""
@@ -273,6 +283,7 @@ class ClockGuard:
             self._last_check_wall_ms - jump.size_ms,
             jump.size_awaiting_confirmation_ms,
             jump.confirmation_waited_ms,
+            self.has_jumped_while_running and self.jump_ms > 0,
         )
 
     def restore_saved_state(self, stored: SavedClockState) -> None:
@@ -287,6 +298,7 @@ class ClockGuard:
             stored.jump_confirmation_waited_ms,
         )
         self._jump.advance_confirmation_wait(0, 0, self._jump_wait_max_ms)
+        self.has_jumped_while_running = stored.has_jumped_while_running
         self._is_jump_size_known = True
         self._update_clock_status()
 

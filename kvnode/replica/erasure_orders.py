@@ -124,7 +124,8 @@ class ErasureOrders:
             raise Overloaded(
                 f"the tenant cannot start another erasure, because {whose} has {count:,} recent "
                 f"ones and the limit is {limit:,}; they expire after "
-                "lifecycle.tombstone_retention_s, but only while all nodes are up"
+                "lifecycle.tombstone_retention_s, but only while all nodes are up; remove lost "
+                "nodes with `stele forget`"
             )
 
     def add(self, order: ErasureOrder) -> None:

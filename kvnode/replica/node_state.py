@@ -13,7 +13,7 @@ from kvnode.clocks.guard import ClockGuard, SavedClockState
 from kvnode.ports import Clock
 from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import CLOCK_CHECKPOINT_KEY, layout_key
+from kvnode.storage.keys import CLOCK_CHECKPOINT_KEY, CLOCK_JUMPED_KEY, layout_key
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.layout import Layout
 from kvnode.topology.settings import LifecycleSettings
@@ -44,6 +44,7 @@ class NodeState:
         #: (``kvnode.services.membership.lease_manager``, rule 11).
         self.is_layout_unconfirmed = False
         self.clock_guard = ClockGuard(clock, lifecycle)
+        self._is_jump_stored = False
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
         self.region_states = RegionStates(engine, region, regions)
@@ -52,8 +53,10 @@ class NodeState:
         """Load the state from the database. Call this once, before the replica is loaded."""
         checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
         if checkpoint is not None:
+            trusted_ms, jump_ms, waited_ms = _CLOCK_CHECKPOINT_ROW.unpack(checkpoint)
+            self._is_jump_stored = self._engine.get(CLOCK_JUMPED_KEY) is not None
             self.clock_guard.restore_saved_state(
-                SavedClockState(*_CLOCK_CHECKPOINT_ROW.unpack(checkpoint))
+                SavedClockState(trusted_ms, jump_ms, waited_ms, self._is_jump_stored)
             )
         self.incarnations.load_from_disk()
         self.region_states.load_from_disk()
@@ -64,9 +67,15 @@ class NodeState:
         # The remaining space is reserved for deletes. An older checkpoint only delays removals.
         if checkpoint is None or disk_low:
             return False
-        self._engine.put(
-            CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*msgspec.structs.astuple(checkpoint))
-        )
+        *times_ms, has_jumped = msgspec.structs.astuple(checkpoint)
+        self._engine.put(CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*times_ms))
+        # After a rollback, release 0.2 would never delete the row.
+        if has_jumped != self._is_jump_stored and self.format.allows_generations:
+            if has_jumped:
+                self._engine.put(CLOCK_JUMPED_KEY, b"")
+            else:
+                self._engine.delete(CLOCK_JUMPED_KEY)
+            self._is_jump_stored = has_jumped
         return True
 
     def put_layout(self, layout: Layout) -> None:

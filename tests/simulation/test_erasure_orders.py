@@ -11,6 +11,7 @@ from kvnode.admin.recovery import recover_deleted_document
 from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.errors import Unavailable
 from kvnode.record import Create, Record
+from kvnode.rpc.operations import Op
 from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.removal.messages import ProgressQuery, SearchRequest
 from kvnode.services.removal.progress import summarize_order
@@ -24,6 +25,7 @@ from kvnode.views.erasure import (
 )
 from tests.simulation.run import simulated
 from tests.simulation.test_erasure import DEADLINE_S, erasing, keep_old_values, on
+from tests.simulation.test_takes import intercept
 
 SET_ID = "ab" * 16
 
@@ -239,6 +241,24 @@ async def test_order_expires_only_once_every_node_has_it(cluster):
     await cluster.restart("a3")
     await asyncio.sleep(30)
     assert order_counts() == [0, 0, 0]
+
+
+@simulated(erasing(4, tombstone_retention_s=40))
+async def test_expiry_of_an_order_does_not_shut_out_an_older_one_from_a_cut_off_node(cluster):
+    keep_old_values(cluster)
+    cluster.cut_off("a4")
+    await create(cluster, "a1", "of ann", "ann", key=cluster.key_of("a1", "a2", "a3"))
+    await erase_subject(cluster, "a4", "ann")
+    await asyncio.sleep(5)
+    await erase_subject(cluster, "a1", "bob")
+    await asyncio.sleep(60)
+    intercept(cluster, "a4", Op.OFFER_ORDERS, lambda send, _: cluster.loop.call_later(10, send))
+    await cluster.heal()
+    await asyncio.sleep(15)
+    del cluster.nodes["a4"].serving.transport.request
+    await asyncio.sleep(30)
+    assert holders(cluster, "of ann") == [], "the older order was never carried out"
+    assert not any(node.serving.replica.erasure_orders.states for node in cluster.alive())
 
 
 async def erase_page(cluster, via, page, documents, **options):

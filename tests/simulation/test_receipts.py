@@ -11,13 +11,14 @@ from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
 from kvnode.subjects import SUBJECT_PREFIX_BYTES
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
-from tests.simulation.clocks import HOUR_S
+from tests.simulation.clocks import HOUR_S, jump
 from tests.simulation.cluster import DOCS
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge, level
 from tests.simulation.forwarding import not_forwarding
 from tests.simulation.labels import Label, hasher_of
 from tests.simulation.run import simulated
+from tests.simulation.strikes import say
 from tests.simulation.test_erasure import erasing
 from tests.simulation.test_takes import intercept
 
@@ -121,6 +122,63 @@ async def test_erasure_during_a_jump_of_all_clocks_does_not_block_later_document
     await complete(cluster, erasure)
     await asyncio.sleep(cluster.settings.lifecycle.clock_skew_max_s)
     await create(cluster, "a1", "later", write=3)
+
+
+@pytest.mark.parametrize("how", ["was down", "lost its disk", "is cut off", "all restart"])
+@with_erasers()
+async def test_restart_does_not_hide_a_clock_jump_from_an_erasure(cluster, how):
+    await asyncio.sleep(10)
+    if how == "lost its disk":
+        cluster.wipe("a1")
+    elif how != "all restart":
+        cluster.kill("a1")
+    jump(cluster, HOUR_S)
+    await asyncio.sleep(1)
+    if how == "is cut off":
+        cluster.cut_off("a1")
+    restarted = list(cluster.nodes) if how == "all restart" else ["a1"]
+    for name in restarted if how == "all restart" else ():
+        cluster.kill(name)
+    for name in restarted:
+        cluster.nodes[name].start()
+    await asyncio.sleep(1)
+    erasure = start(cluster, "tenant", "a1")
+    await asyncio.sleep(6)
+    assert not cluster.erasers.receipts.orders, "the cutoff is an hour ahead"
+    jump(cluster, -HOUR_S)
+    await cluster.heal()
+    await complete(cluster, erasure)
+    await create(cluster, "a1", "later", write=3)
+
+
+@with_erasers()
+async def test_downtime_of_all_nodes_does_not_delay_an_erasure(cluster):
+    await create(cluster, "a1", "earlier", write=3)
+    await asyncio.sleep(10)
+    for name in cluster.nodes:
+        cluster.kill(name)
+    await asyncio.sleep(120)
+    await cluster.restart(*cluster.nodes)
+    await complete(cluster, start(cluster, "subject", "a1"))
+    assert cluster.nodes["a1"].serving.state.clock_guard.jump_ms > 0
+
+
+@with_erasers(regions="ab", tombstone_retention_s=20)
+async def test_order_outlasts_its_retention_for_a_region_that_is_declared_gone(cluster):
+    await create(cluster, "a1", "known to both regions", write=3)
+    cluster.cut_off("b")
+    await create(cluster, "b1", "only in region b", write=3)
+    say(cluster, "a1", "b", gone=True)
+    start(cluster, "subject", "a1", is_polled=False)
+    await asyncio.sleep(60)
+    assert cluster.nodes["a1"].serving.replica.erasure_orders.states, "the order has expired"
+    cluster.loop.network.heal_all()
+    say(cluster, "a1", "b", gone=False)
+    await asyncio.sleep(40)
+    assert not list(
+        cluster.erasers.receipts.copies(cluster.erasers.all[0].documents, in_files=True)
+    )
+    assert not any(node.serving.replica.erasure_orders.states for node in cluster.alive())
 
 
 @with_erasers()

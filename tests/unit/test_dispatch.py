@@ -340,7 +340,7 @@ RECORDED = {
         [None, "", [], 0, [], False, False, 0.0, None, [], [], False],
     ),
     Op.SEARCH_SUBJECT: (["shop", ID, None], [NOW_MS, None, [], 0, ""]),
-    Op.OFFER_ORDERS: ([[ID]], [bytes(8), [ID]]),
+    Op.OFFER_ORDERS: ([[ID], "a2"], [bytes(8), [ID], False]),
     Op.STORE_ORDERS: ([[[ID, "shop", 1, 2, True, b"abc", ID, 3, False]], False], []),
     Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0]),
     Op.SUBJECT_ERASURE: (["shop", ID], []),

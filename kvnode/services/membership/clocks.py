@@ -81,6 +81,8 @@ class ClockSkewMonitor(ServiceBase):
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.peers_by_measurement_age()), 1)
             )
+        if guard.has_jumped_while_running != self._has_logged_jump:
+            self._checkpoint_stored_at_s = -inf
         self._log_clock_jump()
         if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:
             self._store_clock_checkpoint()

@@ -212,7 +212,8 @@ class Gossip(ServiceBase):
             raise TypeError(f"the membership hash must be bytes, not {type(summary).__name__}")
         response: Fields = [self.membership.state_hash(), self._clock.wall_ms()]
         if summary == CLOCK_PROBE_PAYLOAD:
-            response.append(self._node_state.clock_guard.jump_size_to_report_ms())
+            guard = self._node_state.clock_guard
+            response += [guard.jump_size_to_report_ms(), guard.has_jumped_while_running]
         connection.reply(request_id, response, 16)
 
     def _request(

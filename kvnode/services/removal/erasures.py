@@ -13,7 +13,8 @@ Rules for starting an order
    would otherwise acknowledge a document after the response, and erase it later.
 3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
 4. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
-   cutoff would reject all creates of the subject or tenant until that time came.
+   cutoff would reject all creates of the subject or tenant until that time came. For the same
+   reason, a node that was down issues no order until a peer has agreed with its clock.
 """
 
 import asyncio
@@ -158,6 +159,11 @@ class ErasureCoordinator(ServiceBase):
                 f"the erasure was not started, because the clocks have jumped ahead by "
                 f"{guard.jump_ms / 1000:,.0f} s: correct the clocks, or run "
                 "`stele clocks --confirm` if the time is right"
+            )
+        if guard.is_unverified_after_start:
+            raise Unavailable(
+                f"the erasure was not started, because {self._node} has not yet compared its clock "
+                "with a peer's: send the request to another node, or start the other nodes"
             )
         until_ms = max((result.now_ms for result in results), default=now_ms)
         until_ms += 0 if search.is_complete else guard.tolerance_ms

@@ -9,7 +9,7 @@ from kvnode.erasure_order import ErasureOrder, RawErasureId, TenantName, UnixTim
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Fields
 from kvnode.subjects import SUBJECT_HASH_BYTES
-from kvnode.topology.ids import DOCUMENT_ID_BYTES
+from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId
 from kvnode.views.erasure import DOCUMENTS_PER_PAGE_MAX, PAGES_PER_ERASURE_MAX
 
 ORDERS_PER_MESSAGE_MAX: Final = 1024
@@ -78,6 +78,7 @@ class OrderOffer(_Fields):
     """OFFER_ORDERS."""
 
     ids: _OrderIds
+    sender: NodeId
 
 
 class OfferResponse(_Fields):
@@ -86,6 +87,8 @@ class OfferResponse(_Fields):
     #: The id of the receiver's incarnation.
     process: bytes
     lacking: _OrderIds
+    #: Whether the receiver has orders that it has yet to offer to the sender.
+    has_more_to_offer: bool
 
 
 class Orders(_Fields):

@@ -6,8 +6,11 @@ Rules
    that the peer lacks. So an order reaches a node that was down, even if its sender is gone.
 2. A node offers each order once to each process of a peer. A restarted peer may have lost its disk.
 3. An order expires after the tombstone retention, but only once this node has confirmed it, and has
-   seen that every member has it. Regions that are declared gone do not count.
-4. A node that has no orders sends nothing.
+   seen that every member has it. That includes a region that is declared gone, because it may come
+   back with a covered document for which no tombstone exists.
+4. A node accepts no order that is older than an expired order. So nothing expires while a member
+   has yet to offer its orders to this node.
+5. A node that has no orders sends nothing.
 """
 
 import asyncio
@@ -66,7 +69,8 @@ class OrderSync(ServiceBase):
 
     def lacking_orders(self, offer: OrderOffer) -> OfferResponse:
         lacking = [order_id for order_id in offer.ids if order_id not in self._orders.states]
-        return OfferResponse(self._context.incarnation.incarnation_id, lacking)
+        has_more = bool(self._orders.states) and self._is_behind(offer.sender)
+        return OfferResponse(self._context.incarnation.incarnation_id, lacking, has_more)
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         if not self._orders.states:
@@ -102,7 +106,7 @@ class OrderSync(ServiceBase):
     async def _send_offer_and_orders(self, peer: NodeId, ids: list[bytes]) -> OfferResponse | None:
         """Return the peer's response once it has all of these orders, or None after a failure."""
         outcome = await self._requester.send(
-            peer, Op.OFFER_ORDERS, *encode_message(OrderOffer(ids))
+            peer, Op.OFFER_ORDERS, *encode_message(OrderOffer(ids, self._node))
         )
         response = decode_message(outcome, OfferResponse)
         if isinstance(response, RpcFailure):
@@ -116,6 +120,9 @@ class OrderSync(ServiceBase):
                 return None
         return response
 
+    def _other_members(self) -> list[NodeId]:
+        return [node for node in self._rings.nodes if node != self._node]
+
     async def _expire_old_orders(self) -> None:
         until_ms = self._replica.lifecycle.time_passed_on_all_clocks_ms() - self._retention_ms
         expired = [
@@ -125,8 +132,15 @@ class OrderSync(ServiceBase):
         ]
         for start in range(0, len(expired), ORDERS_PER_MESSAGE_MAX):
             ids = expired[start : start + ORDERS_PER_MESSAGE_MAX]
-            peers = [node for node in self._active_members() if node != self._node]
-            if not all(await asyncio.gather(*(self._send_offer_and_orders(p, ids) for p in peers))):
+            responses = await asyncio.gather(
+                *(self._send_offer_and_orders(peer, ids) for peer in self._other_members())
+            )
+            if not all(responses):
+                del expired[start:]
+                break
+            if any(response and response.has_more_to_offer for response in responses):
+                # Retry while the links are open, because peers offer only on an open link.
+                self._next_expiry_check_s = self._clock.monotonic_s() + _RETRY_INTERVAL_S
                 del expired[start:]
                 break
         if expired:

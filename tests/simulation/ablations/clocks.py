@@ -4,10 +4,13 @@ import asyncio
 from functools import partial
 from unittest import mock
 
+from msgspec.structs import replace
+
 from kvnode.clocks.guard import ClockGuard
 from kvnode.clocks.jumps import ClockJump
 from kvnode.codec import DELETED, EXPIRING
 from kvnode.coordinator import coordinator, write
+from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision
 from kvnode.replica.outbox import Outbox
@@ -192,3 +195,33 @@ def future_dates_hidden_by_a_jump(self, original, *arguments):
         return original(self, *arguments)
     except _UncertainDate:
         return False
+
+
+def _restart_after_a_jump(how):
+    return partial(test_receipts.test_restart_does_not_hide_a_clock_jump_from_an_erasure, 0, how)
+
+
+@instead(ClockGuard, "record_clock_probe_reply", "an hour ahead", _restart_after_a_jump("was down"))
+def jump_seen_by_peers_counts_as_downtime(self, original, peer, sent_ms, reply):
+    original(self, peer, sent_ms, replace(reply, has_jumped_while_running=False))
+
+
+@instead(ClockGuard, "restore_saved_state", "an hour ahead", _restart_after_a_jump("all restart"))
+def jump_before_a_restart_counts_as_downtime(self, original, stored):
+    original(self, replace(stored, has_jumped_while_running=False))
+
+
+@ablation("an hour ahead", _restart_after_a_jump("is cut off"))
+def orders_dated_by_an_unverified_clock(patch):
+    patch.setattr(ClockGuard, "is_unverified_after_start", property(lambda _: False))
+
+
+@instead(
+    Coordinator,
+    "_check_timestamps_on_arrival",
+    "DID NOT RAISE",
+    partial(test_clocks.test_create_is_not_lost_if_the_clocks_are_corrected_during_its_election, 0),
+)
+def timestamps_checked_only_when_written(self, records):
+    """A document from a clock that was corrected during its election has already expired."""
+    return records

@@ -130,12 +130,34 @@ def orders_are_not_offered_again_after_a_restart(*_):
 
 @instead(
     OrderSync,
-    "_active_members",
+    "_other_members",
     r"\[0, 0\] == \[1, 1\]",
     _scenario(test_erasure_orders.test_order_expires_only_once_every_node_has_it),
 )
 def order_expires_while_a_node_lacks_it(_):
     return []
+
+
+@instead(
+    OrderSync,
+    "_other_members",
+    "the order has expired",
+    _scenario(test_receipts.test_order_outlasts_its_retention_for_a_region_that_is_declared_gone),
+)
+def order_expires_without_a_gone_region(self):
+    return [node for node in self._active_members() if node != self._node]
+
+
+@instead(
+    OrderSync,
+    "lacking_orders",
+    "never carried out",
+    _scenario(
+        test_erasure_orders.test_expiry_of_an_order_does_not_shut_out_an_older_one_from_a_cut_off_node
+    ),
+)
+def order_expires_before_older_ones_arrive(self, original, offer):
+    return replace(original(self, offer), has_more_to_offer=False)
 
 
 # Carrying out orders ----------------------------------------------------------------------

@@ -89,8 +89,10 @@ class ClockFaults(Trouble):
         if not isinstance(op.answer, FoundDocument | DocumentDeleted):
             return False
         create = op.answer.stored_document
+        # A document service leaves a take, and so its check of the expiry, to some node.
+        is_delegated = op.kind is Kind.TAKE and op.via not in self._cluster.nodes
         is_wrong = any(
-            name == op.via and from_s <= op.answered_s and op.invoked_s <= until_s
+            (name == op.via or is_delegated) and from_s <= op.answered_s and op.invoked_s <= until_s
             for name, from_s, until_s in self._spans
         )
         return is_wrong and create is not None and create.expires_at_ms != NEVER_EXPIRES_MS

@@ -17,6 +17,8 @@ Rules
 5. Replicas that could not be read (``kvnode.admin.newest_record``) may have a later generation or a
    recovered copy, so they must not confirm the erasure. A generation that was found without them is
    erased but not reported, because callers limit their later requests to the reported generation.
+6. A cutoff spares a key's later document, but not a document that is dated in the future or after
+   its own deletion. That date is from a wrong clock, so the document may be the one to erase.
 """
 
 import asyncio
@@ -94,7 +96,9 @@ async def plan_erasure(
         newest, plan.unread_nodes = await fetch_newest_record(node, stored_id)
         generation = selector.generation
         if (until_ms := selector.created_until_ms) is not None:
-            plan.is_replaced = newest.created_at_ms > until_ms + node.state.clock_guard.tolerance_ms
+            guard = node.state.clock_guard
+            existed_by_ms = _existed_by_ms(newest, guard.latest_possible_now_ms())
+            plan.is_replaced = until_ms < newest.created_at_ms - guard.tolerance_ms <= existed_by_ms
             last = newest.generation - plan.is_replaced
             generation = last if generation is None else min(generation, last)
         if generation == -1:
@@ -201,6 +205,11 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
 def last_backup_time(node: Node) -> str | None:
     backed_up_s = node.access.backup_complete_until_s
     return format_iso_time(backed_up_s * 1000) if backed_up_s else None
+
+
+def _existed_by_ms(record: Record, now_ms: int) -> int:
+    """Return a time at which a record's document had already been created (rule 6)."""
+    return min(now_ms, record.tombstone.deleted_at_ms) if record.tombstone else now_ms
 
 
 def _name_generation(

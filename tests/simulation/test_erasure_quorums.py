@@ -12,6 +12,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.views.erasure import DocumentToErase, LookupRequest
+from tests.simulation.clocks import NOTICED_S, jump
 from tests.simulation.run import simulated
 from tests.simulation.test_erasing_generations import (
     ID,
@@ -156,3 +157,25 @@ async def test_repeat_of_a_later_generation_is_acknowledged_only_by_a_majority(c
     await cluster.put(via, KEY, "<third>", quorums)
     stored = [cluster.nodes[name].stored(ID).generation for name in cluster.owners(ID)]
     assert stored.count(2) >= 2, "a quorum can miss the generation"
+
+
+@simulated(erasing())
+async def test_cutoff_does_not_spare_a_key_that_a_fast_clock_has_dated(cluster):
+    keep_old_values(cluster)
+    jump(cluster, 40)
+    await asyncio.sleep(NOTICED_S)
+    await create(cluster, "a1", "secret", key="k", quorum=3)
+    jump(cluster, -40)
+    await asyncio.sleep(NOTICED_S)
+    await cluster.lose("a3")
+    selector = DocumentToErase(key="k", created_until_ms=cluster.nodes["a1"].clock.wall_ms())
+    (first,) = await erase_page(cluster, "a1", 0, [selector])
+    assert first.result == "erased", "the document was taken for a later one"
+    # The replay comes after the document's date, so only the tombstone shows that it was wrong.
+    await asyncio.sleep(45)
+    await cluster.restart("a3")
+    selector.generation = first.generation
+    (replay,) = await erase_page(cluster, "a1", 0, [selector], missing_ok=True)
+    assert replay.generation == 0
+    assert await states_after(cluster, 2, "a1", SET_ID, 1) == {}
+    assert holders(cluster, "secret") == []

@@ -4,7 +4,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvnode.admin import newest_record
+from kvnode.admin import erasure, newest_record
 from kvnode.coordinator.writes import WriteStarter
 from kvnode.erasure_order import ErasureOrder
 from kvnode.replica.conflicts import IdempotencyConflictLog
@@ -324,3 +324,13 @@ def replica_that_declines_a_read_counts_as_read(*_):
 )
 def later_generation_is_committed_at_any_quorum(*arguments):
     return arguments[-1]
+
+
+@instead(
+    erasure,
+    "_existed_by_ms",
+    "taken for a later one",
+    _scenario(test_erasure_quorums.test_cutoff_does_not_spare_a_key_that_a_fast_clock_has_dated),
+)
+def cutoff_spares_a_key_from_the_future(record, _):
+    return record.created_at_ms

@@ -63,7 +63,10 @@ class ClockFaults(Trouble):
         await asyncio.sleep(after_s)
         from_s = cluster.now_s()
         jump(cluster, seconds, name)
+        if seconds > 0:
+            cluster.watch.ahead_since_s[name] = from_s
         await asyncio.sleep(lasts_s)
+        cluster.watch.ahead_since_s.pop(name, None)
         jump(cluster, -seconds, name)
         self._spans.append((name, from_s, cluster.now_s()))
 

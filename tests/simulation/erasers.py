@@ -9,10 +9,13 @@ Rules
    attempt's cutoff and generations.
 2. Some orders are not polled until the end, because nodes must carry them out by themselves.
 3. An operator confirms a disk as wiped only if it has really been replaced.
+4. No request is sent while all running nodes have started with their clocks ahead. They cannot tell
+   that from downtime, which docs/deletion.md lists as a limit.
 """
 
 import asyncio
 import contextlib
+from math import inf
 
 import msgspec
 
@@ -373,14 +376,23 @@ class Erasers(Trouble):
     def _new_id(self):
         return self._chance.randbytes(16).hex()
 
+    def _require_detectable_clock_faults(self):
+        """Raise NoAnswer as long as rule 4 applies."""
+        since_s = self._cluster.watch.ahead_since_s
+        running = [node for node in self._cluster.nodes.values() if not node.process.dead]
+        if running and all(since_s.get(node.name, inf) < node.starts_s[-1] for node in running):
+            raise NoAnswer("all nodes have started with their clocks ahead")
+
     async def _ask(self, route, *arguments):
         """Send an admin request to a random member."""
+        self._require_detectable_clock_faults()
         name = self.via or self._chance.choice(list(self._cluster.rings.nodes))
         machine = self._cluster.nodes[name]
         return await _run_on(machine, lambda: route(machine.serving, *arguments))
 
     async def _ask_eraser(self, method, *arguments):
         """Call a ``SubjectEraser`` on a random machine."""
+        self._require_detectable_clock_faults()
         machines = self._cluster.machines
         machine = machines[self.via or self._chance.choice(list(machines))]
         deadline_s = machine.clock.monotonic_s() + TIMEOUT_S

@@ -115,6 +115,8 @@ class DiskWatch:
         self.purged_tombstones_s = {}
         #: (machine, from, until) for each time that a clock was wrong (``clocks``).
         self.wrong_clocks = []
+        #: By machine, since when a fault has kept its clock ahead.
+        self.ahead_since_s = {}
         #: When the first fault was injected.
         self.first_fault_s = inf
         #: All documents that ever had a content.

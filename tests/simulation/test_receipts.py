@@ -152,6 +152,20 @@ async def test_restart_does_not_hide_a_clock_jump_from_an_erasure(cluster, how):
 
 
 @with_erasers()
+async def test_nodes_that_restart_with_fast_clocks_do_not_outvote_a_running_node(cluster):
+    await asyncio.sleep(10)
+    cluster.kill("a1", "a2")
+    jump(cluster, HOUR_S, "a1", "a2")
+    for name in ("a1", "a2"):
+        cluster.nodes[name].start()
+    erasure = start(cluster, "tenant", "a1")
+    await asyncio.sleep(6)
+    assert not cluster.erasers.receipts.orders, "the cutoff is an hour ahead"
+    jump(cluster, -HOUR_S, "a1", "a2")
+    await complete(cluster, erasure)
+
+
+@with_erasers()
 async def test_downtime_of_all_nodes_does_not_delay_an_erasure(cluster):
     await create(cluster, "a1", "earlier", write=3)
     await asyncio.sleep(10)

@@ -14,7 +14,7 @@ Rules for starting an order
 3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
 4. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
    cutoff would reject all creates of the subject or tenant until that time came. For the same
-   reason, a node that was down issues no order until a peer has agreed with its clock.
+   reason, a node that was down issues no order until its peers agree with its clock.
 """
 
 import asyncio
@@ -78,6 +78,12 @@ class Search(msgspec.Struct):
     @property
     def unresponsive_nodes(self) -> list[NodeId]:
         return [node for node, result in self.results.items() if isinstance(result, RpcFailure)]
+
+    @property
+    def clock_spread_ms(self) -> int:
+        """The difference between the fastest and the slowest clock of the responding nodes."""
+        times_ms = [result.now_ms for result in self.responses]
+        return max(times_ms, default=0) - min(times_ms, default=0)
 
     @property
     def is_complete(self) -> bool:
@@ -160,10 +166,13 @@ class ErasureCoordinator(ServiceBase):
                 f"{guard.jump_ms / 1000:,.0f} s: correct the clocks, or run "
                 "`stele clocks --confirm` if the time is right"
             )
-        if guard.is_unverified_after_start:
+        if guard.is_unverified_after_start or (
+            # Two clocks that are both accepted may be twice the tolerance apart.
+            guard.jump_ms > 0 and search.clock_spread_ms > 2 * guard.tolerance_ms
+        ):
             raise Unavailable(
-                f"the erasure was not started, because {self._node} has not yet compared its clock "
-                "with a peer's: send the request to another node, or start the other nodes"
+                f"the erasure was not started, because {self._node} was down, and its peers have "
+                "not confirmed its clock: check `stele clocks`, and start any nodes that are down"
             )
         until_ms = max((result.now_ms for result in results), default=now_ms)
         until_ms += 0 if search.is_complete else guard.tolerance_ms

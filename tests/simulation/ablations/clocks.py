@@ -16,7 +16,7 @@ from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecisio
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
-from kvnode.services.removal.erasures import ErasureCoordinator
+from kvnode.services.removal.erasures import ErasureCoordinator, Search
 from kvnode.services.removal.order_execution import OrderExecutor, _UncertainDate
 from kvnode.services.removal.sweep import Sweep
 from tests.simulation import test_clocks, test_receipts, test_reused_keys
@@ -225,3 +225,13 @@ def orders_dated_by_an_unverified_clock(patch):
 def timestamps_checked_only_when_written(self, records):
     """A document from a clock that was corrected during its election has already expired."""
     return records
+
+
+@ablation(
+    "an hour ahead",
+    partial(
+        test_receipts.test_nodes_that_restart_with_fast_clocks_do_not_outvote_a_running_node, 0
+    ),
+)
+def orders_dated_by_a_restarted_majority(patch):
+    patch.setattr(Search, "clock_spread_ms", property(lambda _: 0))

@@ -332,6 +332,8 @@ def _is_held_by_delete(key, put):
         and not any(
             _succeeds(later, Record(tombstone=tombstone)) and key.must_see(put, write)
             for later in key.documents.values()
+            # A fast clock may have dated a conflict's loser after the tombstone's purge time.
+            if later.stored_s > at_s or later.create.generation > tombstone.generation
             for write in later.writes
         )
         for tombstone, at_s in key.tombstones.items()

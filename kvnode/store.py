@@ -306,7 +306,10 @@ def deleted_or_expired_message(until_ms: int, now_ms: int, generation: int = 0) 
         generation: The document's generation. Any but the first leaves a tombstone when it expires.
     """
     if until_ms <= now_ms:
-        return "it has expired; its key can be reused once it has been removed from disk"
+        return (
+            "it was deleted long ago, or it has expired; its key can be reused once it has been "
+            "removed from disk"
+        )
     # Retention may have been set to thousands of years.
     until = datetime.fromtimestamp(min(until_ms // 1000, _LATEST_UNIX_TIME_S), UTC)
     cause = "a client removed it, or it has expired" if generation else "a client removed it"

@@ -4,10 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.codec import decode, encode
+from kvnode.errors import IdempotencyKeyDeleted
 from kvnode.generations import Proposal
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.copies import pages_of_pending_document_copies
 from kvnode.replica.votes import Vote
+from kvnode.store import WriteOptions, check_repeated_idempotency_key
 from tests.unit.test_erasure import DAY_S, ERASED, ID, NOW_MS, Node
 
 
@@ -159,3 +161,9 @@ async def test_later_page_does_not_turn_a_failed_set_into_one_that_runs_forever(
     progress = node.requests.sets.close_and_poll("set", 2)
     assert "being rebuilt" in progress.error_message
     assert progress.ended_at_ms is not None
+
+
+def test_key_with_an_overdue_tombstone_is_not_just_reported_as_expired():
+    held, options = Record(tombstone=erased(0)), WriteOptions(1, sloppy=False)
+    with pytest.raises(IdempotencyKeyDeleted, match="was deleted"):
+        check_repeated_idempotency_key(held, document(0), options, ERASED.purge_at_ms + 1)

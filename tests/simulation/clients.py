@@ -9,11 +9,12 @@ import asyncio
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
 from docservice.documents import DEFAULT_TENANT, CreateSuccess
-from docservice.keys import KeyService
+from docservice.keys import KeyNotFound, KeyService
 from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions, fit_quorum
@@ -150,7 +151,14 @@ class Clients:
             return keys.delete(key, quorums, *how, if_match and matches, erase=erase)
 
         how |= {"erases": erase, "if_match": if_match}
-        return await self._request_by_key(call, Kind.DELETE, via, key, quorums.write, **how)
+        number = len(self.history)
+        try:
+            return await self._request_by_key(call, Kind.DELETE, via, key, quorums.write, **how)
+        except KeyNotFound:
+            # The read before the delete has decided this, so only its regions count.
+            operation, everywhere = self.history[number], quorums.read.quorum_in_each_region
+            operation.options = replace(operation.options, quorum_in_each_region=everywhere)
+            raise
 
     async def take_key(self, via, key, **how):
         def call(keys, *how):

@@ -323,7 +323,13 @@ class DocumentService:
             session: The client's session, in which the new document is recorded.
         """
         stored_id = None
-        prepared = prepare_document(new, self._entropy, self._cluster_format, self._recorded_tenant)
+        try:
+            prepared = prepare_document(
+                new, self._entropy, self._cluster_format, self._recorded_tenant
+            )
+        except Unavailable as error:
+            done(error)
+            return
         size = len(prepared.content) + len(prepared.attributes)
         # Most creates cannot fail the check, and are spared the call.
         if new.key is not None or size > self.content_bytes_max:
@@ -354,7 +360,10 @@ class DocumentService:
             options = _idempotent_write_options(options)
         cluster_format, tenant = self._cluster_format, self._recorded_tenant
         documents = (prepare_document(new, self._entropy, cluster_format, tenant) for new in wanted)
-        prepared = [self._precheck_create(new, options, session) or new for new in documents]
+        try:
+            prepared = [self._precheck_create(new, options, session) or new for new in documents]
+        except Unavailable as error:
+            return [error] * len(wanted)
         batches: list[list[_CreateBatchItem]] = []
         batch_bytes = 0
         for document in prepared:

@@ -429,7 +429,10 @@ class DocumentStore(Protocol):
     """
 
     def cluster_format(self) -> int:
-        """Return the cluster's format (``kvnode.topology.formats``), as far as it is known here."""
+        """Return the cluster's format (``kvnode.topology.formats``), as far as it is known here.
+
+        Raises Unavailable in a document service that has yet to reach a node.
+        """
 
     def partition_for_new_id(self) -> int | None:
         """Choose the partition for a new document id, preferring one that this process stores.

@@ -6,7 +6,7 @@ from itertools import cycle
 
 import pytest
 
-from kvnode.errors import IdempotencyKeyReused
+from kvnode.errors import IdempotencyKeyReused, Unavailable
 from kvnode.topology.settings import HttpSettings
 from tests.redis.support import NIL, OK, serving, until
 from tests.support.http import request
@@ -155,3 +155,30 @@ async def test_error_for_a_used_key_advises_finalizing_the_upgrade(format5, serv
     await served.call("SET", "k", "v")
     await served.call("DEL", "k")
     assert b"stele upgrade finalize" in await served.call("SET", "k", "v")
+
+
+@pytest.fixture
+def unknown_format(monkeypatch):
+    """A document service that has reached no node. A test must request this before its server."""
+
+    def cluster_format(_):
+        raise Unavailable("it is starting")
+
+    monkeypatch.setattr(MemoryStore, "cluster_format", cluster_format)
+
+
+async def test_service_that_lacks_the_cluster_format_rejects_requests(unknown_format, served):
+    for method, path, body in (
+        ("POST", "/documents", b'{"content":"text"}'),
+        ("PUT", "/objects/k", b"text"),
+        ("DELETE", "/documents?key=k", b""),
+        ("POST", "/keys/hash", b'{"keys":["k"]}'),
+        ("POST", "/subjects/erase", b'{"subject":"s"}'),
+    ):
+        headers = {"Idempotency_Key": "k"} if path == "/documents" else {}
+        response = await served.http.call(method, path, body, **headers)
+        assert (path, response.status) == (path, 503)
+    operations = b'{"operations":[{"op":"create","content":"text","idempotency_key":"k"}]}'
+    response = await served.http.call("POST", "/documents/_bulk", operations)
+    assert (response.status, b"t is starting" in response.body) == (200, True)
+    assert "t is starting" in str(await served.call("SET", "k", "text"))

@@ -202,6 +202,9 @@ class _Key:
             return True
         majority, options = self.bounds.copies // 2 + 1, op.options
         is_strict = options.quorum >= majority and not (op.kind is Kind.READ and options.sloppy)
+        if not op.by_key and isinstance(op.answer, CreateSuccess) and op.answer.replayed:
+            # A repeated idempotency key needs no election, and hints may make up its quorum.
+            is_strict &= not options.sloppy or op.counted >= majority
         if earlier.stored is not None:
             is_durable = earlier.counted >= majority
         else:

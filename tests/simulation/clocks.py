@@ -17,6 +17,7 @@ from docservice.documents import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.record import NEVER_EXPIRES_MS
 from tests.simulation.checker.checks import Violation
 from tests.simulation.checker.history import Kind, NoAnswer
+from tests.simulation.cluster import DOCS
 from tests.simulation.invariants import BOUNDS
 from tests.simulation.plan import Trouble
 from tests.simulation.ports import START_MS
@@ -93,7 +94,7 @@ class ClockFaults(Trouble):
             return False
         create = op.answer.stored_document
         # A document service leaves a take, and so its check of the expiry, to some node.
-        is_delegated = op.kind is Kind.TAKE and op.via not in self._cluster.nodes
+        is_delegated = op.kind is Kind.TAKE and op.via == DOCS
         is_wrong = any(
             (name == op.via or is_delegated) and from_s <= op.answered_s and op.invoked_s <= until_s
             for name, from_s, until_s in self._spans

@@ -32,7 +32,7 @@ class ClockProbeReply(msgspec.Struct, frozen=True, array_like=True):
     #: The peer's unconfirmed jump. It is None if the peer cannot confirm its own clock, and UNSET
     #: if the peer's release does not track jumps.
     unconfirmed_clock_jump_ms: int | msgspec.UnsetType | None = msgspec.UNSET
-    #: Whether that jump is known to be more than downtime.
+    #: Whether a running node saw that jump, so downtime cannot explain it.
     has_jumped_while_running: bool = False
 
 

@@ -82,6 +82,7 @@ class ClockSkewMonitor(ServiceBase):
                 islice(self._filter_connected(guard.peers_by_measurement_age()), 1)
             )
         if guard.has_jumped_while_running != self._has_logged_jump:
+            # Store the change now, because after a crash the jump would look like downtime.
             self._checkpoint_stored_at_s = -inf
         self._log_clock_jump()
         if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:

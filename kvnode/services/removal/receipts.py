@@ -95,7 +95,7 @@ class SetEraser(ServiceBase):
         erasure.pages.add(page)
         erasure.document_count += len(tombstones)
         erasure.queued_count += len(tombstones)
-        # A failed set starts no rewrite, so it would never end again.
+        # A failed set starts no rewrite, so without its end time it would run forever.
         if not erasure.progress.error_message:
             erasure.rewrite = erasure.progress.ended_at_ms = None
         for document_id, tombstone in tombstones:

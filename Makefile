@@ -211,7 +211,8 @@ kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG
 
 .PHONY: bench
 bench: $(INSTALLED_DEV) ## Measure throughput and CPU time per request: make bench ONLY=requests AGAINST=main DOCUMENTS=5000 ROUNDS=8 SECURE=1 PEERS=1 LATENCY=10 RATE=2000 PAGE=1
-	@$(BIN)/python -m scripts.bench $(foreach commit,$(AGAINST),--against "$(commit)") \
+	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m scripts.bench \
+	  $(foreach commit,$(AGAINST),--against "$(commit)") \
 	  $(foreach name,$(ONLY),--only "$(name)") $(if $(DOCUMENTS),--documents $(DOCUMENTS)) \
 	  $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	  $(if $(SECURE),--secure) $(if $(PEERS),--peers) $(if $(LATENCY),--latency "$(LATENCY)") \

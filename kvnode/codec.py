@@ -235,6 +235,11 @@ def is_erased(encoded: bytes) -> bool:
     return encoded[_FLAGS_OFFSET] & _FLAG_ERASED > 0
 
 
+def has_create(encoded: bytes) -> bool:
+    """Return whether an encoded record has its document, and not only a tombstone."""
+    return encoded[_FLAGS_OFFSET] & _FLAG_CREATE > 0
+
+
 def has_tombstone(encoded: bytes) -> bool:
     """Return whether an encoded record belongs to a deleted document."""
     return encoded[_FLAGS_OFFSET] & _FLAG_TOMBSTONE > 0
@@ -348,6 +353,12 @@ def lifetime_of(encoded: bytes) -> RecordLifetime:
         return RecordLifetime(DELETED, purge_at_ms, created_at_ms, deleted_at_ms)
     family = EXPIRING if expires_at_ms else LASTING
     return RecordLifetime(family, expires_at_ms, created_at_ms, 0)
+
+
+def is_lasting(encoded: bytes) -> bool:
+    """Return whether a record's family is LASTING. The record must have passed ``verify``."""
+    flags, _, expires_at_ms, _, _ = _FLAGS_AND_TIMESTAMPS_STRUCT.unpack_from(encoded, _FLAGS_OFFSET)
+    return not (flags & _FLAG_TOMBSTONE or expires_at_ms)
 
 
 def time_bucket_of(now_ms: int, bucket_ms: int) -> int:

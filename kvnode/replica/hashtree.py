@@ -66,15 +66,15 @@ class LeafRange(msgspec.Struct, frozen=True, order=True):
     first_leaf: int
     leaf_count: int
 
-    def children(self) -> "list[LeafRange]":
-        """Return the child nodes: at most FANOUT, and none for a leaf."""
+    def first_leaves_of_children(self) -> range:
+        """Return the first leaf of each child node. The range's step is a child's leaf count.
+
+        A node has at most FANOUT children, and a leaf has none.
+        """
         if self.leaf_count == 1:
-            return []
+            return range(0)
         width = max(1, self.leaf_count // FANOUT)
-        return [
-            LeafRange(first, width)
-            for first in range(self.first_leaf, self.first_leaf + self.leaf_count, width)
-        ]
+        return range(self.first_leaf, self.first_leaf + self.leaf_count, width)
 
 
 def leaf_number_of(document_id: bytes) -> int:
@@ -237,7 +237,7 @@ class MerkleForest:
     def pack_leaf_digests(self, first: int, count: int) -> bytes:
         """Return the digests of ``count`` leaves, starting at leaf ``first``, packed as bytes."""
         self._update_leaf_digests()
-        return struct.pack(f">{count}Q", *self._leaves[first : first + count])
+        return digests_to_bytes(self._leaves[first : first + count])
 
     def differing_leaves(self, first: int, digests: "array[int]") -> list[int]:
         """Return the numbers of the leaves whose digests differ from those in ``digests``.
@@ -259,6 +259,26 @@ class MerkleForest:
     def digest_of_leaf_range(self, span: LeafRange) -> int:
         self._update_leaf_digests()
         return reduce(xor, self._leaves[span.first_leaf : span.first_leaf + span.leaf_count], 0)
+
+    def child_digests(self, span: LeafRange) -> Sequence[int]:
+        """Return the digests of a node's children."""
+        self._update_leaf_digests()
+        leaves, firsts = self._leaves, span.first_leaves_of_children()
+        if firsts.step == 1:
+            return leaves[firsts.start : firsts.stop]
+        return [reduce(xor, leaves[first : first + firsts.step]) for first in firsts]
+
+    def differing_children(self, span: LeafRange, digests: Sequence[int]) -> list[LeafRange]:
+        """Return a node's children whose digests differ from ``digests``.
+
+        Raises ValueError unless there is one digest for each child.
+        """
+        firsts = span.first_leaves_of_children()
+        return [
+            LeafRange(first, firsts.step)
+            for first, ours, theirs in zip(firsts, self.child_digests(span), digests, strict=True)
+            if ours != theirs
+        ]
 
     def digest_of_bucket(self, bucket: TimeBucket) -> int:
         """Return a bucket's digest, which is 0 for an empty bucket."""
@@ -301,9 +321,9 @@ class MerkleForest:
         return min(self._bucket_numbers.get((family, partition), ()), default=None)
 
 
-def digests_to_bytes(digests: Iterable[int]) -> bytes:
+def digests_to_bytes(digests: Sequence[int]) -> bytes:
     """Pack digests, DIGEST_BYTES each, big-endian."""
-    return b"".join(digest.to_bytes(DIGEST_BYTES, "big") for digest in digests)
+    return struct.pack(f">{len(digests)}Q", *digests)
 
 
 def digests_from_bytes(packed: bytes) -> list[int]:
@@ -312,10 +332,7 @@ def digests_from_bytes(packed: bytes) -> list[int]:
         raise ValueError(
             f"the packed digests have {len(packed)} bytes, which is not a multiple of 8"
         )
-    return [
-        int.from_bytes(packed[index : index + DIGEST_BYTES], "big")
-        for index in range(0, len(packed), DIGEST_BYTES)
-    ]
+    return list(struct.unpack(f">{len(packed) // DIGEST_BYTES}Q", packed))
 
 
 #: The number of slots in the circular log of leaf changes (rule 5).

@@ -25,7 +25,7 @@ from kvnode.codec import (
     LASTING,
     RecordLifetime,
     attributes_of,
-    decode_without_verifying,
+    has_create,
     lifetime_of,
     verify,
 )
@@ -195,7 +195,7 @@ class RecordStore:
             self._id_filter.add(document_id)
             self.count += 1
         else:
-            self._remove_from_indexes(document_id, before)
+            self._remove_from_indexes(document_id, before, lifetime_of(before))
         self._add_to_indexes(document_id, encoded, lifetime)
         self.subjects.update(document_id, before, encoded)
         self._engine.put(record_key(document_id), encoded)
@@ -261,13 +261,13 @@ class RecordStore:
         """Delete a record that has expired, was purged, or was moved to the quarantine."""
         self._changed_record_count += 1
         self.count -= 1
-        self._remove_from_indexes(document_id, encoded)
+        lifetime = lifetime_of(encoded)
+        self._remove_from_indexes(document_id, encoded, lifetime)
         self.subjects.update(document_id, encoded, None)
         self._engine.delete(record_key(document_id))
-        lifetime = lifetime_of(encoded)
         if lifetime.family is LASTING:
             self._erasure_marks.mark_record_for_rewrite(document_id)
-        elif decode_without_verifying(encoded).create is not None:
+        elif has_create(encoded):
             # Using the start of the bucket for all its records saves rewriting the mark.
             ended_ms = (
                 lifetime.expires_or_purge_at_ms
@@ -335,8 +335,9 @@ class RecordStore:
         deleted_at = _EXPIRY_INDEX_VALUE_FORMAT.pack(lifetime.deleted_at_ms)
         self._engine.put(self._expiry_index_key(document_id, lifetime), deleted_at)
 
-    def _remove_from_indexes(self, document_id: bytes, encoded: bytes) -> None:
-        lifetime = lifetime_of(encoded)
+    def _remove_from_indexes(
+        self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime
+    ) -> None:
         self.forest.add_or_remove_record(document_id, encoded, lifetime)
         self.deleted_count -= lifetime.family is DELETED
         if lifetime.family is not LASTING:

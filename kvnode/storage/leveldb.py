@@ -22,7 +22,7 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -214,24 +214,28 @@ class LevelDBEngine(Engine):
             The start of the corrupt range and the first key after it, or None if there was no
                 corruption.
         """
-        bytes_max -= sum(len(value) for _, value in pairs)
+        for _, value in pairs:
+            bytes_max -= len(value)
         if len(pairs) >= limit or bytes_max <= 0 or start >= stop:
             return None
-        with closing(self._database.raw_iterator(verify_checksums=True)) as iterator:
-            try:
-                iterator.seek(start)
-                while iterator.valid():
-                    pair = iterator.item()
-                    if pair[0] >= stop:
-                        break
-                    pairs.append(pair)
-                    start = pair[0] + b"\x00"
-                    bytes_max -= len(pair[1])
-                    if len(pairs) == limit or bytes_max <= 0:
-                        break
-                    iterator.next()
-            except leveldb.Error:
-                return start, min(iterator.key(), stop) if iterator.valid() else stop
+        iterator = self._database.raw_iterator(verify_checksums=True)
+        try:
+            iterator.seek(start)
+            while iterator.valid():
+                pair = iterator.item()
+                if pair[0] >= stop:
+                    break
+                pairs.append(pair)
+                bytes_max -= len(pair[1])
+                if len(pairs) == limit or bytes_max <= 0:
+                    break
+                iterator.next()
+        except leveldb.Error:
+            if pairs:
+                start = max(start, pairs[-1][0] + b"\x00")
+            return start, min(iterator.key(), stop) if iterator.valid() else stop
+        finally:
+            iterator.close()
         return None
 
     async def compact(self, start: bytes, stop: bytes) -> int:

@@ -160,18 +160,34 @@ def test_large_batch_is_hashed_in_chunks(monkeypatch):
 
 def test_children_of_a_merkle_node_divide_its_leaf_range_evenly():
     for width in (1, 2, FANOUT // 2, FANOUT, 2 * FANOUT, MERKLE_LEAF_COUNT):
-        span = LeafRange(3, width)
-        children = span.children()
+        firsts = LeafRange(3, width).first_leaves_of_children()
         if width == 1:
-            assert children == []
+            assert not firsts
             continue
-        assert len(children) == min(width, FANOUT)
-        assert [
-            leaf
-            for one in children
-            for leaf in range(one.first_leaf, one.first_leaf + one.leaf_count)
-        ] == [*range(3, 3 + width)]
-        assert len({one.leaf_count for one in children}) == 1
+        assert len(firsts) == min(width, FANOUT)
+        leaves = [leaf for first in firsts for leaf in range(first, first + firsts.step)]
+        assert leaves == [*range(3, 3 + width)]
+
+
+@given(st.sets(st.integers(0, MERKLE_LEAF_COUNT - 1), max_size=5), st.sampled_from([1, 4, 512]))
+def test_descending_into_differing_children_finds_exactly_the_differing_leaves(tails, partitions):
+    ours, theirs = MerkleForest(partitions, BUCKET_MS), MerkleForest(partitions, BUCKET_MS)
+    for at, tail in enumerate(sorted(tails)):
+        row = bytes(14) + tail.to_bytes(2, "big") + b"header"
+        (ours if at % 2 else theirs).add_or_remove_non_expiring_records([row])
+    spans, found = [*map(ours.leaf_range_of_partition, range(partitions))], set()
+    while spans:
+        span = spans.pop()
+        if span.leaf_count == 1:
+            found.add(span.first_leaf)
+        spans += ours.differing_children(span, theirs.child_digests(span))
+    assert found == tails
+
+
+def test_wrong_number_of_child_digests_is_rejected():
+    forest = MerkleForest(PARTITIONS, BUCKET_MS)
+    with pytest.raises(ValueError, match="shorter"):
+        forest.differing_children(forest.leaf_range_of_partition(0), [0] * (FANOUT - 1))
 
 
 _SLOTS = 4

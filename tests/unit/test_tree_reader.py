@@ -151,7 +151,8 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
     forest = owner.replica.records.forest
     span = forest.leaf_range_of_partition(0)
     (packed,) = await _ask(owner, Op.TREE, [[span.first_leaf, span.leaf_count]])
-    digests = [forest.digest_of_leaf_range(child) for child in span.children()]
+    firsts = span.first_leaves_of_children()
+    digests = [forest.digest_of_leaf_range(LeafRange(first, firsts.step)) for first in firsts]
     assert list(digests_from_bytes(packed[0])) == digests
     most = [[0, 1]] * tree_reader.TREE_NODES_PER_REQUEST_MAX
     assert len((await _ask(owner, Op.TREE, most))[0]) == len(most)

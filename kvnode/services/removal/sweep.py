@@ -125,7 +125,7 @@ class Sweep(DeadlineService):
         """
         records = self._replica.records
         found = records.expiry_entries_in_bucket(bucket, b"", limit)
-        removed = 0
+        removed, removal_time_ms = 0, self._replica.lifecycle.time_passed_on_all_clocks_ms()
         for document_id, _ in found:
             removed += self._replica.remove_if_expired_or_purged(
                 document_id,
@@ -133,9 +133,7 @@ class Sweep(DeadlineService):
                 expiring=first_kept_buckets[EXPIRING],
                 deleted=first_kept_buckets[DELETED],
             )
-            self.remember_removed_id_to_verify(
-                bucket.family, document_id, self._replica.lifecycle.time_passed_on_all_clocks_ms()
-            )
+            self.remember_removed_id_to_verify(bucket.family, document_id, removal_time_ms)
         corrected = not found and records.correct_bucket_digest(bucket, 0)
         # The digest of the empty bucket still included corrupt or missing records.
         if corrected:

@@ -82,6 +82,8 @@ class RecordDifferences(msgspec.Struct):
     ids_to_pull: list[DocumentId] = []
     #: Records that only this replica has while it is fenced. Their documents may have been purged.
     ids_to_quarantine: list[DocumentId] = []
+    #: The total size of ``records_to_push``.
+    bytes_to_push: int = 0
 
     def __len__(self) -> int:
         return len(self.records_to_push) + len(self.ids_to_pull) + len(self.ids_to_quarantine)
@@ -89,10 +91,7 @@ class RecordDifferences(msgspec.Struct):
     @property
     def is_batch_full(self) -> bool:
         """Whether enough differences have accumulated to reconcile them as one batch."""
-        return (
-            len(self) >= _RECORDS_PER_BATCH
-            or sum(map(len, self.records_to_push.values())) >= SCAN_PAGE_BYTES
-        )
+        return len(self) >= _RECORDS_PER_BATCH or self.bytes_to_push >= SCAN_PAGE_BYTES
 
     def add(
         self,
@@ -113,6 +112,7 @@ class RecordDifferences(msgspec.Struct):
                 continue
             if push:
                 self.records_to_push[document_id] = encoded
+                self.bytes_to_push += len(encoded)
             elif document_id in theirs:
                 missing.append(document_id)
             else:
@@ -288,8 +288,7 @@ class RepairSession(ServiceBase):
         self, partition: int, first_unexpired_bucket: int
     ) -> list[LeafRangeOrBucket]:
         """Return a partition's time buckets and Merkle tree leaves that differ from the peer's."""
-        reader = self._tree_reader
-        our_buckets = reader.bucket_digests(partition, first_unexpired_bucket)
+        our_buckets = self._tree_reader.bucket_digests(partition, first_unexpired_bucket)
         (rows,) = await self._request(
             Op.BUCKETS, [partition, first_unexpired_bucket], _TREE_DIGEST_WIRE_BYTES
         )
@@ -304,21 +303,16 @@ class RepairSession(ServiceBase):
             for bucket in sorted({*our_buckets, *their_buckets})
             if our_buckets.get(bucket, 0) != their_buckets.get(bucket, 0)
         ]
-        spans = [self._replica.records.forest.leaf_range_of_partition(partition)]
+        forest = self._replica.records.forest
+        spans = [forest.leaf_range_of_partition(partition)]
         while spans:
             requested, spans = spans[:_TREE_NODES_PER_REQUEST], spans[_TREE_NODES_PER_REQUEST:]
             wire = [[span.first_leaf, span.leaf_count] for span in requested]
             (packed,) = await self._request(Op.TREE, [wire], _TREE_DIGEST_WIRE_BYTES * len(wire))
             self._count_transferred_bytes(sum(map(len, packed)))
-            for span, ours, digests in zip(
-                requested, reader.child_digests(requested), packed, strict=True
-            ):
-                our_digests, their_digests = digests_from_bytes(ours), digests_from_bytes(digests)
-                for child, our, their in zip(
-                    span.children(), our_digests, their_digests, strict=True
-                ):
-                    if our != their:
-                        (segments if child.leaf_count == 1 else spans).append(child)
+            for span, digests in zip(requested, packed, strict=True):
+                for child in forest.differing_children(span, digests_from_bytes(digests)):
+                    (segments if child.leaf_count == 1 else spans).append(child)
         return segments
 
     async def _reconcile_differences(

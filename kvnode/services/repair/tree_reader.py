@@ -18,7 +18,7 @@ Rules
    read make a page that large, and those are written only after all nodes have been upgraded.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
@@ -27,9 +27,9 @@ import msgspec
 from kvnode.codec import (
     DELETED,
     EXPIRING,
-    LASTING,
     PLAIN_RECORD_BYTES_MAX,
     LifetimeFamily,
+    is_lasting,
     lifetime_of,
 )
 from kvnode.errors import CorruptRecord
@@ -51,6 +51,9 @@ PAGE_ENTRIES: Final = 2000
 RECORD_BYTES_READ_PER_PAGE_MAX: Final = (PAGE_ENTRIES + 1) * PLAIN_RECORD_BYTES_MAX
 #: The most Merkle tree nodes that a peer may request at once.
 TREE_NODES_PER_REQUEST_MAX: Final = 4096
+#: The types of the fields in a request. Building a type takes longer than converting to it.
+_SegmentFields = tuple[int, int, int]
+_LeafRangeFields = tuple[int, int]
 
 
 class MerkleTreeReader:
@@ -115,7 +118,8 @@ class MerkleTreeReader:
                 f"the request has {len(spans)} Merkle tree ranges, but the limit is "
                 f"{TREE_NODES_PER_REQUEST_MAX}"
             )
-        packed = self.child_digests([decode_leaf_range(span) for span in spans])
+        forest = self._records.forest
+        packed = [digests_to_bytes(forest.child_digests(decode_leaf_range(span))) for span in spans]
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
     def _handle_bucket_digests_request(
@@ -141,14 +145,6 @@ class MerkleTreeReader:
         is_truncated = stopped_at is not None and len(rows) < PAGE_ENTRIES
         connection.reply(request_id, [rows, True] if is_truncated else [rows], 32 * len(rows))
 
-    def child_digests(self, spans: Iterable[LeafRange]) -> list[bytes]:
-        """For each given Merkle tree node, return the digests of its children as packed bytes."""
-        forest = self._records.forest
-        return [
-            digests_to_bytes(forest.digest_of_leaf_range(child) for child in span.children())
-            for span in spans
-        ]
-
     def bucket_digests(self, partition: int, first_unexpired_bucket: int) -> dict[TimeBucket, int]:
         """Return the digests of a partition's time buckets, except expired and purged ones."""
         forest = self._records.forest
@@ -164,7 +160,7 @@ class MerkleTreeReader:
 
     def decode_tree_segment(self, raw: object) -> LeafRangeOrBucket:
         """Decode the result of ``encode_tree_segment``. Raises ValueError if it is malformed."""
-        kind, first, second = msgspec.convert(raw, tuple[int, int, int])
+        kind, first, second = msgspec.convert(raw, _SegmentFields)
         if kind == 0:
             return decode_leaf_range([first, second])
         check_partition(first, self.partition_count)
@@ -183,22 +179,17 @@ class MerkleTreeReader:
         last = None if upto is None else record_key(upto)
         found: dict[DocumentId, bytes] = {}
         size_bytes = 0
-        for document_id, encoded in self._iter_records(segment, after):
-            if last is not None and record_key(document_id) > last:
-                break
-            found[document_id] = encoded
-            size_bytes += len(encoded)
-            if len(found) == PAGE_ENTRIES or size_bytes >= RECORD_BYTES_READ_PER_PAGE_MAX:
-                return found, document_id
-        return found, None
-
-    def _iter_records(
-        self, segment: LeafRangeOrBucket, after: bytes
-    ) -> Iterator[tuple[DocumentId, bytes]]:
         cursor: bytes | None = after
         while cursor is not None:
-            found, _, cursor = self.read_record_batch(segment, cursor, PAGE_ENTRIES)
-            yield from found
+            rows, _, cursor = self.read_record_batch(segment, cursor, PAGE_ENTRIES)
+            for document_id, encoded in rows:
+                if last is not None and record_key(document_id) > last:
+                    return found, None
+                found[document_id] = encoded
+                size_bytes += len(encoded)
+                if len(found) == PAGE_ENTRIES or size_bytes >= RECORD_BYTES_READ_PER_PAGE_MAX:
+                    return found, document_id
+        return found, None
 
     def read_record_batch(
         self, segment: LeafRangeOrBucket, after: bytes, limit: int
@@ -211,6 +202,7 @@ class MerkleTreeReader:
         """
         if isinstance(segment, LeafRange):
             rows = self._records.records_in_leaf_range(segment, after, limit)
+            found = [row for row in rows if is_record_valid(*row) and is_lasting(row[1])]
         else:
             rows, size_bytes = [], 0
             for document_id, _ in self._records.expiry_entries_in_bucket(segment, after, limit):
@@ -218,7 +210,7 @@ class MerkleTreeReader:
                 size_bytes += len(rows[-1][1])
                 if size_bytes >= SCAN_PAGE_BYTES:
                     break
-        found = [row for row in rows if self._is_valid_and_in_tree_segment(segment, *row)]
+            found = [row for row in rows if self._is_valid_and_in_bucket(segment, *row)]
         return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
 
     def _read_record_or_empty(self, document_id: bytes) -> bytes:
@@ -228,15 +220,13 @@ class MerkleTreeReader:
         except CorruptRecord:
             return b""
 
-    def _is_valid_and_in_tree_segment(
-        self, segment: LeafRangeOrBucket, document_id: bytes, encoded: bytes
+    def _is_valid_and_in_bucket(
+        self, bucket: TimeBucket, document_id: bytes, encoded: bytes
     ) -> bool:
-        if not is_record_valid(document_id, encoded):
-            return False
-        lifetime = lifetime_of(encoded)
-        if isinstance(segment, LeafRange):
-            return lifetime.family is LASTING
-        return self._records.forest.bucket_of(document_id, lifetime) == segment
+        return (
+            is_record_valid(document_id, encoded)
+            and self._records.forest.bucket_of(document_id, lifetime_of(encoded)) == bucket
+        )
 
 
 def encode_tree_segment(segment: LeafRangeOrBucket) -> list[int]:
@@ -251,7 +241,7 @@ def decode_leaf_range(raw: object) -> LeafRange:
 
     Raises ValueError if the range is invalid.
     """
-    first, width = msgspec.convert(raw, tuple[int, int])
+    first, width = msgspec.convert(raw, _LeafRangeFields)
     if (
         width < 1
         or width & (width - 1)

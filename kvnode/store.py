@@ -9,7 +9,7 @@ This module also defines the options and results of the calls. ``check_repeated_
 validates a create whose idempotency key was used before.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal, Protocol, TypeVar
 
@@ -202,6 +202,9 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
     def __len__(self) -> int:
         return len(self.flat) // 2
 
+    def __iter__(self) -> Iterator[tuple[bytes, Record]]:
+        return zip(self.flat[::2], map(decode_without_verifying, self.flat[1::2]), strict=True)
+
     # Slices are not needed.
     def __getitem__(self, index: int) -> tuple[bytes, Record]:  # type: ignore[override]
         return self.flat[2 * index], decode_without_verifying(self.flat[2 * index + 1])
@@ -221,6 +224,10 @@ class UniformWriteResults(Sequence[WriteResult]):
 
     def __len__(self) -> int:
         return len(self._records)
+
+    def __iter__(self) -> Iterator[WriteResult]:
+        for _, record in self._records:
+            yield WriteResult(record, self.acked, self.required, self.copies, self.hints)
 
     def __getitem__(self, index: int) -> WriteResult:  # type: ignore[override]
         return WriteResult(

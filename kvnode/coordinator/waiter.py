@@ -15,21 +15,28 @@ class Waiter:
 
     def __init__(self, context: CoordinatorContext) -> None:
         self._loop, self._now_s = context.loop, context.clock.monotonic_s
-        self._changed: asyncio.Future[None] | None = None
+        #: The future that the waiting task awaits, and the task's condition.
+        self._wait: tuple[asyncio.Future[None], Callable[[], bool]] | None = None
 
     def wake(self) -> None:
-        """Make the waiting task check its condition again."""
-        if self._changed is not None and not self._changed.done():
-            self._changed.set_result(None)
+        """Resume the waiting task if its condition holds. Call this after the state has changed."""
+        if self._wait is not None and self._wait[1]():
+            self._resume()
+
+    def _resume(self) -> None:
+        if self._wait is not None and not self._wait[0].done():
+            self._wait[0].set_result(None)
 
     async def until(self, is_met: Callable[[], bool], until_s: float) -> None:
         """Wait until a condition holds, or until the monotonic time ``until_s``."""
         while not is_met() and (left_s := until_s - self._now_s()) > 0:
-            self._changed = self._loop.create_future()
-            timer = self._loop.call_later(max(left_s, _TIMER_RESOLUTION_S), self.wake)
+            self._wait = self._loop.create_future(), is_met
+            timer = self._loop.call_later(max(left_s, _TIMER_RESOLUTION_S), self._resume)
             try:
-                await self._changed
+                await self._wait[0]
             finally:
+                # The condition refers to the request, which refers to this waiter.
+                self._wait = None
                 timer.cancel()
 
 

@@ -180,8 +180,11 @@ class MergeBatcher:
         for target in targets:
             key = (target.node, target.hint_for, sender_purged, op)
             batch = batches.get(key)
-            if batch is None or not batch.can_hold(size_bytes, count):
-                batch = self._start_new_batch(key)
+            if batch is not None and not batch.can_hold(size_bytes, count):
+                self._send_batch(key, batch)
+                batch = None
+            if batch is None:
+                batch = batches[key] = _Batch()
             batch.fields += flat
             batch.senders.append((sender, target, count))
             batch.size_bytes += size_bytes
@@ -205,14 +208,6 @@ class MergeBatcher:
         if self._flush_handle is not None:
             self._flush_handle.cancel()
             self._send_all_batches()
-
-    def _start_new_batch(self, key: _BatchKey) -> _Batch:
-        """Start a new batch for ``key``. If there is a full batch for that key, send it first."""
-        full = self._batches.get(key)
-        if full is not None:
-            self._send_batch(key, full)
-        batch = self._batches[key] = _Batch()
-        return batch
 
     def _schedule_flush(self) -> None:
         """Schedule the next flush, with a shorter delay if a sender is waiting for the response."""

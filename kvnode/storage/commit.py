@@ -12,7 +12,8 @@ Rules: when a commit starts
    record costs ten times as much in a commit of its own as in a commit of sixteen. Load counts as
    concurrent if one client's write arrived while another client's write was being committed, or if
    a commit held several clients' writes. A single client is therefore never delayed. A large batch
-   of creates is not delayed either, because it has already waited.
+   of creates is not delayed either, because it has already waited. Below a minimum write rate no
+   commit is delayed, because the pause would rarely add a write to the batch.
 3. Commits for which no client waits start at least BACKGROUND_COMMIT_INTERVAL_S apart, at any load.
    A replica whose copy is not needed for the write quorum (W) can thus write more records per
    fsync. Without this delay, the fsyncs of such replicas were half of the cost of a create (three
@@ -40,7 +41,7 @@ Source of rule 6: Rebello et al., "Can Applications Recover from fsync Failures?
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from math import inf
+from math import exp, inf
 from typing import Final, TypeVar
 
 from kvnode.errors import CorruptBlock
@@ -56,6 +57,10 @@ COMMIT_INTERVAL_S: Final = 0.002
 BACKGROUND_COMMIT_INTERVAL_S: Final = 0.008
 #: After concurrent load was last observed, more writes are expected for this long.
 _EXPECT_MORE_WRITES_FOR_S: Final = 0.02
+#: Commits are delayed only if clients have recently waited for at least this many writes per
+#: COMMIT_INTERVAL_S, on average.
+_WRITES_PER_INTERVAL_MIN: Final = 4
+_RECENT_WRITES_MIN: Final = _WRITES_PER_INTERVAL_MIN * _EXPECT_MORE_WRITES_FOR_S / COMMIT_INTERVAL_S
 #: A batch of this size is committed without a pause.
 _COMMIT_NOW_THRESHOLD_BYTES: Final = 256 * 1024
 #: A batch with this many keys is committed without a pause if a client waits for it.
@@ -106,6 +111,7 @@ class Engine(ABC):
         "_pending",
         "_pending_barriers",
         "_pending_bytes",
+        "_recent_writes",
         "_records_in_flight",
         "batch_in_flight",
         "has_failed",
@@ -148,6 +154,9 @@ class Engine(ABC):
         self.native_database: object | None = None
         #: When concurrent load was last seen (rule 2).
         self._last_concurrent_load_s = -inf
+        #: The number of writes in commits for which a client waited. It decays exponentially, with
+        #: the time constant _EXPECT_MORE_WRITES_FOR_S.
+        self._recent_writes = 0.0
         self._commit_started_s = self._commit_ended_s = -inf
         self._average_commit_s = 0.0
 
@@ -252,9 +261,10 @@ class Engine(ABC):
 
     def get_including_uncommitted(self, key: bytes) -> bytes | None:
         """Return a key's newest value, durable or not. Raises CorruptRecord if it is unreadable."""
-        for changes in (self._pending, self.batch_in_flight):
-            if key in changes:
-                return changes[key]
+        if key in self._pending:
+            return self._pending[key]
+        if key in self.batch_in_flight:
+            return self.batch_in_flight[key]
         return self.get(key)
 
     def is_all_durable(self) -> bool:
@@ -298,21 +308,26 @@ class Engine(ABC):
     def put(self, key: bytes, value: bytes) -> None:
         """Add a new value to the pending batch. The last change of a key wins."""
         self._pending[key] = value
-        self._add_pending_bytes(len(key) + len(value))
+        self._pending_bytes += len(key) + len(value)
+        if self._commit_start_handle is None:
+            self._schedule_commit()
 
     def put_all(self, changes: Mapping[bytes, bytes]) -> None:
         """Add several new values to the pending batch."""
         self._pending.update(changes)
-        self._add_pending_bytes(sum(map(len, changes)) + sum(map(len, changes.values())))
+        self._pending_bytes += sum(map(len, changes)) + sum(map(len, changes.values()))
+        if self._commit_start_handle is None:
+            self._schedule_commit()
 
     def delete(self, key: bytes) -> None:
         """Add a deletion to the pending batch. The key may be absent."""
         self._pending[key] = None
-        self._add_pending_bytes(len(key))
+        self._pending_bytes += len(key)
+        if self._commit_start_handle is None:
+            self._schedule_commit()
 
-    def _add_pending_bytes(self, size_bytes: int) -> None:
-        self._pending_bytes += size_bytes
-        if self._commit_start_handle is None and not self.batch_in_flight:
+    def _schedule_commit(self) -> None:
+        if not self.batch_in_flight:
             # The pause depends on the barriers that follow in this tick, so it is chosen later.
             self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)
 
@@ -361,14 +376,20 @@ class Engine(ABC):
             self.has_failed = True
             self._on_failure(error)
             return
-        self._commit_ended_s = self._loop.time()
+        now_s, barriers = self._loop.time(), self._barriers_in_flight
+        self._recent_writes *= exp((self._commit_ended_s - now_s) / _EXPECT_MORE_WRITES_FOR_S)
+        self._commit_ended_s = now_s
         self._average_commit_s += _COMMIT_DURATION_EWMA_WEIGHT * (
-            self._commit_ended_s - self._commit_started_s - self._average_commit_s
+            now_s - self._commit_started_s - self._average_commit_s
         )
-        had_several = self._records_in_flight > 1 and not self._in_flight_has_deferrable_barrier
-        if self._in_flight_has_waiting_client and (self._has_waiting_client or had_several):
-            self._last_concurrent_load_s = self._commit_ended_s
-        barriers = self._barriers_in_flight
+        if self._in_flight_has_waiting_client:
+            # A vote changes no record, but has a barrier.
+            self._recent_writes += max(self._records_in_flight, len(barriers))
+            if self._recent_writes >= _RECENT_WRITES_MIN and (
+                self._has_waiting_client
+                or (self._records_in_flight > 1 and not self._in_flight_has_deferrable_barrier)
+            ):
+                self._last_concurrent_load_s = now_s
         self.batch_in_flight, self._barriers_in_flight = {}, []
         if self._pending:
             self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)

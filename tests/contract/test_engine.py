@@ -315,8 +315,8 @@ def test_lone_write_is_committed_without_a_batching_delay():
 def test_commit_is_delayed_to_batch_concurrent_writers():
     """A commit costs far more than a record in it. A large enough batch is committed at once."""
     disk = Committed()
-    for key in (b"a", b"b", b"c", b"d"):
-        disk.put(key)
+    for number in range(100):
+        disk.put(b"%d" % number)
     disk.loop.run_all()
     disk.put(b"e")
     disk.commit.on_commit_finished(None)
@@ -331,10 +331,25 @@ def test_commit_is_delayed_to_batch_concurrent_writers():
     assert len(disk.begun) == 3
 
 
+@pytest.mark.parametrize(
+    ("writes_per_s", "is_delayed"), [(500, False), (1500, False), (4000, True)]
+)
+def test_overlapping_writes_are_delayed_only_at_a_high_rate(writes_per_s, is_delayed):
+    """At a low rate the pause adds latency, but hardly any writes to the batch."""
+    disk, writes = Committed(), 400
+    for number in range(writes):
+        disk.put(b"%d" % number)
+        if disk.commit.batch_in_flight:
+            disk.commit.on_commit_finished(None)
+        disk.loop.run_until((number + 1) / writes_per_s)
+    assert (max(map(len, disk.begun)) > 1) == is_delayed
+    assert (len(disk.begun) < writes / 2) == is_delayed
+
+
 def test_batching_delay_is_skipped_after_a_slow_commit():
     disk = Committed()
-    for key in (b"a", b"b"):
-        disk.put(key)
+    for number in range(100):
+        disk.put(b"%d" % number)
     disk.loop.run_until(COMMIT_INTERVAL_S)
     disk.commit.on_commit_finished(None)
     disk.put(b"c")

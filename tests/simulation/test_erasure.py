@@ -224,6 +224,21 @@ async def test_oldest_conflict_is_erased_when_the_log_overflows(cluster):
 
 
 @simulated(erasing())
+async def test_fingerprints_of_a_conflict_leave_the_disks(cluster):
+    keep_old_values(cluster)
+    cluster.cut_off("a1")
+    created = [await cluster.create(via, f"body via {via}", key="key") for via in ("a1", "a2")]
+    await cluster.heal()
+    await converge(cluster)
+
+    def in_conflict_log():
+        return [name for name, prefix in traces(cluster.alive(), created[1]) if prefix == "c"]
+
+    assert in_conflict_log()
+    await cluster.until_none(in_conflict_log, 2 * DEADLINE_S)
+
+
+@simulated(erasing())
 async def test_corrupt_record_is_erased_when_it_expires(cluster):
     """Every copy is corrupt, so none can be repaired first."""
     keep_old_values(cluster)

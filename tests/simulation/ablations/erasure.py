@@ -124,7 +124,7 @@ def merged_quarantined_copy_not_marked(patch):
     _skip_marks(patch, Quarantine.remove)
 
 
-@_unmarked("c", _with_conditions(random_history, 22))
+@_unmarked("c", partial(test_erasure.test_fingerprints_of_a_conflict_leave_the_disks, 0))
 def erased_conflict_not_marked(patch):
     _skip_marks(patch, IdempotencyConflictLog.erase_fingerprints)
 

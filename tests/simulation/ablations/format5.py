@@ -1,5 +1,6 @@
 """Ablations for the election of cluster format 5, which runs until an upgrade is finalized."""
 
+import re
 from functools import partial
 
 from kvnode.coordinator.format5 import creates, election
@@ -19,15 +20,25 @@ _LOST = test_idempotency_keys.test_keyed_create_has_an_unknown_outcome_if_replic
 _PAUSED = test_regions.test_conflicting_creates_never_both_succeed_if_one_coordinator_is_paused
 _MOVING = test_rebalancing_safety.test_only_one_conflicting_create_succeeds_while_a_replica_is_added
 _TWO_WINNERS = "both bodies were acknowledged|I9"
+_BOTH_CREATED = r"heard \['created', 'created'\]"
 
 
 def _played(test):
     return in_format(5)(first_failing(test))
 
 
-@instead(
-    Format5Voter, "vote_for_new_records", "I8: |I9: |I12: |'created', 'created'", _played(_RACE)
-)
+@in_format(5)
+def _race_until_both_are_acknowledged():
+    """Skip the seeds in which the race only stores two bodies, which is the weaker violation."""
+    for seed in range(60):
+        try:
+            _RACE(seed)
+        except AssertionError as error:
+            if re.search(_BOTH_CREATED, str(error)):
+                raise
+
+
+@instead(Format5Voter, "vote_for_new_records", _BOTH_CREATED, _race_until_both_are_acknowledged)
 def fast_election_ignores_other_votes(self, original, pairs):
     """A peer stores the record of a fast election although it voted for different content."""
     original(self, pairs)
@@ -47,7 +58,7 @@ async def failed_fast_election_reported_as_not_applied(self, *arguments):
     return await self.create(*arguments)
 
 
-@instead(Format5Votes, "cast", r"heard \['created', 'created'\]", _played(_RACE))
+@instead(Format5Votes, "cast", _BOTH_CREATED, _race_until_both_are_acknowledged)
 def replicas_vote_twice(self, original, document_id, fingerprint, *, counts):
     """A replica votes for every create of a key, even after voting for a different one."""
     original(self, document_id, fingerprint, counts=counts)

@@ -307,11 +307,11 @@ def test_merge_returns_the_stored_record_only_if_the_sender_lacks_part_of_it(
 def test_deferrable_write_is_committed_after_a_longer_batching_delay(
     monkeypatch, deferrable, in_batch
 ):
-    """After a batch of several writes, more are expected."""
+    """After a large batch of writes, more are expected."""
     monkeypatch.setattr(f"{__name__}.COMMIT_S", 0.0)
     life = Life()
-    for document_id in OWN_IDS:
-        life.merge(document_id, LIVE)
+    for document_id in OWN_IDS * 50:
+        life.replica.merge_all([(document_id, encode(document_id, LIVE))], lambda _: None)
     life.loop.run_all()
     ended_s, called_s = life.loop.now_s, list[float]()
     pair = ID, encode(ID, DELETED)

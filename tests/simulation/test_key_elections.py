@@ -43,7 +43,7 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.formats import in_format
 from tests.simulation.run import simulated
 from tests.simulation.test_erasure import on
-from tests.simulation.test_lifecycle import ending, holders
+from tests.simulation.test_lifecycle import RETENTION_S, ending, holders, purged
 from tests.simulation.test_takes import UNREPAIRED, intercept, is_on_probation, moving
 
 OWNERS = A1, A2, A3 = "a1", "a2", "a3"
@@ -386,6 +386,24 @@ async def test_one_take_ends_both_documents_of_a_conflict_between_regions(cluste
     assert await key.get(A1) == "next"
 
 
+@simulated(settings_of(regions="ab", lifecycle=ending().lifecycle))
+async def test_unpurged_delete_from_another_region_removes_a_put_after_its_purge_time(cluster):
+    """The cut blocks the purge, and a tombstone wins until it is purged (lifecycle rule 12)."""
+    key, regional = Key(cluster, "key"), object_quorums(cluster.settings)
+    cluster.cut_off("b")
+    await cluster.delete("b1", key.id, write=2)
+    await asyncio.sleep(RETENTION_S + 1)
+    assert await key.set(A1, "unaware", regional, create_only=False) == "created"
+    await cluster.heal()
+    await cluster.until_none(
+        lambda: [node for node in OWNERS if not cluster.nodes[node].stored(key.id).tombstone], 10.0
+    )
+    assert await key.get(A1, regional) is None
+    assert await key.set(A1, "too early") == "deleted"
+    await purged(cluster, key.id)
+    assert await key.set(A1, "next") == "created"
+
+
 # True outcomes ------------------------------------------------------------------------------------
 
 
@@ -653,6 +671,8 @@ async def test_late_generation_costs_no_more_than_an_early_one(cluster):
             await asyncio.sleep(STEP_S)
             sent.clear()
             assert await key.set(A1, f"{number:03}") == "created"
+            # A replica that lacks the document would move the take off its fast path.
+            await asyncio.sleep(STEP_S)
             assert await key.take(A1) == f"{number:03}"
         await asyncio.sleep(STEP_S)
         return Counter(sent), Counter(

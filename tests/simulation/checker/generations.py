@@ -20,7 +20,8 @@ I41  A delete removes no document that was sent after its response, or that fail
 I1, I3, I9 and I41 need requests that *meet*: both use a majority, in a common region. A session
 gives I1 and I3 at any level. Documents whose elections do not meet may conflict, and the loser has
 no guarantees. Neither has a document that was destroyed (``atlas``). While some clock is wrong
-(``clocks``), a document with a TTL may seem to have expired, but it is not replaced.
+(``clocks``), a document with a TTL may seem to have expired, but it is not replaced. A tombstone
+that has not been purged also removes a later document, if the two requests do not meet.
 """
 
 from itertools import combinations, product
@@ -29,7 +30,7 @@ from math import inf
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from docservice.keys import KeyNotFound, UnchangedPutResult
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
-from kvnode.record import Create, Record, Tombstone, merge, supersedes
+from kvnode.record import Create, Record, Tombstone, merge, presumes_purge_of, supersedes
 from tests.simulation.checker.history import Kind, Violation
 from tests.simulation.checker.outcomes import may_lose_late
 
@@ -138,6 +139,9 @@ class _Key:
         """Yield the times from which a document may be absent or replaced."""
         yield document.expires_s - self.bounds.clock_error_s
         yield from (at_s for one, at_s in self.tombstones.items() if deletes(one, document.create))
+        for tombstone, at_s in self.tombstones.items():
+            if self.wins_until_purged(tombstone, document):
+                yield max(at_s, document.stored_s)
         for rival in self.documents.values():
             if merge(document.record, rival.record).create != document.create and not self.compete(
                 document, rival
@@ -145,6 +149,21 @@ class _Key:
                 yield rival.stored_s
         if any(self.is_destroyed_since(op) for op in document.origins):
             yield document.stored_s
+
+    def wins_until_purged(self, tombstone, document):
+        """Whether a document loses to a tombstone that its create missed (lifecycle rule 12)."""
+        purged_s = self.evidence.purged_tombstones_s.get(self.document_id, {}).get(tombstone, inf)
+        return (
+            presumes_purge_of(document.record, Record(tombstone=tombstone))
+            and document.stored_s < purged_s
+            and any(
+                op.may_delete
+                and not op.refused
+                and op.invoked_s <= self.tombstones[tombstone]
+                and not all(self.meet(op, origin) for origin in document.origins)
+                for op in self.operations
+            )
+        )
 
     def _removes(self, removal, document):
         """Whether an acknowledged delete or take names a document, or should have."""
@@ -337,6 +356,7 @@ def _is_held_by_delete(key, put):
             for later in key.documents.values()
             # A fast clock may have dated a conflict's loser after the tombstone's purge time.
             if later.stored_s > at_s or later.create.generation > tombstone.generation
+            if not key.wins_until_purged(tombstone, later)
             for write in later.writes
         )
         for tombstone, at_s in key.tombstones.items()

@@ -175,7 +175,9 @@ class Programs(Trouble):
         options_of = ReadOptions if kind is Kind.READ else WriteOptions
         options, now_s = options_of(level, sloppy=bool(how.sloppy)), self._cluster.now_s()
         number = len(self._cluster.history) + 1
-        operation = Operation(number, kind, TEST, options, now_s, now_s + deadline_s)
+        operation = Operation(
+            number, kind, TEST, options, now_s, now_s + deadline_s, may_be_retried=True
+        )
         self._cluster.history.append(operation)
         return operation
 

@@ -94,6 +94,13 @@ def test_detects_a_delete_or_take_that_loses_to_its_own_tombstone(kind):
     assert broken(other, lost, tombstones_s=[0.5, 4.5]) == ["I38"]
 
 
+def test_retried_delete_explains_several_tombstones_but_none_from_before_it_was_sent():
+    lost = request(Kind.TAKE, 4, DocumentDeleted())
+    retried = replace(request(Kind.DELETE, 4.3, WriteTimeout("")), may_be_retried=True)
+    assert broken(lost, retried, tombstones_s=[4.4, 4.5]) == []
+    assert broken(lost, retried, tombstones_s=[4.2, 4.5]) == ["I38"]
+
+
 @pytest.mark.parametrize(
     ("kind", "answer", "status", "stuck"),
     [

@@ -9,6 +9,8 @@ I38  Nobody loses to their own request. A create is rejected for its key only if
      used the key, and a rejected delete or take has stored no tombstone.
 """
 
+from math import inf
+
 from docservice.documents import FoundDocument
 from tests.simulation.checker.history import Kind, Violation
 
@@ -69,9 +71,13 @@ def _has_own_tombstone(rejected, deletes, tombstones_s):
     # A test may have cleared the history of the key's previous document.
     since_s, every_s = deletes[0].invoked_s, tombstones_s.get(rejected.document_id, {}).values()
     stored_s = [at_s for at_s in every_s if at_s >= since_s]
+    # Each attempt of a retried delete dates its own tombstone.
+    sources = [
+        (op.invoked_s, inf if op.may_be_retried else 1) for op in deletes if not _has_no_effect(op)
+    ]
     return any(
         sum(earlier_s <= at_s for earlier_s in stored_s)
-        > sum(op.invoked_s <= at_s and not _has_no_effect(op) for op in deletes)
+        > sum(count for invoked_s, count in sources if invoked_s <= at_s)
         for at_s in stored_s
         if rejected.invoked_s <= at_s <= rejected.answered_s
     )

@@ -172,13 +172,15 @@ def _high_priority() -> Iterator[None]:
     """Raise this process's scheduling priority, if that is permitted.
 
     Any delay of the generator would count as server latency. Linux may schedule sessions as groups
-    (autogroup), so the session's priority is raised too. That session may belong to a terminal, so
-    its priority is restored afterwards.
+    (autogroup), so the session's priority is raised too. Both priorities are restored afterwards,
+    and a node that is restarted meanwhile does not inherit them.
     """
     gc.freeze()
     gc.disable()
+    normal = os.getpriority(os.PRIO_PROCESS, 0)
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, _PRIORITY)
+        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
     with suppress(OSError):
         _AUTOGROUP.write_text(str(_PRIORITY), encoding="ascii")
     try:
@@ -186,4 +188,6 @@ def _high_priority() -> Iterator[None]:
     finally:
         with suppress(OSError):
             _AUTOGROUP.write_text("0", encoding="ascii")
+        with suppress(PermissionError):
+            os.setpriority(os.PRIO_PROCESS, 0, normal)
         gc.enable()

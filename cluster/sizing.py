@@ -23,7 +23,7 @@ from kvnode.topology.watching import FULL_MESH_NODES_MAX
 #: docs/internals/performance.md. The costs of a read and a create vary from run to run, so they
 #: only approximate the saturated rows of ``make bench PEERS=1``. A test checks the difference.
 RESOURCE_COST_COEFFICIENTS: Final = {
-    "read": 52.0,  # us of CPU for a read on a replica; bench: read, R=1
+    "read": 48.0,  # us of CPU for a read on a replica; bench: read, R=1
     "hop": 307.0,  # us to forward a read to another node; growth
     "create": 200.0,  # us for a create, on all replicas together; bench: create, W=1
     "ship": 216.0,  # us for a write from another region; growth

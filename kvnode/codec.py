@@ -355,12 +355,6 @@ def lifetime_of(encoded: bytes) -> RecordLifetime:
     return RecordLifetime(family, expires_at_ms, created_at_ms, 0)
 
 
-def is_lasting(encoded: bytes) -> bool:
-    """Return whether a record's family is LASTING. The record must have passed ``verify``."""
-    flags, _, expires_at_ms, _, _ = _FLAGS_AND_TIMESTAMPS_STRUCT.unpack_from(encoded, _FLAGS_OFFSET)
-    return not (flags & _FLAG_TOMBSTONE or expires_at_ms)
-
-
 def time_bucket_of(now_ms: int, bucket_ms: int) -> int:
     """Return the number of the time bucket that contains ``now_ms``."""
     return now_ms // bucket_ms

@@ -172,8 +172,9 @@ def _high_priority() -> Iterator[None]:
     """Raise this process's scheduling priority, if that is permitted.
 
     Any delay of the generator would count as server latency. Linux may schedule sessions as groups
-    (autogroup), so the session's priority is raised too. Both priorities are restored afterwards,
-    and a node that is restarted meanwhile does not inherit them.
+    (autogroup), so the session's priority is raised too. That session may belong to a terminal, so
+    its priority is restored afterwards. No node may inherit the process's priority, or the versions
+    would be measured at different priorities.
     """
     gc.freeze()
     gc.disable()

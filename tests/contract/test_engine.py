@@ -302,13 +302,15 @@ def test_commit_latency_estimate_tracks_slow_disk_and_resets_when_idle():
 def test_lone_write_is_committed_without_a_batching_delay():
     """A delay would dominate its latency. A lone write may have several keys, as a delete does."""
     disk = Committed()
-    for key in (b"a", b"b", b"c"):
+    # Enough writes to exceed the rate below which no commit is delayed.
+    keys = [b"%d" % number for number in range(100)]
+    for key in keys:
         for index in range(4):
             disk.commit.put(key + bytes([index]), b"v")
         disk.put(key)
         disk.loop.run_until(disk.loop.now_s)
         disk.commit.on_commit_finished(None)
-    assert len(disk.begun) == 3
+    assert len(disk.begun) == len(keys)
     assert disk.loop.now_s == 0.0
 
 

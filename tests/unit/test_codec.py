@@ -179,7 +179,6 @@ def test_record_round_trips_through_its_encoding(document_id, record):
         family, expires_or_purge_at_ms, create.created_at_ms, deleted_at_ms
     )
     assert codec.lifetime_of(encoded) == lifetime
-    assert codec.is_lasting(encoded) == (family is codec.LASTING)
     assert codec.has_create(encoded) == (record.create is not None)
     assert codec.has_tombstone(encoded) == (tombstone is not None)
 

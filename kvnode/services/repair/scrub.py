@@ -25,7 +25,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.codec import LASTING, is_lasting, lifetime_of, verify
+from kvnode.codec import LASTING, lifetime_of, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import DIGEST_BYTES, LeafRange, digest_of, leaf_number_of
@@ -178,7 +178,7 @@ class Scrub(ServiceBase):
                     )
                 unverifiable[leaf_number_of(document_id)] = None
                 continue
-            if is_lasting(encoded):
+            if lifetime_of(encoded).family is LASTING:
                 digests[leaf_number_of(document_id) - first] ^= digest_of(document_id, encoded)
         for tail in self._replica.records.forest.differing_leaves(first, digests):
             if tail not in unverifiable and self._replica.records.correct_leaf_digest(

@@ -27,9 +27,9 @@ import msgspec
 from kvnode.codec import (
     DELETED,
     EXPIRING,
+    LASTING,
     PLAIN_RECORD_BYTES_MAX,
     LifetimeFamily,
-    is_lasting,
     lifetime_of,
 )
 from kvnode.errors import CorruptRecord
@@ -202,7 +202,6 @@ class MerkleTreeReader:
         """
         if isinstance(segment, LeafRange):
             rows = self._records.records_in_leaf_range(segment, after, limit)
-            found = [row for row in rows if is_record_valid(*row) and is_lasting(row[1])]
         else:
             rows, size_bytes = [], 0
             for document_id, _ in self._records.expiry_entries_in_bucket(segment, after, limit):
@@ -210,7 +209,7 @@ class MerkleTreeReader:
                 size_bytes += len(rows[-1][1])
                 if size_bytes >= SCAN_PAGE_BYTES:
                     break
-            found = [row for row in rows if self._is_valid_and_in_bucket(segment, *row)]
+        found = [row for row in rows if self._is_valid_and_in_tree_segment(segment, *row)]
         return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
 
     def _read_record_or_empty(self, document_id: bytes) -> bytes:
@@ -220,13 +219,15 @@ class MerkleTreeReader:
         except CorruptRecord:
             return b""
 
-    def _is_valid_and_in_bucket(
-        self, bucket: TimeBucket, document_id: bytes, encoded: bytes
+    def _is_valid_and_in_tree_segment(
+        self, segment: LeafRangeOrBucket, document_id: bytes, encoded: bytes
     ) -> bool:
-        return (
-            is_record_valid(document_id, encoded)
-            and self._records.forest.bucket_of(document_id, lifetime_of(encoded)) == bucket
-        )
+        if not is_record_valid(document_id, encoded):
+            return False
+        lifetime = lifetime_of(encoded)
+        if isinstance(segment, LeafRange):
+            return lifetime.family is LASTING
+        return self._records.forest.bucket_of(document_id, lifetime) == segment
 
 
 def encode_tree_segment(segment: LeafRangeOrBucket) -> list[int]:

@@ -217,3 +217,15 @@ async def test_rebalancing_alone_transfers_all_moved_partitions(cluster):
     await changed(cluster)
     await is_whole(cluster)
     assert strays(cluster) == []
+
+
+@simulated(alone(partitions=64, hints=NO_HINTS), seeds=2)
+async def test_concurrent_repairs_of_a_returning_node_rarely_transfer_a_record_twice(cluster):
+    """Both peers have a pending repair for the node, and the node catches up with both."""
+    missed = 256
+    await cluster.lose("a3")
+    for number in range(missed):
+        await cluster.create(f"a{1 + number % 2}", f"missed {number}", write=2)
+    await cluster.restart("a3")
+    await cluster.until_none(lambda: unlevel(cluster), _WITHIN_S)
+    assert missed <= repairs(cluster) < 1.25 * missed

@@ -70,8 +70,8 @@ class Region:
             await self.service.run_once()
             await asyncio.sleep(0.1)
 
-    async def fill(self, count):
-        ids = [DocumentId(bytes(13) + n.to_bytes(1, "big") + bytes([n, 0])) for n in range(count)]
+    async def fill(self, count, first=0):
+        ids = [DocumentId(bytes(13) + bytes([n, n, 0])) for n in range(first, first + count)]
         for one in ids:
             self.nodes[A1].join(one, Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16)))
         await self.replica.wait_until_durable()
@@ -330,12 +330,13 @@ async def test_repair_round_is_not_complete_while_a_partition_still_differs():
     The next round may still complete.
     """
     region = Region()
-    ids = await region.fill(3)
+    order = region.ledger.in_repair_order(range(PARTITIONS))
+    ids = await region.fill(3, order[0] * 256 // PARTITIONS)
     await region.service.run_once()
-    region.nodes[A2].replica.set_fenced(0, True)
+    region.nodes[A2].replica.set_fenced(order[0], True)
     job = region.service.repair_now()
     await region.service.run_once()
-    assert [*region.service.rounds[A2].remaining_partitions] == [*range(16, PARTITIONS), 0], (
+    assert [*region.service.rounds[A2].remaining_partitions] == [*order[16:], order[0]], (
         "it is the last now"
     )
     await region.run(30.0)
@@ -348,7 +349,7 @@ async def test_repair_round_is_not_complete_while_a_partition_still_differs():
     assert all(region.nodes[A2].stored(one) for one in ids), "it was repaired all the same"
     repaired = [event for event, _ in region.events]
     assert repaired == ["replica.repaired"] * 2
-    region.nodes[A2].replica.set_fenced(0, False)
+    region.nodes[A2].replica.set_fenced(order[0], False)
     began_ms = region.clock.wall_ms()
     await region.run(1.5 * INTERVAL_S)
     assert region.service.rounds[A2].last_complete_round_start_ms > began_ms

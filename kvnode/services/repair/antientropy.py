@@ -25,7 +25,7 @@ from kvnode.services.jobs import Job, JobState
 from kvnode.services.repair.exchange import RepairAborted, RepairSession, RepairStats
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import RunOutcome
-from kvnode.topology.ids import NodeId
+from kvnode.topology.ids import NodeId, PartitionId
 
 #: Partitions compared per call of ``run_once``.
 _PARTITIONS_PER_RUN: Final = 16
@@ -39,7 +39,7 @@ class PeerRepairSchedule(msgspec.Struct):
     """The schedule and progress of the repair rounds with one peer."""
 
     #: The partitions that both nodes replicate.
-    shared_partitions: tuple[int, ...]
+    shared_partitions: tuple[PartitionId, ...]
     interval_s: float
     #: The monotonic time since which this node has been running and has had this peer.
     peer_since_s: float
@@ -92,7 +92,9 @@ class AntiEntropy(ServiceBase):
 
         A repair round that is in progress skips the partitions that are no longer shared.
         """
-        shared: dict[NodeId, list[int]] = {peer: [] for peer in self._get_rebalancing_peers()}
+        shared: dict[NodeId, list[PartitionId]] = {
+            peer: [] for peer in self._get_rebalancing_peers()
+        }
         for partition in self._rings.partitions_of(self._node):
             for peer in self._rings.owners(partition):
                 if peer != self._node:
@@ -194,7 +196,8 @@ class AntiEntropy(ServiceBase):
 
     async def _continue_round(self, peer: NodeId, round_: PeerRepairSchedule) -> None:
         if not round_.remaining_partitions:
-            round_.remaining_partitions.extend(round_.shared_partitions)
+            ordered = self._ledger.in_repair_order(round_.shared_partitions)
+            round_.remaining_partitions.extend(ordered)
             round_.failed_attempts_by_partition.clear()
             round_.current_round_start_ms = self._clock.wall_ms()
         batch = [

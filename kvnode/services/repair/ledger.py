@@ -27,9 +27,15 @@ Rules
    wait for each other, because both can rebuild from a healthy third. Replicas in other regions are
    sources too, so a region that has lost all its disks is rebuilt from another.
 6. If all replicas are fenced, there is no source to rebuild from, and an operator must choose one.
+7. Each node repairs partitions in its own pseudorandom order. When a node returns, it and all its
+   peers start to repair the same partitions at the same time. In a common order, they would all
+   transfer the same records. Different starting points are not enough, because a node skips the
+   partitions that are repaired, and so catches up with the node ahead. Fenced partitions are
+   rebuilt in key order, which leaves LevelDB less to compact.
 """
 
 from collections.abc import Container, Iterable, Mapping, Sequence
+from hashlib import blake2b
 from math import inf
 from typing import Any, Final
 
@@ -75,6 +81,15 @@ class RepairLedger(ServiceBase):
         self._rebuild_results_by_partition: dict[int, dict[NodeId, bool]] = {}
         #: For each peer and partition, the time of the last priority repair.
         self._last_attempt_at_s: dict[NodeId, dict[int, float]] = {}
+        #: The sort key of each partition in this node's repair order (rule 7).
+        self._repair_order_keys = [
+            blake2b(f"{self._node}/{partition}".encode(), digest_size=8).digest()
+            for partition in range(self._rings.partitions)
+        ]
+
+    def in_repair_order(self, partitions: Iterable[PartitionId]) -> list[PartitionId]:
+        """Return partitions in the order in which this node repairs them (rule 7)."""
+        return sorted(partitions, key=self._repair_order_keys.__getitem__)
 
     def was_repaired_since(self, partition: int, peer: NodeId, since: int) -> bool:
         """Return whether a partition was fully repaired with a peer after a given point.
@@ -173,7 +188,7 @@ class RepairLedger(ServiceBase):
             for partition in self.fenced_partitions()
             if partition in shared
             and not self._rebuild_results_by_partition.get(partition, {}).get(peer, False)
-        ] or self.partitions_awaiting_repair(peer)
+        ] or self.in_repair_order(self.partitions_awaiting_repair(peer))
         # Retries are delayed, because an attempt can keep failing: the peer may be fenced or
         # unresponsive, or clients may be writing to the partition.
         attempted_s = self._last_attempt_at_s.setdefault(peer, {})

@@ -202,11 +202,8 @@ async def test_delete_known_only_to_a_returning_node_is_not_lost(cluster):
     await purged(cluster, created.document_id)
 
 
-@simulated(ending(4), seeds=2)
-async def test_hint_on_an_old_disk_is_quarantined_and_not_served_if_its_document_was_purged(
-    cluster,
-):
-    """A restored directory contains a hint for a document that was deleted and purged long ago."""
+async def plant_hint_of_purged_document(cluster, *, age_s=0.0):
+    """Purge a document, then stop the node that is not its owner and put a hint on its disk."""
     created = await cluster.create("a1", "deleted for good", write=3)
     document_id, record = created.document_id, cluster.nodes["a1"].stored(created.document_id)
     assert record is not None
@@ -215,12 +212,31 @@ async def test_hint_on_an_old_disk_is_quarantined_and_not_served_if_its_document
     await cluster.delete(target, document_id, write=3)
     await purged(cluster, document_id)
     cluster.kill(outsider)
-    now_ms = cluster.nodes[outsider].clock.wall_ms()
-    hint = encode_hint(now_ms, encode(document_id, record))
+    held_ms = cluster.nodes[outsider].clock.wall_ms() - int(1000 * age_s)
+    hint = encode_hint(held_ms, encode(document_id, record))
     key = hint_key(NodeId(target), document_id)
     cluster.nodes[outsider].disk.values[key] = hint
     cluster.nodes[outsider].disk.sorted_keys.append(key)
     cluster.nodes[outsider].disk.sorted_keys.sort()
+    return document_id, outsider, target
+
+
+@simulated(ending(4), seeds=2)
+async def test_isolated_node_does_not_serve_an_old_hint_of_a_purged_document(cluster):
+    document_id, outsider, _ = await plant_hint_of_purged_document(cluster, age_s=RETENTION_S)
+    cluster.loop.network.partition([outsider], cluster.owners(document_id))
+    cluster.nodes[outsider].start()
+    await asyncio.sleep(2 * HEARTBEAT_TIMEOUT_S)
+    with pytest.raises(Unavailable):
+        await cluster.read(outsider, document_id)
+
+
+@simulated(ending(4), seeds=2)
+async def test_hint_on_an_old_disk_is_quarantined_and_not_served_if_its_document_was_purged(
+    cluster,
+):
+    """A restored directory contains a hint for a document that was deleted and purged long ago."""
+    document_id, outsider, target = await plant_hint_of_purged_document(cluster)
     await cluster.restart(outsider)
     quarantine = cluster.nodes[target].serving.replica.quarantine
     await cluster.until(

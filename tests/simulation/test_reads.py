@@ -128,6 +128,16 @@ async def test_write_stored_only_as_hints_is_readable_while_all_replicas_are_dow
 
 
 @simulated(settings_of(5), seeds=2)
+async def test_fallback_nodes_cannot_report_a_document_as_absent(cluster):
+    owners = ("a1", "a2", "a3")
+    created = await cluster.create("a1", "only on its owners", key=cluster.key_of(*owners), write=3)
+    await cluster.lose(*owners)
+    for via in ("a4", "a5", DOCS):
+        with pytest.raises(Unavailable):
+            await cluster.read(via, created.document_id)
+
+
+@simulated(settings_of(5), seeds=2)
 async def test_hint_on_a_fallback_node_is_not_served_after_the_document_is_deleted(cluster):
     """The hint has the create, the owners have the tombstone (scenario 2).
 

@@ -24,7 +24,12 @@ from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.rings import Rings
-from tests.simulation import test_region_loss, test_regions, test_undelivered_erasures
+from tests.simulation import (
+    test_lifecycle,
+    test_region_loss,
+    test_regions,
+    test_undelivered_erasures,
+)
 from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_returns
 
@@ -197,8 +202,7 @@ def fenced_replicas_acknowledge_remote_writes(self, original, *what, vouched=Fal
 _CALM = test_region_loss.test_healthy_region_declared_gone_stops_serving_until_readmitted
 _WRONG = test_region_loss.test_wrongly_declaring_a_region_gone_resurrects_nothing
 _BACK = test_region_loss.test_lost_region_is_fully_rebuilt_when_it_returns
-
-_WHATEVER = test_region_loss.test_region_declared_gone_resurrects_nothing_under_random_faults
+_OLD_HINT = test_lifecycle.test_isolated_node_does_not_serve_an_old_hint_of_a_purged_document
 
 
 @ablation("I22.*know nothing", partial(_CALM, 0))
@@ -225,7 +229,7 @@ def returning_region_not_repaired(self, region, since_ms):
     """No repair is scheduled for the writes that a region missed while it was declared gone."""
 
 
-@instead(Replica, "record_from_hints", "I4: back after it was purged", lambda: _WHATEVER(51))
+@instead(Replica, "record_from_hints", "DID NOT RAISE Unavailable", first_failing(_OLD_HINT))
 def hints_of_purged_documents_served(self, _, document_id):
     """A node serves a document from a hint, although it may have been purged since."""
     return self.hints.merge_hints_for_document(document_id, 0)

@@ -161,7 +161,12 @@ def absence_guessed_from_one_replica(self, original, required, copies, queryable
     self.absent_responses_required = required
 
 
-@instead(Replica, "fetch", "I2: ", played(random_history, 0))
+@instead(
+    Replica,
+    "fetch",
+    "a majority of its replicas do not have it",
+    first_failing(test_reads.test_fallback_nodes_cannot_report_a_document_as_absent),
+)
 def fallback_nodes_report_absence(self, original, document_id, known):
     """A fallback node that holds no hint reports the document as absent."""
     result, encoded = original(self, document_id, known)

@@ -18,7 +18,7 @@ from kvnode.services.repair.exchange import RepairAborted, RepairSession
 from kvnode.storage.keys import TimeBucket, expiry_index_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
-from tests.support.owners import LoopClock, Owner, Wire
+from tests.support.owners import LoopClock, Owner, Wire, virtually
 
 PARTITIONS = 2
 HERE, THERE = NodeId("a1"), NodeId("a2")
@@ -379,3 +379,20 @@ async def test_fenced_replica_receives_records_but_sends_none(fenced):
     two.wire.sent.clear()
     await two.compare()
     assert two.wire.sent == [(THERE, Op.COMPARE)], "neither has anything to believe"
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_repair_pauses_for_clients_unless_it_rebuilds_the_partition(is_fenced):
+    @virtually
+    async def check():
+        leaves = 200
+        ids = [DocumentId(bytes(14) + leaf.to_bytes(2, "big")) for leaf in range(leaves)]
+        two = Two(dict.fromkeys(ids, (None, ALONE)))
+        two.here.replica.set_fenced(0, is_fenced)
+        started_s = two.clock.monotonic_s()
+        await two.compare()
+        took_s = two.clock.monotonic_s() - started_s
+        assert two.wrong() == []
+        assert (took_s >= leaves / exchange._PAGES_PER_PAUSE * exchange._PAUSE_S) != is_fenced
+
+    check()

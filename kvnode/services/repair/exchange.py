@@ -23,6 +23,9 @@ Rules
    partition counts as repaired only if no transfer failed.
 6. A record that can't be merged because either copy is from a newer release does not count as a
    failure. Otherwise its partition could never be rebuilt or handed over.
+7. A session pauses between pages, so that both nodes have time for their clients. The throttle
+   pauses only between sessions, and one session can keep an event loop busy for hundreds of
+   milliseconds. A rebuild does not pause, because its partition lacks a replica until it ends.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
 """
@@ -65,6 +68,10 @@ _RECORDS_PER_BATCH: Final = 128
 _FIRST_FETCH_RECORDS: Final = 8
 #: The number of pages that are prefetched.
 _PREFETCHED_PAGES: Final = 16
+#: The pause of rule 7, which is the resolution of the event loop's timers, and how often it occurs.
+#: A page usually holds a few records.
+_PAUSE_S: Final = 0.001
+_PAGES_PER_PAUSE: Final = 2
 #: The most Merkle tree nodes in one request.
 _TREE_NODES_PER_REQUEST: Final = 1024
 #: The estimated message size per Merkle tree root, tree node or time bucket.
@@ -231,10 +238,13 @@ class RepairSession(ServiceBase):
         segments = deque(
             await self._differing_leaves_and_buckets(partition, first_unexpired_bucket)
         )
-        difference, succeeded = RecordDifferences(), True
+        difference, succeeded, page_count = RecordDifferences(), True, 0
         async with aclosing(self._iter_local_and_peer_pages(segments)) as pages:
             async for ours, theirs in pages:
                 difference.add(ours, theirs, push=push, pull=pull)
+                page_count += 1
+                if page_count % _PAGES_PER_PAUSE == 0 and not self._replica.fenced[partition]:
+                    await asyncio.sleep(_PAUSE_S)
                 if not difference.is_batch_full:
                     continue
                 succeeded &= await self._reconcile_differences(partition, difference, pull=pull)

@@ -80,7 +80,7 @@ class SimTransport(transports._FlowControlMixin):
             case Signal.RESET:
                 self._reset_arrived = True
                 self._wake_writer()
-            case _:
+            case _ if not self._reset_arrived:
                 self._arrived += part
         self._wake_reader()
 

@@ -143,6 +143,22 @@ async def test_reset_between_two_machines_breaks_their_connections_at_both_ends(
 
 
 @two_machines
+async def test_connection_that_breaks_off_delivers_a_prefix_of_the_data(loop, client, server):
+    """The sender keeps writing until it learns of the reset. Those bytes must not follow a gap."""
+    lines = [b"%099d\n" % number for number in range(100)]
+    client.transport.pause_reading()
+    loop.network.break_off("a", "b")
+    for line in lines:
+        if not server.lost:
+            server.transport.write(line)
+        await asyncio.sleep(SETTLED_S / len(lines) / 10)
+    await asyncio.sleep(SETTLED_S)
+    client.transport.resume_reading()
+    await client.until(client.was_reset)
+    assert b"".join(lines).startswith(client.received)
+
+
+@two_machines
 async def test_peer_of_a_killed_process_receives_its_last_data_and_then_a_reset(
     loop, client, server
 ):

@@ -24,8 +24,8 @@ Rules
 6. A record that can't be merged because either copy is from a newer release does not count as a
    failure. Otherwise its partition could never be rebuilt or handed over.
 7. A session pauses between pages, so that both nodes have time for their clients. The throttle
-   pauses only between sessions, and one session can keep an event loop busy for hundreds of
-   milliseconds. A rebuild does not pause, because its partition lacks a replica until it ends.
+   is not enough, because it pauses only between sessions, and a session can read thousands of
+   pages. A rebuild does not pause, because its partition lacks a replica until it ends.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
 """
@@ -68,9 +68,9 @@ _RECORDS_PER_BATCH: Final = 128
 _FIRST_FETCH_RECORDS: Final = 8
 #: The number of pages that are prefetched.
 _PREFETCHED_PAGES: Final = 16
-#: The pause of rule 7, which is the resolution of the event loop's timers, and how often it occurs.
-#: A page usually holds a few records.
+#: The length of a pause (rule 7). The event loop's timers allow no shorter one.
 _PAUSE_S: Final = 0.001
+#: The number of pages between two pauses. A page usually holds a few records.
 _PAGES_PER_PAUSE: Final = 2
 #: The most Merkle tree nodes in one request.
 _TREE_NODES_PER_REQUEST: Final = 1024

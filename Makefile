@@ -101,11 +101,16 @@ plain: ## Remove the native core until the next build
 ##@ Tests
 
 .PHONY: test
-test: $(INSTALLED_TEST) ## Run the tests, on all cores
-	@$(PYTEST) -m "not long"
+test: $(INSTALLED_TEST) ## Run the quick tests, on all cores
+	@$(PYTEST) -m "not slow and not long"
+	@echo "These were the quick tests. To run the rest: make test-slow"
+
+.PHONY: test-slow
+test-slow: $(INSTALLED_TEST) ## Run the tests that CI runs in addition to `make test`
+	@$(PYTEST) -m "slow and not long"
 
 .PHONY: test-long
-test-long: $(INSTALLED_DEV) ## Run the tests that are too slow for `make test`
+test-long: $(INSTALLED_DEV) ## Run the tests that are too slow for every change
 	@$(PYTEST) -m long
 
 .PHONY: test-fast

@@ -27,7 +27,7 @@ from cluster.terminal import escape_control_characters, print_text
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import Finding, Severity, describe_finding, group_findings
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
+from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_event_fields
 from kvnode.views.pasting import CommandRewriter, wrap_text
 
 _LAST_COLUMN_WIDTH_MIN: Final = 24
@@ -200,10 +200,10 @@ def format_log_event(node: str, event: Mapping[str, Any]) -> Text:
     """
     at = datetime.fromisoformat(event["timestamp"]).astimezone(UTC)
     day = "" if at.date() == datetime.now(UTC).date() else f"{at:%Y-%m-%d} "
-    fields = [
-        f"{name}={value}" for name, value in event.items() if name not in _LOG_LINE_PREFIX_FIELDS
-    ]
-    message = escape_control_characters(f"{event['event']:<20} {' '.join(fields)}".rstrip())
+    fields = format_event_fields(
+        {name: value for name, value in event.items() if name not in _LOG_LINE_PREFIX_FIELDS}
+    )
+    message = escape_control_characters(f"{event['event']:<20} {fields}".rstrip())
     style = _LEVEL_COLOURS.get(event.get("level", ""), "")
     return Text.assemble((f"{day}{at:%H:%M:%S.%f}"[:-3], "dim"), f" {node:<4} ", (message, style))
 

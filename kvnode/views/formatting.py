@@ -1,6 +1,7 @@
 """Formats names, counts, durations, sizes and times for display."""
 
-from collections.abc import Sequence
+import json
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
@@ -61,3 +62,21 @@ def format_iso_time(wall_ms: int) -> str:
 def format_time(wall_ms: int) -> str:
     """Format a Unix time in milliseconds as ``YYYY-MM-DD HH:MM:SS`` in UTC."""
     return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}"
+
+
+def format_event_fields(fields: Mapping[str, object]) -> str:
+    """Format a log event's fields as ``peers=a1,a2 limits.bytes=5``, without the empty ones."""
+    parts = []
+    for name, value in fields.items():
+        if isinstance(value, dict):
+            parts.append(
+                format_event_fields({f"{name}.{key}": item for key, item in value.items()})
+            )
+        elif value not in (None, "", []):
+            items = value if isinstance(value, list) else [value]
+            parts.append(f"{name}={','.join(map(_format_json_value, items))}")
+    return " ".join(filter(None, parts))
+
+
+def _format_json_value(value: object) -> str:
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

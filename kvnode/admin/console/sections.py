@@ -22,6 +22,7 @@ from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
     format_count,
     format_duration,
+    format_event_fields,
     format_size,
 )
 from kvnode.views.nodes import DocumentReplicasView
@@ -335,7 +336,7 @@ def _render_event_list(events: Sequence[ParsedLogEvent]) -> str:
 
 def render_event(event: ParsedLogEvent) -> str:
     """Render one log event as a list item."""
-    fields = " ".join(f"{name}={value}" for name, value in event.fields.items())
+    fields = format_event_fields(event.fields)
     return (
         f'<li class="{escape(event.level)}"><time>{escape(event.timestamp[11:23])}</time> '
         f"<b>{escape(event.node)}</b> <code>{escape(event.name)}</code> "

@@ -128,6 +128,8 @@ backup:
   # A backup that takes longer is stopped, and the next one resumes it. The default is 23 hours.
   deadlineSeconds: null
   size: ""
+  # The volume's StorageClass, which needs the mount option discard too. With storage.provisioner,
+  # the default is the chart's own class.
   class: ""
   # For example s3://BUCKET/PREFIX.
   url: ""

@@ -7,7 +7,15 @@ kind: PersistentVolumeClaim
 metadata: {{- include "stele.metadata" (dict "root" . "component" "backup" "suffix" "-backup" "annotations" (dict "helm.sh/resource-policy" "keep" "argocd.argoproj.io/sync-options" "Prune=false,Delete=false")) | nindent 2 }}
 spec:
   accessModes: [ReadWriteOnce]
-  {{- with $backup.class }}
+  {{- $class := $backup.class }}
+  {{- if and (not $class) .Values.storage.provisioner }}
+  {{- $class = include "stele.storageClass" . }}
+  {{- /* A claim's class is immutable, so an existing claim keeps it. */}}
+  {{- with lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim }}
+  {{- $class = .spec.storageClassName }}
+  {{- end }}
+  {{- end }}
+  {{- with $class }}
   storageClassName: {{ quote . }}
   {{- end }}
   resources: {requests: {storage: {{ quote $backup.size }}}}

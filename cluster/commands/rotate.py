@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from cluster.commands.options import (
     ClusterDirectoryOption,
@@ -15,7 +16,7 @@ from cluster.commands.options import (
     parse_address,
 )
 from cluster.commands.tables import AutoFitTable, Printable
-from cluster.directory import nodes_by_name
+from cluster.directory import OPERATOR_CREDENTIALS_FILE, nodes_by_name
 from cluster.hosts import members
 from cluster.hosts.files import CA_CERTIFICATE_FILE, CA_KEY_FILE, ClusterFiles
 from cluster.hosts.rotation import Progress, Rotation, fetch_progress, service_endpoints
@@ -116,7 +117,12 @@ class RotationInvocation(Invocation):
             output.append(f"\nThen repeat {command}.")
             output += ["To continue without them, add --force."] * (progress.phase != "complete")
         elif progress.done:
-            output += next_steps
+            # This request uses the operator's renewed file, so its predecessor is not listed.
+            files = fetch_progress(
+                self.var, _parse_services(self, self._services)
+            ).old_operator_files
+            progress = replace(progress, old_operator_files=files)
+            output += [*_describe_old_operator_files(progress), *next_steps]
         else:
             output.append(f"The files have changed. Save them, and continue with {command}.")
         self.print_final_result(progress, *output, exit_code=is_blocked)
@@ -147,10 +153,12 @@ def start(
         "start",
         "\nThe old credentials work until you finish the rotation. Next:",
         f"1. Give applications and your own load balancers {root / CA_CERTIFICATE_FILE}, which now "
-        "has both CAs.",
+        "has both CAs. Stele's Python clients reread the file; restart other programs. Java's "
+        "keytool imports only a file's first certificate, so split the file and import both.",
         "2. Give each application a new token under its present name, and each other operator a "
         "new file (`stele operator new NAME`).",
-        f"3. Run `stele rotate finish{call.lasting_options}`.",
+        f"3. Replace every copy of {root / OPERATOR_CREDENTIALS_FILE}, such as the backup host's.",
+        f"4. Run `stele rotate finish{call.lasting_options}`.",
     )
 
 
@@ -169,17 +177,18 @@ def finish(call: RotationInvocation) -> None:
         "finish",
         f"\nThe rotation is complete{exception}. Next:",
         f"1. Back up {root / CA_KEY_FILE}, because earlier copies are obsolete.",
-        f"2. Give applications and your own load balancers {root / CA_CERTIFICATE_FILE} again, so "
-        "that they stop trusting the old CA.",
+        f"2. Give applications and your own load balancers {root / CA_CERTIFICATE_FILE} again, and "
+        "restart them, so that they stop trusting the old CA.",
     )
 
 
 def status(call: Invocation, services: ServicesOption = None) -> None:
-    """Show a rotation's phase, and the old tokens that are still in use."""
+    """Show a rotation's phase, and the old tokens and operator files that are still in use."""
     progress = fetch_progress(call.var, _parse_services(call, services))
     stage = Stage(progress.generation, progress.phase)
     state = "a rotation is in progress" if stage.is_rotating else "no rotation is in progress"
     output: list[Printable] = [f"{state}; the credentials are of {stage}"]
+    output += _describe_old_operator_files(progress)
     if stage.generation and not progress.done:
         output += [*_describe_lagging(call, progress, set()), *_describe_old_tokens(call, progress)]
         if not progress.old_tokens:
@@ -219,6 +228,19 @@ def _describe_lagging(
             if name not in skipped and progress.phase != "complete":
                 advice = f"if it is down, run `stele start {name}`; otherwise {advice}"
         yield f"\n{name} {reason}; {advice}"
+
+
+def _describe_old_operator_files(progress: Progress) -> Iterator[Printable]:
+    if not progress.old_operator_files:
+        return
+    rows = [
+        (use.name, use.client, f"{format_duration(use.idle_s)} ago")
+        for use in progress.old_operator_files
+    ]
+    yield ""
+    yield AutoFitTable(("old operator file in use", "client", "last used"), rows)
+    fate = "no longer work" if progress.phase == "complete" else "stop working when you finish"
+    yield (f"\nReplace these files, which {fate}. Scheduled backups may depend on one of them.")
 
 
 def _describe_old_tokens(call: Invocation, progress: Progress) -> Iterator[Printable]:

@@ -35,6 +35,7 @@ from cluster.hosts.rotation_status import (
     credentials_request,
     fetch_reports,
     find_lagging,
+    old_operator_files,
     received_views,
     used_tokens,
 )
@@ -48,7 +49,7 @@ from kvnode.security.identity import CA_KEY_HOLDER_PREFIX
 from kvnode.security.trust import ROTATION_FORMAT, Phase, Stage
 from kvnode.topology.formats import UpgradeView
 from kvnode.topology.settings import NodeSettings, host_and_port
-from kvnode.views.credentials import CredentialsUpdate, CredentialsView, TokenUse
+from kvnode.views.credentials import CredentialsUpdate, CredentialsView, OperatorFileUse, TokenUse
 from kvnode.views.formatting import format_count
 
 #: How long to wait without progress. A process that shares a node's file reloads it in this time.
@@ -67,6 +68,8 @@ class Progress(msgspec.Struct, frozen=True):
     lagging: dict[str, str] = {}
     #: The tokens in use that the end of the rotation invalidates.
     old_tokens: list[TokenUse] = []
+    #: The operator files in use that it invalidates. They do not delay the rotation.
+    old_operator_files: list[OperatorFileUse] = []
 
 
 def service_endpoints(
@@ -88,7 +91,8 @@ def fetch_progress(var: ClusterDirectory, services: Sequence[NodeSettings] = ())
     # Another operator may have started a rotation.
     stage = max([stage, *(view.stage for view in received_views(reports))], key=lambda s: s.number)
     done = not (stage.is_rotating or lagging)
-    return Progress(stage.generation, stage.phase, done, lagging, _old_tokens(reports, stage))
+    tokens, files = _old_tokens(reports, stage), old_operator_files(reports, stage.generation)
+    return Progress(stage.generation, stage.phase, done, lagging, tokens, files)
 
 
 def _old_tokens(reports: Reports, stage: Stage) -> list[TokenUse]:

@@ -13,7 +13,7 @@ from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
 from kvnode.security.trust import Stage, newest_authority_fingerprint
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.credentials import CredentialsView, TokenUse, tokens_in_use
+from kvnode.views.credentials import CredentialsView, OperatorFileUse, TokenUse, tokens_in_use
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.formatting import format_duration
 
@@ -68,10 +68,25 @@ def used_tokens(reports: Reports) -> list[TokenUse]:
     return tokens_in_use(use for view in received_views(reports) for use in view.tokens)
 
 
+def old_operator_files(reports: Reports, generation: int) -> list[OperatorFileUse]:
+    """Return the latest use of each operator file that is older than ``generation``."""
+    uses = (use for view in received_views(reports) for use in view.operator_files)
+    latest = {
+        (use.name, use.client): use
+        for use in sorted(uses, key=lambda use: -use.idle_s)
+        if use.generation < generation
+    }
+    return [latest[key] for key in sorted(latest)]
+
+
 def token_arguments(use: TokenUse) -> str:
     """Return the arguments of ``stele token new`` that replace a token."""
     tenant = ["--tenant", use.tenant] if use.tenant else []
-    return shlex.join([use.name, "--allow", ",".join(use.scopes), *tenant])
+    # Earlier releases issued tenants' tokens with ``operate``, which now grants them only metrics.
+    scopes = dict.fromkeys(
+        "metrics" if tenant and scope == "operate" else scope for scope in use.scopes
+    )
+    return shlex.join([use.name, "--allow", ",".join(scopes), *tenant])
 
 
 def repeatable_step(stage: Stage) -> str:

@@ -118,6 +118,11 @@ def issue_token(node: Node, request: _TokenRequest, operator: Grant | None = Non
             f"invalid token lifetime of {request.lifetime_days:g} days; use a positive number up "
             f"to {_TOKEN_LIFETIME_DAYS_MAX}"
         )
+    if request.tenant and Scope.OPERATE in request.scopes:
+        raise MalformedAdminRequest(
+            f"a token for the tenant {request.tenant!r} cannot have the scope operate, which gives "
+            "access to all tenants; omit the scope or the tenant"
+        )
     issued_s = node.access.next_token_issue_time_s(request.name, now_s)
     expires_s = now_s + request.lifetime_days * _DAY_S
     if issued_s > now_s + ISSUER_CLOCK_SKEW_MAX_S:
@@ -141,8 +146,14 @@ def issue_token(node: Node, request: _TokenRequest, operator: Grant | None = Non
         tenant=grant.tenant,
         allow=sorted(grant.scopes),
         expires_at=_iso_time(grant.expires_at_s),
+        issuer=_describe_issuer(operator) if operator else None,
     )
     return IssuedToken(token, grant.name, _iso_time(grant.expires_at_s))
+
+
+def _describe_issuer(operator: Grant) -> str:
+    """Return the kind and the name of a credential. A file and a token may have the same name."""
+    return f"{'operator' if operator.is_from_certificate else 'token'}:{operator.name}"
 
 
 async def revoke_tokens(node: Node, name: str) -> TokensAndQuotasView:

@@ -49,6 +49,7 @@ class CredentialsEndpoints(msgspec.Struct):
             lagging_nodes=sorted(lagging.nodes),
             lagging_services=sorted(lagging.service_addresses),
             tokens=self.usage.report(trust.stage.accepted_generations),
+            operator_files=self.usage.report_operator_files(),
         )
 
     def update(self, update: CredentialsUpdate, operator: Grant) -> CredentialsView:

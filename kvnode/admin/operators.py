@@ -4,7 +4,7 @@ Rules
 -----
 1. An operator presents a certificate from the cluster's CA, or a token with the scope ``operate``.
    The scope ``metrics`` grants only ``/metrics``. Health checks need no credentials, because load
-   balancers use them.
+   balancers use them. The admin API reaches all tenants, so a tenant's token never grants it.
 2. A node's certificate grants access only to ``/ui/glance``, which the web consoles of other nodes
    poll for this node's status.
 3. A browser sends the operator's token only once, at sign-in. It receives a session cookie, which
@@ -153,7 +153,7 @@ class OperatorAuthenticator:
                 raise AuthError(f"The operator file for {subject.name} was revoked.", 403)
             if subject.kind == "operator" or path in _PATHS_ALLOWED_FOR_NODES:
                 now_s = self._now_s
-                return Grant(
+                grant = Grant(
                     subject.name,
                     "",
                     frozenset(Scope),
@@ -161,7 +161,11 @@ class OperatorAuthenticator:
                     now_s + _SINGLE_REQUEST_TOKEN_LIFETIME_S,
                     generation,
                     holds_ca_key=subject.name.startswith(CA_KEY_HOLDER_PREFIX),
+                    is_from_certificate=True,
                 )
+                if subject.kind == "operator" and not grant.holds_ca_key:
+                    self._record_use(grant, address)
+                return grant
             text = f"The certificate of {subject.kind} {subject.name} grants no access here."
             raise AuthError(f"{text} {_HOW_TO_AUTHENTICATE_MESSAGE}", 403)
         if cookie is not None:
@@ -186,12 +190,17 @@ class OperatorAuthenticator:
         if self._is_revoked(grant.name, grant.issued_at_s):
             raise AuthError("The token was revoked.")
         self._record_use(grant, address)
-        if Scope.OPERATE in grant.scopes:
-            return grant
-        if path != _METRICS_PATH:
+        if path == _METRICS_PATH:
+            if grant.scopes.isdisjoint((Scope.METRICS, Scope.OPERATE)):
+                raise AuthError("The token lacks the required scope: metrics.", 403)
+        elif Scope.OPERATE not in grant.scopes:
             raise AuthError("The token lacks the required scope: operate.", 403)
-        if Scope.METRICS not in grant.scopes:
-            raise AuthError("The token lacks the required scope: metrics.", 403)
+        elif grant.tenant:
+            raise AuthError(
+                f"The token is limited to the tenant {grant.tenant}, but operators can access all "
+                "tenants. Use a token without a tenant.",
+                403,
+            )
         return grant
 
     def _is_revoked(self, name: str, issued_s: int) -> bool:

@@ -1,4 +1,4 @@
-"""Records which tokens a process has recently accepted. The records are kept only in memory."""
+"""Records in memory which tokens and operator files a process has recently accepted."""
 
 from typing import Final
 
@@ -6,23 +6,29 @@ from msgspec.structs import replace
 
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessRegistry
-from kvnode.security.identity import is_valid_name
+from kvnode.security.identity import is_valid_name, operator_revocation_key
 from kvnode.security.tokens import Grant, Scope
-from kvnode.views.credentials import COMMAND_TOKEN_NAME, TOKEN_IN_USE_S, TokenUse
+from kvnode.views.credentials import COMMAND_TOKEN_NAME, TOKEN_IN_USE_S, OperatorFileUse, TokenUse
 
-#: Beyond this limit, the least recently used token is evicted.
+#: Beyond this limit, the least recently used token or operator file is evicted.
 TRACKED_TOKENS_MAX: Final = 2_000
 
 
 class TokenUsage:
-    """The latest use of each token that an operator would have to replace."""
+    """The latest use of each token and operator file that an operator would have to replace."""
 
     def __init__(self, access: AccessRegistry, clock: Clock) -> None:
         self._access, self._clock = access, clock
         #: The time and the client's address, least recently used first.
         self._last_uses: dict[Grant, tuple[int, str]] = {}
+        #: The same times for operator files, by name, address and generation. Only the address
+        #: distinguishes the copies of a file, such as the one on the backup host.
+        self._last_file_uses_s: dict[tuple[str, str, int], int] = {}
 
     def record(self, grant: Grant, address: str) -> None:
+        if grant.is_from_certificate:
+            self._record_operator_file(grant.name, address, grant.generation)
+            return
         if grant.is_self_renewing or grant.name == COMMAND_TOKEN_NAME:
             return
         # A thief can sign any name, and operators see it in their terminals.
@@ -32,6 +38,26 @@ class TokenUsage:
         self._last_uses[grant] = self._clock.wall_ms() // 1000, address
         if len(self._last_uses) > TRACKED_TOKENS_MAX:
             del self._last_uses[next(iter(self._last_uses))]
+
+    def _record_operator_file(self, name: str, address: str, generation: int) -> None:
+        uses = self._last_file_uses_s
+        if uses.pop((name, address, generation), None) is None:
+            # A new file replaces its predecessors, unless they are used again afterwards.
+            for earlier in range(generation):
+                uses.pop((name, address, earlier), None)
+        uses[name, address, generation] = self._clock.wall_ms() // 1000
+        if len(uses) > TRACKED_TOKENS_MAX:
+            del uses[next(iter(uses))]
+
+    def report_operator_files(self) -> list[OperatorFileUse]:
+        """Return the recently used operator files that were not replaced or revoked since."""
+        now_s = self._clock.wall_ms() // 1000
+        return [
+            OperatorFileUse(name, address, generation, now_s - used_s)
+            for (name, address, generation), used_s in self._last_file_uses_s.items()
+            if now_s < used_s + TOKEN_IN_USE_S
+            and not self._access.is_revoked(operator_revocation_key(name), used_s)
+        ]
 
     def report(self, accepted_generations: range) -> list[TokenUse]:
         """Return the recently used tokens that are still valid."""

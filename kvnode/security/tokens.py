@@ -67,7 +67,7 @@ class Scope(StrEnum):
     CREATE = "create"
     READ = "read"
     DELETE = "delete"
-    #: Full access to the admin API.
+    #: Full access to the admin API, and so to all tenants. It is void in a token with a tenant.
     OPERATE = "operate"
     #: Access to ``/metrics`` only.
     METRICS = "metrics"
@@ -91,6 +91,8 @@ class Grant(msgspec.Struct, frozen=True):
     is_self_renewing: bool = False
     #: Whether the client has proved that it has the CA key. No token can grant this.
     holds_ca_key: bool = False
+    #: Whether the client has presented a certificate, such as an operator file's, and no token.
+    is_from_certificate: bool = False
 
 
 class TokenRejectionReason(StrEnum):

@@ -45,6 +45,15 @@ class TokenUse(msgspec.Struct, frozen=True):
         return self.left_s <= min(max(quarter_s, _EXPIRY_WARNING_MIN_S), _EXPIRY_WARNING_MAX_S)
 
 
+class OperatorFileUse(msgspec.Struct, frozen=True):
+    """The latest use of an operator file from one IP address."""
+
+    name: str
+    client: str
+    generation: int
+    idle_s: int
+
+
 class CredentialsView(msgspec.Struct, frozen=True):
     """The response of ``/admin/credentials``. It contains no secrets."""
 
@@ -60,6 +69,8 @@ class CredentialsView(msgspec.Struct, frozen=True):
     lagging_nodes: list[str]
     lagging_services: list[str]
     tokens: list[TokenUse]
+    #: Earlier releases do not report these.
+    operator_files: list[OperatorFileUse] = []
 
 
 class CredentialsUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -4,6 +4,8 @@ import json
 import shutil
 import socket
 import ssl
+import subprocess
+import sys
 import threading
 import time
 from contextlib import closing, contextmanager
@@ -281,3 +283,25 @@ def test_local_cluster_rotates_with_its_load_balancer_and_restores_without_old_t
             == 200
         )
         assert [moved.create(address, token)[0] for token in forged] == [401, 401]
+
+
+def test_operator_files_are_named_in_their_tokens_events_and_by_a_rotation(make_cluster):
+    cluster = make_cluster(nodes=1, config=QUICK)
+    cluster.stele("up", "--secure", *cluster.up_options)
+    cluster.stele("operator", "new", "ann")
+    as_ann = "--cluster", str(cluster.var.credentials.root / "operator-ann.stele")
+
+    def run_as_ann(*command):
+        subprocess.run([sys.executable, "-m", "cluster", *as_ann, *command], check=True)
+
+    def old_files(step):
+        progress = json.loads(cluster.stele("rotate", step, "-o", "json").stdout)
+        return [use["name"] for use in progress["old_operator_files"]]
+
+    run_as_ann("token", "new", "reports")
+    assert '"issuer": "operator:ann"' in (cluster.var.root / "log/a1.log").read_text()
+    assert old_files("start") == ["ann"]
+    assert "old operator file in use" in cluster.stele("rotate", "finish").stdout
+    cluster.stele("operator", "new", "ann")
+    run_as_ann("status")
+    assert old_files("status") == []

@@ -154,6 +154,7 @@ TOKENS = {
     "none": ("Basic YTpi", 401, "The Authorization header has no bearer token"),
     "expired": (f"Bearer {token(issued_at_s=1, expires_at_s=2)}", 401, "The token expired"),
     "revoked": (f"Bearer {token(name='eve')}", 401, "The token was revoked"),
+    "a tenant's": (f"Bearer {token(tenant='shop')}", 403, "The token is limited to the tenant"),
     "for documents": (
         f"Bearer {token(scopes=frozenset([Scope.READ]))}",
         403,

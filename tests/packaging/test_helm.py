@@ -87,6 +87,10 @@ def test_the_charts_own_storage_class_mounts_the_volumes_with_discard():
     storage_class = manifests["StorageClass", claim["spec"]["storageClassName"]]
     kubernetes_validate.validate(storage_class, "1.34", strict=True)
     assert storage_class["mountOptions"] == ["discard"]
+    for chosen, expected in (("", claim["spec"]["storageClassName"]), ("slow", "slow")):
+        values = "storage.provisioner=csi.example", "backup.size=1Gi", f"backup.class={chosen}"
+        backup = rendered(*values)["PersistentVolumeClaim", "docs-backup"]
+        assert backup["spec"]["storageClassName"] == expected
 
 
 def test_alerts_advise_only_commands_that_work_in_a_pod():
@@ -138,6 +142,7 @@ def test_helm_lint_passes():
         (["node=5"], "values don't meet"),
         (["storage.class=a", "storage.provisioner=b"], "only one of them"),
         (["tokens.shop.allow={write}"], "values don't meet"),
+        (["tokens.shop.allow={operate}", "tokens.shop.tenant=shop"], "access to all tenants"),
         (["image.tag=v2"], r"need image\.repository"),
         (["restore.from=s3://b/old"], r"needs restore\.identitySecret"),
         ([*ADDED, "backup.url=s3://b/old/"], "another cluster's backup"),

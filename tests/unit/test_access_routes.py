@@ -146,6 +146,7 @@ async def test_invalid_token_request_is_rejected_with_a_reason():
                 ({"name": "late"}, 409, "by a node whose clock is ahead"),
                 ({"name": "my shop"}, 400, "'my shop' is not a valid token name"),
                 ({"tenant": "_default"}, 400, "'_default' is not a valid tenant name"),
+                ({"tenant": "eu", "allow": ["operate"]}, 400, "cannot have the scope operate"),
                 ({"allow": []}, 400, "has no scope"),
                 ({"allow": ["write"]}, 400, "Invalid enum value 'write'"),
                 ({"days": 401}, 400, "401 days; use a positive number up to 400"),

@@ -182,3 +182,29 @@ def test_token_is_in_use_until_it_is_replaced_revoked_or_idle_for_a_day():
     for number in range(TRACKED_TOKENS_MAX + 1):
         usage.record(replace(KEY_HOLDER, name=str(number)), "")
     assert len(usage.report(range(1))) == TRACKED_TOKENS_MAX
+
+
+def test_operator_file_is_in_use_until_it_is_replaced_on_its_host_revoked_or_idle_for_a_day():
+    now_s, access = 80 * DAY_S, AccessRegistry()
+    usage = TokenUsage(access, SimpleNamespace(wall_ms=lambda: now_s * 1000))
+
+    def use(name, host, generation):
+        grant = Grant(name, "", frozenset(Scope), 0, 0, generation, is_from_certificate=True)
+        usage.record(grant, host)
+
+    def old():
+        return {
+            (use.name, use.client) for use in usage.report_operator_files() if not use.generation
+        }
+
+    for name, host in [("operator", "laptop"), ("operator", "backup"), ("ann", "laptop")]:
+        use(name, host, 0)
+    use("operator", "laptop", 1)
+    assert old() == {("operator", "backup"), ("ann", "laptop")}
+    access.revoke("operator:ann", now_s, 0)
+    assert old() == {("operator", "backup")}
+    now_s += TOKEN_IN_USE_S
+    assert not old()
+    for host in range(TRACKED_TOKENS_MAX + 1):
+        use("operator", str(host), 0)
+    assert len(old()) == TRACKED_TOKENS_MAX

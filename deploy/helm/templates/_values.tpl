@@ -77,6 +77,11 @@ jobs:
 {{- if and $v.backup.url $v.backup.size }}
 {{- fail "backup.url and backup.size name two backup targets; set only one" }}
 {{- end }}
+{{- range $name, $token := $v.tokens }}
+{{- if and $token $token.tenant (has "operate" $token.allow) }}
+{{- fail (printf "tokens.%s has a tenant and the scope operate, which gives access to all tenants; remove one of them" $name) }}
+{{- end }}
+{{- end }}
 {{- if and $v.auth.jwks.secret $v.auth.jwks.configMap }}
 {{- fail "auth.jwks names both a secret and a configMap; set only one" }}
 {{- end }}

@@ -35,9 +35,9 @@ def batches():
     ]
 
 
-async def _commit_all(directory):
+async def _commit_all(directory, has_long_keys):
     acknowledge, loop = ctypes.CDLL(None).Acknowledge, asyncio.get_running_loop()
-    first, *later = batches()
+    first, *later = long_key_batches() if has_long_keys else batches()
     create_database(directory, first)
     acknowledge(1)
     engine = LevelDBEngine(directory, loop, fsync="always", failed=sys.exit)
@@ -49,7 +49,7 @@ async def _commit_all(directory):
                 engine.put(key, value)
         await engine.wait_until_durable()
         acknowledge(count)
-        if count == _COMPACT_AFTER:
+        if has_long_keys or count == _COMPACT_AFTER:
             await engine.compact(b"", b"\xff")
         elif count == _REOPEN_AFTER:
             await engine.close()
@@ -57,5 +57,10 @@ async def _commit_all(directory):
     await engine.close()
 
 
-def main():
-    asyncio.run(_commit_all(Path(os.environ["POWER_CUT_DATABASE"])))
+def long_key_batches():
+    """These make the MANIFEST grow quickly, because its edits have each table's key range."""
+    return batches()[:1] + [{b"r" * 60_000: b"%d" % number} for number in range(8)]
+
+
+def main(has_long_keys):
+    asyncio.run(_commit_all(Path(os.environ["POWER_CUT_DATABASE"]), has_long_keys))

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from tests.contract.power_cut_workload import IDENTITY, batches
+from tests.contract.power_cut_workload import IDENTITY, batches, long_key_batches
 from tests.native.building import needs_core, toolchain
 from tests.support.torn import SECTOR_BYTES, changed, files_of, found_at_start
 
@@ -42,9 +42,19 @@ def with_some_sectors(synced, unsynced, chance):
 @pytest.mark.parametrize("binding", _PRELUDES)
 def test_a_power_cut_loses_no_acknowledged_commit(shim, tmp_path, binding):
     """The commit in flight is there completely or not at all, and nothing is set aside."""
+    check_power_cuts(shim, tmp_path, binding, has_long_keys=False)
+
+
+def test_a_power_cut_around_a_manifest_compaction_loses_no_commit(shim, tmp_path):
+    check_power_cuts(shim, tmp_path, "core", has_long_keys=True)
+    assert any(tmp_path.glob("images/*/000000.dbtmp")), "the MANIFEST was never compacted"
+
+
+def check_power_cuts(shim, tmp_path, binding, *, has_long_keys):
     images = tmp_path / "images"
     images.mkdir()
-    program = f"{_PRELUDES[binding]}\nfrom tests.contract.power_cut_workload import main; main()"
+    program = f"{_PRELUDES[binding]}\nfrom tests.contract.power_cut_workload import main\n"
+    program += f"main({has_long_keys})"
     environment = os.environ | {
         "LD_PRELOAD": str(shim),
         "POWER_CUT_DATABASE": str(tmp_path / "database"),
@@ -53,7 +63,8 @@ def test_a_power_cut_loses_no_acknowledged_commit(shim, tmp_path, binding):
     root = Path(__file__).parents[2]
     subprocess.run([sys.executable, "-c", program], cwd=root, env=environment, check=True)
 
-    states, checked = list(accumulate(batches(), changed, initial={})), set()
+    commits = long_key_batches() if has_long_keys else batches()
+    states, checked = list(accumulate(commits, changed, initial={})), set()
     # Before the first acknowledgement there is no database yet.
     for image in set(images.glob("*-*")) - set(images.glob("*-0")):
         acknowledged, files = int(image.name.partition("-")[2]), files_of(image)

@@ -43,11 +43,11 @@ LIST_TARGETS = awk -F ':.*\#\# ' '/^\#\#@ / { if (++sections > $(1)) exit; \
     printf "  %-14s  %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: help
-help: ## List the targets for running Stele
-	@$(call LIST_TARGETS,1)
+help: ## List the targets for running and testing Stele
+	@$(call LIST_TARGETS,2)
 
 .PHONY: help-all
-help-all: ## Also list the tests, fault injection and benchmarks
+help-all: ## Also list the other tests, fault injection and benchmarks
 	@$(call LIST_TARGETS,99)
 
 ##@ Local cluster
@@ -109,6 +109,24 @@ test: $(INSTALLED_TEST) ## Run the quick tests, on all cores
 test-slow: $(INSTALLED_TEST) ## Run the tests that CI runs in addition to `make test`
 	@$(PYTEST) -m "slow and not long"
 
+# The files whose Hypothesis tests check merging, quorums, elections, sessions, repair and purging.
+CONSISTENCY := batch_merge blind_tombstones codec generations hashtree hints incarnations key_voter \
+  lease_manager lifecycle lifecycle_model membership outbox placement quorum_and_election replica \
+  session shipping stale_copies watermarks
+
+.PHONY: consistency
+consistency: $(INSTALLED_TEST) ## Run the Hypothesis property tests of consistency: make consistency EXPLORE=1
+	@$(PYTEST) -m hypothesis $(if $(filter-out 0,$(EXPLORE)),--hypothesis-profile=explore) \
+	  $(CONSISTENCY:%=tests/unit/test_%.py)
+
+.PHONY: chaos
+chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make chaos DURATION=60 REGIONS=2 NODES=3 SEED=1 FAULTS=kill
+	@$(BIN)/python -m scripts.chaos $(if $(DURATION),--duration $(DURATION)) $(if $(REGIONS),--regions $(REGIONS)) \
+	  $(if $(NODES),--nodes $(NODES)) \
+	  $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults "$(FAULTS)") $(if $(PLAN),--plan "$(PLAN)")
+
+##@ More tests and checks
+
 .PHONY: test-long
 test-long: $(INSTALLED_DEV) ## Run the tests that are too slow for every change
 	@$(PYTEST) -m long
@@ -146,12 +164,6 @@ demo: $(INSTALLED_DEV) ## Show what clients of two regions see during faults: ma
 .PHONY: scenarios
 scenarios: $(INSTALLED) ## Run nine failure scenarios: make scenarios NAME=old-copy
 	@$(BIN)/python -m scripts.scenarios $(NAME)
-
-.PHONY: chaos
-chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make chaos DURATION=60 REGIONS=2 NODES=3 SEED=1 FAULTS=kill
-	@$(BIN)/python -m scripts.chaos $(if $(DURATION),--duration $(DURATION)) $(if $(REGIONS),--regions $(REGIONS)) \
-	  $(if $(NODES),--nodes $(NODES)) \
-	  $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults "$(FAULTS)") $(if $(PLAN),--plan "$(PLAN)")
 
 .PHONY: takes
 takes: $(INSTALLED_DEV) ## Test read-once with competing clients and injected faults: make takes DOCUMENTS=10000
@@ -261,9 +273,10 @@ crash-points: $(INSTALLED_DEV) ## Kill nodes at each step of an operation: make 
 	@STELE_STRIDE=1 $(PYTEST) -v $(if $(ONLY),-k "$(ONLY)") tests/simulation/test_crash_points.py
 
 .PHONY: mutants
-mutants: $(INSTALLED_DEV) ## List code mutations that no test detects: make mutants SEED=1 COUNT=100 MINUTES=30 AT=kvnode/replica
+mutants: $(INSTALLED_DEV) ## List code mutations that no test detects: make mutants SEED=1 COUNT=100 MINUTES=30 AT=kvnode/replica BUDGET=60
 	@$(BIN)/python -m scripts.mutants $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT)) \
-	  $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AT),--at "$(AT)")
+	  $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AT),--at "$(AT)") \
+	  $(if $(BUDGET),--budget $(BUDGET)) $(if $(ONLY),--only "$(ONLY)")
 
 .PHONY: reference
 reference: $(INSTALLED) ## Regenerate docs/reference and docs/troubleshooting.md

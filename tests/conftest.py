@@ -12,6 +12,7 @@ import pytest
 from hypothesis import settings
 
 from scripts.stage.processes import kill_all_under
+from tests.suites import is_slow
 
 # As in a shell with the environment activated: commands are printed as ``stele``, not by its path.
 os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -30,9 +31,20 @@ settings.load_profile("repeatable")
 _COMPUTING_MAX = 8
 
 
-def pytest_xdist_auto_num_workers():
+def _is_quick_run(config):
+    return config.option.markexpr == "not slow and not long"
+
+
+def pytest_xdist_auto_num_workers(config):
     """Use one worker per core, plus one per group of real-process tests, which mostly wait."""
-    return 3 + min(len(os.sched_getaffinity(0)), _COMPUTING_MAX)
+    groups = 1 if _is_quick_run(config) else 3
+    return groups + min(len(os.sched_getaffinity(0)), _COMPUTING_MAX)
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Skip the slow files in a quick run. None leaves the decision to pytest."""
+    is_module = collection_path.suffix == ".py"
+    return (is_module and _is_quick_run(config) and is_slow(collection_path)) or None
 
 
 def pytest_collection(session):
@@ -41,6 +53,7 @@ def pytest_collection(session):
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
         tops = [Path(one.partition("::")[0]).resolve() for one in session.config.args]
         files = sorted(file for top in tops for file in top.rglob("test_*.py"))
+        files = [file for file in files if not pytest_ignore_collect(file, session.config)]
         first = len(files) * int(worker[2:]) // int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
         for file in files[first:] + files[:first]:
             place = file.relative_to(session.config.rootpath).with_suffix("")
@@ -57,6 +70,11 @@ def pytest_configure():
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
+
+
+def pytest_itemcollected(item):
+    if is_slow(item.path, starts_cluster=bool(item.get_closest_marker("cluster"))):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_modifyitems(items):

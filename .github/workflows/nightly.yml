@@ -1,0 +1,46 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "23 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    name: make ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          # These include the ablations.
+          - test-long
+          # Without SEED, each run picks new seeds and prints them.
+          - simulate SEEDS=500
+          - consistency EXPLORE=1
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    # ci.yml explains the container and the first steps.
+    container:
+      image: python:3.11-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: azure/setup-helm@v4
+      - shell: bash
+        run: |
+          . .ci/tools
+          make need-core
+          make ${{ matrix.target }}
+      - if: failure()
+        uses: actions/upload-artifact@v7
+        with:
+          name: failing-cases-${{ strategy.job-index }}
+          path: simulate/found
+          if-no-files-found: ignore

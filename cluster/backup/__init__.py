@@ -15,6 +15,7 @@ all layers and their files.
     taking.py      performs one backup run         index.py       lists a backup's records
     comparing.py   finds what the backup lacks     nodes.py       queries the nodes over HTTP
     writing.py     writes and merges layers        erasing.py     removes erased content
+    integrity.py   stops a run if the backup has lost a file
     generations.py decides whether the cluster's record of a key is older than the backup's
     forgetting.py  updates a backup after an erasure     scope.py  recognises the erased documents
 

@@ -25,7 +25,7 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from tempfile import TemporaryFile
 from typing import IO, Any, Final
@@ -67,6 +67,11 @@ _DIRECTORY_BUCKET_SUFFIX: Final = "--x-s3"
 
 class S3(RemoteStorage):
     """Stores a backup under a key prefix in an S3 bucket."""
+
+    recovery_advice = (
+        "If the bucket has versioning, restore the object's previous version, or else upload the "
+        "file from a copy of the backup"
+    )
 
     def __init__(self, bucket: str, prefix: str) -> None:
         super().__init__()
@@ -117,6 +122,10 @@ class S3(RemoteStorage):
         # Web consoles create an empty object for a "folder", whose name here is "".
         return {name.partition("/")[0] for name, _ in self._list_objects("")} - {""}
 
+    def layer_file_sizes(self) -> dict[str, int]:
+        objects = self._list_objects("")
+        return {name: entry["Size"] for name, entry in objects if _is_layer_file(name)}
+
     def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         for name in [name for name, _ in self._list_objects("")]:
             if _is_layer_file(name) and name not in keep:
@@ -143,7 +152,7 @@ class S3(RemoteStorage):
             with suppress(OSError):
                 self._delete(own_lock)
 
-    def remove_retained_copies(self) -> RetainedCopies:
+    def remove_retained_copies(self, check: Callable[[set[str]], None], /) -> RetainedCopies:
         def is_backup_file(key: str) -> bool:
             name = key.removeprefix(self._prefix)
             return key.startswith(self._prefix) and (name == MANIFEST_FILE or _is_layer_file(name))
@@ -156,7 +165,7 @@ class S3(RemoteStorage):
         )
         with self._translate_errors(""):
             remover.abort_uploads()
-            remover.delete_old_versions(has_seen_version_id=self._has_seen_version_id)
+            remover.delete_old_versions(check, has_seen_version_id=self._has_seen_version_id)
         return remover.result
 
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:  # noqa: ARG002
@@ -176,7 +185,10 @@ class S3(RemoteStorage):
 
     def _raise_if_locked_by_other_writer(self, own_lock: str) -> None:
         """Raise BackupLocked if another writer holds the lock. Delete expired lock objects."""
-        written_s = dict(self._list_objects(_LOCK_PREFIX))
+        written_s = {
+            name: entry["LastModified"].timestamp()
+            for name, entry in self._list_objects(_LOCK_PREFIX)
+        }
         if own_lock not in written_s:
             raise BackupError(
                 f"{self} can't be locked, because a newly written object was missing from the "
@@ -204,13 +216,13 @@ class S3(RemoteStorage):
         if not self._holds_lock():
             raise OSError(errno.ENOLCK, "the backup's lock could not be renewed in time", str(self))
 
-    def _list_objects(self, prefix: str) -> Iterator[tuple[str, float]]:
-        """Yield the name and modification time of each object whose name starts with a prefix."""
+    def _list_objects(self, prefix: str) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield the name and listing entry of each object whose name starts with a prefix."""
         with self._translate_errors(""):
             paginator = self._client.get_paginator("list_objects_v2")
             for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + prefix):
                 for entry in page.get("Contents", ()):
-                    yield entry["Key"].removeprefix(self._prefix), entry["LastModified"].timestamp()
+                    yield entry["Key"].removeprefix(self._prefix), entry
 
     def _delete(self, name: str) -> None:
         with self._translate_errors(name):

@@ -8,6 +8,8 @@ Rules
    would become the current one.
 3. The old versions of the manifest are deleted too, because they have the SHA-256 of the files that
    held the erased content.
+4. If a file that the backup needs was deleted or overwritten, an old version is its only intact
+   copy. So the caller checks the files that have old versions, before any version is deleted.
 """
 
 from collections.abc import Callable, Iterator
@@ -70,7 +72,9 @@ class LeftoverRemover:
                 f"({reasons[0]}), which may have erased content; allow s3:AbortMultipartUpload"
             )
 
-    def delete_old_versions(self, *, has_seen_version_id: bool) -> None:
+    def delete_old_versions(
+        self, check: Callable[[set[str]], None], *, has_seen_version_id: bool
+    ) -> None:
         """Delete the old versions of the backup's objects. The caller's lock object must exist."""
         versions: list[_Version] = []
         markers: list[_Version] = []
@@ -87,6 +91,7 @@ class LeftoverRemover:
             self._explain_unlisted_versions(reason, has_seen_version_id=has_seen_version_id)
             return
         files = [version for version in versions if self.is_backup_file(version.key)]
+        check({version.key.removeprefix(self.prefix) for version in files})
         remaining, reason = self._delete_versions(files)
         self.result.removed_count += len(files) - len(remaining)
         if remaining:

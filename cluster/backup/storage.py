@@ -16,7 +16,7 @@ import tarfile
 import time
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from io import BytesIO
@@ -63,6 +63,8 @@ class Storage(ABC):
 
     #: The directory for temporary files. None: the system's default.
     temp_directory: Path | None = None
+    #: How to get a lost or corrupt file back.
+    recovery_advice = "Copy the file back from a copy of the backup"
 
     @abstractmethod
     def open(self, name: str) -> IO[bytes]:
@@ -95,6 +97,10 @@ class Storage(ABC):
         """Return the names of the files and directories at the top level."""
 
     @abstractmethod
+    def layer_file_sizes(self) -> dict[str, int]:
+        """Return the size of each file in the layers' directories, by name."""
+
+    @abstractmethod
     def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         """Remove the files of all layers, except those named in ``keep``."""
 
@@ -105,8 +111,12 @@ class Storage(ABC):
         Raises BackupLocked if another process holds the lock.
         """
 
-    def remove_retained_copies(self) -> RetainedCopies:
-        """Remove the copies that this storage keeps of deleted files. This requires the lock."""
+    def remove_retained_copies(self, _check: Callable[[set[str]], None], /) -> RetainedCopies:
+        """Remove the copies that this storage keeps of deleted files. This requires the lock.
+
+        The argument is first called with the names of the files that have old versions. It raises
+        an error if one of those versions may still be needed.
+        """
         return RetainedCopies()
 
 
@@ -148,6 +158,15 @@ class DirectoryStorage(Storage):
     def top_level_names(self) -> set[str]:
         return {path.name for path in self.path.iterdir()} - SYSTEM_FILE_NAMES
 
+    def layer_file_sizes(self) -> dict[str, int]:
+        return {
+            f"{layer.name}/{path.name}": path.stat().st_size
+            for layer in self.path.iterdir()
+            if layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) and layer.is_dir()
+            for path in layer.iterdir()
+            if path.is_file()
+        }
+
     def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         kept_layers = {name.partition("/")[0] for name in keep}
         for layer in list(self.path.iterdir()):
@@ -164,7 +183,7 @@ class DirectoryStorage(Storage):
                     path.unlink()
                     sync_directory(layer)
 
-    def remove_retained_copies(self) -> RetainedCopies:
+    def remove_retained_copies(self, _check: Callable[[set[str]], None], /) -> RetainedCopies:
         return RetainedCopies(
             problems=[
                 f"{path} was deleted while it was open, and may have erased content; end the "
@@ -243,6 +262,7 @@ class TarStreamStorage(RemoteStorage):
         super().__init__()
         self._archive = archive
         self._files_to_write_at_finish: dict[str, bytes] = {}
+        self._written_sizes: dict[str, int] = {}
 
     def __str__(self) -> str:
         return "the stream"
@@ -260,6 +280,9 @@ class TarStreamStorage(RemoteStorage):
     def top_level_names(self) -> set[str]:
         return set()
 
+    def layer_file_sizes(self) -> dict[str, int]:
+        return self._written_sizes
+
     def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
         """Do nothing: a tar stream holds a single backup run, so it has no unused files."""
 
@@ -271,3 +294,4 @@ class TarStreamStorage(RemoteStorage):
         member.size, member.mtime = size, int(time.time())
         member.uid, member.gid = os.getuid(), os.getgid()
         self._archive.addfile(member, file)
+        self._written_sizes[name] = size

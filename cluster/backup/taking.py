@@ -19,6 +19,8 @@ Rules
    before it starts, and after each step that replaces files. Its last step is to remove the copies
    that the storage keeps of deleted files. A first run skips that step, because those copies may be
    all that is left of a backup that was deleted by mistake.
+7. A run fails if a file of the manifest is missing (``cluster.backup.integrity``). It checks that
+   before it deletes files, and again before it reports success.
 """
 
 import asyncio
@@ -27,6 +29,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from typing import Final
 
@@ -36,6 +39,11 @@ from msgspec.structs import replace
 from cluster.backup.comparing import BackupComparison
 from cluster.backup.erasing import ContentRemover, ScopeFindings
 from cluster.backup.index import Index
+from cluster.backup.integrity import (
+    require_all_files,
+    require_intact_files,
+    require_no_lost_manifest,
+)
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.manifest import (
     MANIFEST_FILE,
@@ -73,10 +81,12 @@ _PARTITION_GROUPS_MIN: Final = 16
 _READ_ATTEMPTS: Final = 2
 #: How long a run waits for the lock. Another run finishes quickly unless much has changed.
 _LOCK_WAIT_S: Final = 300.0
+#: Older releases wrote this file during a run, and the manifest only at its end.
+_UNFINISHED_RUN_FILE: Final = "unfinished.json"
 #: The files that an interrupted first run may leave, including runs of older releases.
 _INTERRUPTED_RUN_FILE_SUFFIXES: Final = (
     *ALL_LAYER_DIRECTORY_SUFFIXES,
-    "unfinished.json",
+    _UNFINISHED_RUN_FILE,
     f"{MANIFEST_FILE}.new",
 )
 
@@ -152,8 +162,10 @@ async def take_backup(
             manifest = _write_manifest_and_prune_files(storage, manifest, remover.rewrite_layers())
             erased += remover.removed_content_count
         manifest = _merge_small_layers(storage, manifest)
+        require_all_files(storage, manifest)
         if scope is not None or not is_first:
-            retained = storage.remove_retained_copies()
+            check = partial(require_intact_files, storage, manifest)
+            retained = storage.remove_retained_copies(check)
     return BackupRunResult(
         layer, manifest, writer.record_count, writer.size_bytes, erased, retained, findings
     )
@@ -239,6 +251,8 @@ def _read_or_create_manifest(storage: Storage, cluster_info: BackupClusterInfo) 
                 f"{storage} is not empty, and its files are not a backup; choose an empty or new "
                 "location."
             )
+        if not any(name.endswith(_UNFINISHED_RUN_FILE) for name in names):
+            require_no_lost_manifest(storage)
         return Manifest(
             1,
             cluster_info.cluster_id,
@@ -315,6 +329,7 @@ def _new_layer_name(manifest: Manifest, started_ms: int) -> str:
 
 
 def _remove_unused_files(storage: Storage, manifest: Manifest) -> None:
+    require_all_files(storage, manifest)
     storage.remove_unused_layer_files(keep={file.name for file in manifest.files()})
 
 

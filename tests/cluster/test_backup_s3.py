@@ -122,7 +122,7 @@ def test_lock_excludes_other_writers_and_expires(bucket, monkeypatch):
         with pytest.raises(BackupLocked), second.lock():
             pass
         bucket.create_multipart_upload(Bucket="backups", Key="prod/1.records/000.jsonl.zst")
-        assert first.remove_retained_copies() == RetainedCopies(1, [])
+        assert first.remove_retained_copies(lambda _: None) == RetainedCopies(1, [])
         assert not bucket.list_multipart_uploads(Bucket="backups").get("Uploads")
         monkeypatch.setattr("cluster.backup.s3.LOCK_TTL_S", -1.0)
         with second.lock(), pytest.raises(OSError, match="lock could not be renewed"):

@@ -1,6 +1,7 @@
 """A bucket is reported as clean only if it has no old version or upload with erased content."""
 
 from datetime import UTC, datetime
+from io import BytesIO
 from itertools import combinations
 from types import SimpleNamespace
 
@@ -38,6 +39,14 @@ class Bucket:
         versions[version] = Body
         return {"VersionId": version} if self.versioning == "Enabled" else {}
 
+    def upload_fileobj(self, file, Key, **_):  # noqa: N803
+        self.put_object(Key, file.read())
+
+    def get_object(self, Key, **_):  # noqa: N803
+        if Key not in self.current():
+            raise errors.ClientError({"Error": {"Code": "NoSuchKey"}}, "get_object")
+        return {"Body": BytesIO(self.current()[Key])}
+
     def delete_object(self, Key, VersionId=None, **_):  # noqa: N803
         if VersionId is not None:
             self._allow("delete_version")
@@ -68,7 +77,7 @@ class Bucket:
                     kind = "DeleteMarkers" if body is None else "Versions"
                     if operation == "list_objects_v2":
                         kind = "Contents" if body is not None and not age else "Hidden"
-                    pages.append({kind: [entry | {"LastModified": at}]})
+                    pages.append({kind: [entry | {"LastModified": at, "Size": len(body or b"")}]})
             return pages
 
         return SimpleNamespace(paginate=paginate)
@@ -81,13 +90,18 @@ class Bucket:
         return [body for bodies in self.versions.values() for body in bodies.values()]
 
 
-def rewrite_and_clean(monkeypatch, bucket, versioning):
-    """Replace a file and the manifest, as an erasure does. Returns the result of the cleanup."""
+def storage_in(monkeypatch, bucket):
     client = SimpleNamespace(meta=SimpleNamespace(events=SimpleNamespace(register=lambda *_: None)))
     session = SimpleNamespace(client=lambda *_, **__: client)
     monkeypatch.setattr(s3.boto3.session, "Session", lambda: session)
     storage = s3.S3("bucket", "prod")
     storage._client = bucket
+    return storage
+
+
+def rewrite_and_clean(monkeypatch, bucket, versioning):
+    """Replace a file and the manifest, as an erasure does. Returns the result of the cleanup."""
+    storage = storage_in(monkeypatch, bucket)
     for key in (_OLD, "prod/manifest.json"):
         bucket.put_object(key, b"secret")
     for key in 2 * _FOREIGN:
@@ -98,7 +112,7 @@ def rewrite_and_clean(monkeypatch, bucket, versioning):
         bucket.put_object(_NEW, b"clean")
         storage.write_or_replace_file("manifest.json", b"clean")
         storage.remove_unused_layer_files(keep=[_NEW.removeprefix("prod/")])
-        return storage.remove_retained_copies()
+        return storage.remove_retained_copies(lambda _: None)
 
 
 @pytest.mark.parametrize("versioning", [None, "Enabled", "Suspended"])
